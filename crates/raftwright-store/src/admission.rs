@@ -1,16 +1,33 @@
-//! The limits of the store, which the leader checks before it appends a command.
+//! Admission control: the leader checks each command against the store's size limits before
+//! appending it to the Raft log.
 //!
-//! Members may have different limits, so `apply` must not look at them.
+//! The limits are checked here and not in `apply`, because members may be configured with different
+//! limits and `apply` must produce the same result on all members.
 //!
-//! The size check takes `&self`, but it records its outcome in two atomic fields of the store, which are not
-//! replicated:
+//! The size check has three outcomes. It takes `&self`, but records the outcome in two atomic
+//! fields of the store, which are not replicated.
 //!
-//! 1. A command that would not fit even without the history is refused as full. If it grows the map, `refused_bytes`
-//!    records its size, and `is_full` reports the alarm from that. A later command that fits and grows the map
-//!    resets the field.
-//! 2. A command that fits after the commands ahead of it is admitted.
-//! 3. Any other command is undecided, and its client tries again. If the history is in its way, `awaited_bytes`
-//!    records its size. That lowers the quota of the history, so the leader compacts it, which resets the field.
+//! 1. **Full.** The command would not fit even if the whole history were compacted. If the command
+//!    grows the key-value store, its size is saved in `refused_bytes`, from which `is_full` derives
+//!    the `NOSPACE` alarm. The next command that grows the key-value store and fits resets the
+//!    field.
+//! 2. **Admitted.** The command fits, even after all commands that are admitted but not yet
+//!    applied.
+//! 3. **Undecided.** In any other case, the client must retry. If only the history keeps the
+//!    command from fitting, the command's size is saved in `awaited_bytes`. This lowers the
+//!    history's quota, so the leader compacts the history. The compaction resets the field.
+//!
+//! # Example
+//!
+//! The quota is 1000 bytes. The current keys use 600 bytes and the history uses 150, so 250 bytes
+//! are free. No other commands are pending.
+//!
+//! ```text
+//! put of 200 bytes    admitted
+//! put of 300 bytes    undecided: the history's quota drops to 1000 - 600 - 300 = 100 bytes,
+//!                     so the leader compacts the history and the client's retry fits
+//! put of 500 bytes    full: only 400 bytes would be free without any history
+//! ```
 
 use std::sync::atomic::Ordering;
 
@@ -26,11 +43,12 @@ use crate::{
     status,
 };
 
-/// Upper bound for the bytes of stored records, as a multiple of the bytes of their command. The
-/// worst case is a put of a single byte, because a record adds [`RECORD_BYTES`] to key and value.
+/// Upper bound on the size of the stored records, as a multiple of the encoded size of their
+/// command. The worst case is a put of a single byte, because each record adds [`RECORD_BYTES`] to
+/// its key and value.
 const GROWTH: u64 = 4;
 
-/// Bytes that a lease counts for the limit of the map.
+/// Number of bytes that each lease counts toward the quota of the key-value store.
 const LEASE_BYTES: u64 = 88;
 
 /// The part of the store that a command grows.
@@ -40,15 +58,17 @@ enum Area {
     Map,
 }
 
-/// A limit, and how much of it is used.
+/// A size limit and its current usage.
 #[derive(Clone, Copy)]
 struct Quota {
+    /// Name of the limit's row in the member's status (`status.rs`).
     what: &'static str,
     bytes: u64,
     bytes_max: u64,
 }
 
 impl Area {
+    /// Determines the area from the first byte of an encoded command.
     fn of(command: &Bytes) -> Result<Self, NotAdmitted> {
         match command.first().copied() {
             Some(MESSAGE_FORMAT) => Ok(Self::TextLog),
@@ -57,7 +77,7 @@ impl Area {
         }
     }
 
-    /// Returns the most that commands of this encoded size can add.
+    /// Returns the maximum number of bytes that commands of this encoded size can add to the area.
     const fn growth(self, encoded_bytes: u64) -> u64 {
         match self {
             Self::TextLog => encoded_bytes,
@@ -67,19 +87,30 @@ impl Area {
 }
 
 impl Quota {
+    /// Returns the number of free bytes.
     const fn room(self) -> u64 {
         self.bytes_max.saturating_sub(self.bytes)
     }
 
+    /// Returns the name of the limited part, for error messages.
+    fn label(self) -> &'static str {
+        match self.what {
+            status::TEXT_LOG => "message log",
+            status::MAP => "key-value store",
+            status::MEMORY => "memory for messages and leases",
+            other => other,
+        }
+    }
+
     fn describe(self) -> String {
-        format!("it has {} bytes of at most {}", self.bytes, self.bytes_max)
+        format!("{} of {} bytes are used", self.bytes, self.bytes_max)
     }
 }
 
 impl Admission for Store {
     fn admits(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         self.check_standby_and_fence(command)?;
-        // A long scan would stall every member, so it must not reach the log.
+        // A long scan would stall every member when it is applied, so it must not reach the log.
         if let Some(txn) = scanning_txn(command) {
             self.map.check_scans(&txn, ahead)?;
         }
@@ -88,11 +119,11 @@ impl Admission for Store {
         self.admit_by_size(command, ahead)
     }
 
-    /// Returns `true` if the map has no room for the last command that was to grow it, or for any put, even
-    /// without its history.
+    /// Returns `true` if the key-value store is full even without its history: either the command
+    /// that was last rejected still does not fit, or not even the smallest put fits.
     fn is_full(&self) -> bool {
-        let more = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
-        more > self.tightest_quota(Area::Map, 0).room()
+        let needed = self.refused_bytes.load(Ordering::Relaxed).max(RECORD_BYTES as u64 + 1);
+        needed > self.tightest_quota(Area::Map, 0).room()
     }
 
     fn usage(&self) -> Vec<Usage> {
@@ -136,20 +167,26 @@ impl Admission for Store {
 }
 
 impl Store {
-    /// Checks a command for a store that is a standby or fenced. `apply` refuses the changes of the map: this member may
-    /// not have applied a promotion yet.
+    /// Performs the checks that are specific to a standby or a fenced store.
+    ///
+    /// Writes to the key-value store are not rejected here but in `apply`, because the log may
+    /// contain a promotion that this member has not applied yet.
     fn check_standby_and_fence(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         match (command.first(), self.write_refusal()) {
             _ if self.is_new_standby() && command.first() != Some(&STANDBY_FORMAT) => {
                 Err(NotAdmitted::Undecided("this cluster is about to become a standby".into()))
             }
             (Some(&MESSAGE_FORMAT), Some(why)) => Err(NotAdmitted::Invalid(why.to_string())),
-            // The old map stays until an import is complete, so the staged bytes have a quota of their own.
+            // An import keeps the old data until it is complete, so the staged records have a
+            // separate quota. A step that starts a new upload is admitted, because it frees the
+            // staged records.
             (Some(&STANDBY_FORMAT), _) if self.staged.bytes() > self.staged_bytes_max() => {
                 match Command::decode(command) {
                     Ok(Command::Standby(Step::Stage { after: 1.., .. })) => {
                         let quota = self.staged_bytes_max();
-                        Err(NotAdmitted::Full(format!("it is above the quota of {quota} bytes")))
+                        Err(NotAdmitted::Full(format!(
+                            "the data received from the source exceeds the quota of {quota} bytes"
+                        )))
                     }
                     _ => Ok(()),
                 }
@@ -158,45 +195,48 @@ impl Store {
         }
     }
 
+    /// Returns the quota for a standby's staged records, which equals the quota of the key-value
+    /// store.
     fn staged_bytes_max(&self) -> u64 {
         self.map_quota(0).bytes_max
     }
 
-    /// Refuses a command that grows the map while a `NOSPACE` alarm is set. As in etcd, all others are admitted.
+    /// Rejects a command that would grow the key-value store while a `NOSPACE` alarm is set. As in
+    /// etcd, all other commands are admitted.
     fn check_alarms(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         let grows_map =
             || Command::decode(command).is_ok_and(|command| added_map_bytes(&command) > 0);
         if self.alarms.0.is_empty() || !grows_map() {
             return Ok(());
         }
-        let why = "a client has set the alarm NOSPACE; to clear it: etcdctl alarm disarm";
+        let why = "a client has set the NOSPACE alarm; to clear it, run: etcdctl alarm disarm";
         Err(NotAdmitted::Full(why.into()))
     }
 
-    /// Refuses a new lease, or a key for one, if the memory is full. Of the map, only these stay in memory.
+    /// Rejects a command that creates a lease or attaches a key to a lease if the memory quota is
+    /// used up. Leases and their keys are the only part of the key-value store that must stay in
+    /// memory.
     fn check_memory_for_leases(&self, command: &Bytes) -> Result<(), NotAdmitted> {
-        let memory = self.memory_quota().filter(|memory| memory.room() == 0);
+        let Some(memory) = self.memory_quota() else { return Ok(()) };
         let needs_memory = |command| match command {
             Command::Txn(txn) => leases_of(&txn).iter().any(|id| *id != 0),
             command => matches!(command, Command::GrantLease { .. }),
         };
-        match memory.filter(|_| Command::decode(command).is_ok_and(needs_memory)) {
-            Some(memory) => Err(NotAdmitted::Full(format!(
-                "the memory for messages and leases is full: {}",
-                memory.describe()
-            ))),
-            None => Ok(()),
+        if memory.room() == 0 && Command::decode(command).is_ok_and(needs_memory) {
+            let why = format!("the {} is full: {}", memory.label(), memory.describe());
+            return Err(NotAdmitted::Full(why));
         }
+        Ok(())
     }
 
-    /// Admits a command if it fits after `ahead` bytes of other commands. If only the history is in its way,
-    /// raises `awaited_bytes` to request a compaction.
+    /// Admits a command if it fits after `ahead` bytes of pending commands. If only the history
+    /// keeps the command from fitting, requests a history compaction by raising `awaited_bytes`.
     fn admit_by_size(&self, command: &Bytes, ahead: u64) -> Result<(), NotAdmitted> {
         let area = Area::of(command)?;
         let quota = self.tightest_quota(area, self.map.history_bytes);
         let fits = |added: u64| area.growth(ahead).saturating_add(added) <= quota.room();
 
-        // Far from a limit, which is the usual case, a put is not even decoded.
+        // Fast path: if the command fits even in the worst case, there is no need to decode it.
         let has_refused = self.refused_bytes.load(Ordering::Relaxed) > 0;
         if !has_refused && fits(area.growth(command.len() as u64 + MESSAGE_BYTES)) {
             return Ok(());
@@ -205,7 +245,7 @@ impl Store {
             Command::Message(text) => text.len() as u64 + MESSAGE_BYTES,
             command => added_map_bytes(&command),
         };
-        // A full store must admit deletions and compactions, because they free space.
+        // A full store must still admit deletions and compactions, because they free space.
         if added == 0 {
             return Ok(());
         }
@@ -214,31 +254,33 @@ impl Store {
             return Ok(());
         }
         if added > quota.room() {
-            // This lowers the quota of the history, so the leader compacts it before the client tries again.
+            // This lowers the history's quota, so the leader compacts the history before the client
+            // retries.
             self.awaited_bytes.fetch_max(added, Ordering::Relaxed);
         }
         Err(NotAdmitted::Undecided(format!(
             "the {} may be full soon: {}",
-            quota.what,
+            quota.label(),
             quota.describe()
         )))
     }
 
-    /// Refuses a command that would not fit even after a compaction of the whole history. For the map, records
-    /// the outcome in `refused_bytes`.
+    /// Rejects a command that would not fit even if the whole history were compacted. For the
+    /// key-value store, also records the outcome in `refused_bytes`.
     fn admit_without_history(&self, area: Area, added: u64) -> Result<(), NotAdmitted> {
         let quota = self.tightest_quota(area, 0);
         let fits = added <= quota.room();
         if area == Area::Map {
-            // The alarm NOSPACE is on for as long as this command would not fit: see `is_full`.
+            // The NOSPACE alarm is reported for as long as this command would not fit (see
+            // `is_full`).
             self.refused_bytes.store(if fits { 0 } else { added }, Ordering::Relaxed);
         }
         if fits {
             return Ok(());
         }
         Err(NotAdmitted::Full(format!(
-            "the {} is full: {}, and this takes {added}",
-            quota.what,
+            "the {} is full: {}, and this request needs {added} more",
+            quota.label(),
             quota.describe()
         )))
     }
@@ -248,12 +290,12 @@ impl Store {
         Quota { what: status::TEXT_LOG, bytes, bytes_max: self.limits.text_bytes_max }
     }
 
-    /// Returns the bytes that count for the quota of the map.
+    /// Returns the number of bytes that count toward the quota of the key-value store.
     pub(crate) fn map_bytes(&self) -> u64 {
         self.map_quota(self.map.history_bytes).bytes
     }
 
-    /// Returns the quota of the map, if its history had this size.
+    /// Returns the quota of the key-value store, assuming that its history uses `history_bytes`.
     fn map_quota(&self, history_bytes: u64) -> Quota {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES;
         let bytes = self.map.bytes + history_bytes + lease_bytes;
@@ -261,14 +303,16 @@ impl Store {
         Quota { what: status::MAP, bytes, bytes_max }
     }
 
-    /// Returns the quota of what must stay in memory, if there is one: the text log, the leases and their keys.
+    /// Returns the quota for the data that must stay in memory (the message log, the leases and
+    /// their keys), or `None` if there is no memory limit.
     fn memory_quota(&self) -> Option<Quota> {
         let lease_bytes = self.lease_count() as u64 * LEASE_BYTES + self.map.leases.key_bytes();
         let bytes = self.text_log_quota().bytes + lease_bytes;
         Some(Quota { what: status::MEMORY, bytes, bytes_max: self.limits.memory_bytes_max? })
     }
 
-    /// Returns the quota of an area. For the text log, that is the quota of the memory if it has less room.
+    /// Returns the quota that limits the growth of an area. The message log is limited by both its
+    /// own quota and the memory quota, so the one with less free space applies.
     fn tightest_quota(&self, area: Area, history_bytes: u64) -> Quota {
         if area == Area::Map {
             return self.map_quota(history_bytes);
@@ -288,7 +332,7 @@ impl Store {
         }
     }
 
-    /// Returns the size above which the leader compacts the history.
+    /// Returns the size in bytes above which the leader compacts the history.
     pub(crate) fn history_bytes_max(&self) -> u64 {
         let room = self.tightest_quota(Area::Map, 0).room();
         let room_after_waiting_command =
@@ -302,7 +346,7 @@ fn invalid(refusal: Refusal) -> NotAdmitted {
     NotAdmitted::Invalid(refusal.to_string())
 }
 
-/// Returns the maximum number of bytes that a command adds to the map.
+/// Returns the maximum number of bytes that a command adds to the key-value store.
 fn added_map_bytes(command: &Command) -> u64 {
     match command {
         Command::Txn(txn) => txn.max_added_bytes(),
@@ -318,8 +362,8 @@ pub(crate) fn adds_data(command: &Command) -> bool {
         || added_map_bytes(command) > 0
 }
 
-/// Returns `true` if an earlier refusal no longer counts as an alarm after this command, whichever leader has
-/// admitted it.
-pub(crate) fn ends_refusal(command: &Command) -> bool {
+/// Returns `true` if applying this command clears the `NOSPACE` alarm that an earlier rejection has
+/// raised. This holds no matter which leader admitted the command.
+pub(crate) fn clears_refused_bytes(command: &Command) -> bool {
     matches!(command, Command::SetAlarm { is_on: false, .. }) || added_map_bytes(command) > 0
 }

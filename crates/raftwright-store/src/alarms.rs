@@ -1,18 +1,21 @@
-//! Alarms that clients of etcd's API have set.
+//! The `NOSPACE` and `CORRUPT` alarms that clients set through etcd's API.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 
 use crate::snapshot_codec::SnapshotReader;
 
-/// Maximum number of alarms. Further ones are ignored; the store refuses puts already.
+/// Maximum number of alarms of one kind. Further alarms are ignored, which is harmless because the
+/// existing alarms already block puts.
 pub(crate) const ALARMS_MAX: usize = 128;
 
-/// Members for which a client has set one kind of alarm: `NOSPACE`, or `CORRUPT`, which is a fence.
+/// The member IDs for which one kind of alarm is set: either `NOSPACE` or `CORRUPT`. A `CORRUPT`
+/// alarm makes the store read-only, and is also called a fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms(pub(crate) BTreeSet<u64>);
 
 impl Alarms {
+    /// Sets or clears the alarm for a member.
     pub(crate) fn set(&mut self, member: u64, is_on: bool) {
         if !is_on {
             self.0.remove(&member);
@@ -21,13 +24,22 @@ impl Alarms {
         }
     }
 
-    /// Writes `number of alarms u64 | members u64`.
+    /// Writes the alarms to a snapshot as `number of alarms u64 | member IDs, u64 each`.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&(self.0.len() as u64).to_le_bytes())?;
-        self.0.iter().try_for_each(|member| to.write_all(&member.to_le_bytes()))
+        for member in &self.0 {
+            to.write_all(&member.to_le_bytes())?;
+        }
+        Ok(())
     }
 
+    /// Reads the alarms from a snapshot.
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
-        (0..from.u64()?).map(|_| from.u64()).collect::<io::Result<_>>().map(Self)
+        let count = from.u64()?;
+        let mut members = BTreeSet::new();
+        for _ in 0..count {
+            members.insert(from.u64()?);
+        }
+        Ok(Self(members))
     }
 }

@@ -1,15 +1,21 @@
-//! The built-in state machine: a replicated text log, and a revisioned map.
+//! The built-in state machine: a key-value store with etcd's data model, and an append-only message
+//! log.
 //!
-//! A command is an encoded [`Command`]. The simplest one is a [`message`] for the text log. Two
-//! messages also make every server write a line: `count` shows the number of messages, and `print`
-//! shows all of them. Both are stored and counted like any other message. A [`Txn`] changes the
-//! map, which keeps its history for a while: a [`Query`] can read the state at an older revision,
-//! and the changes since.
+//! Each Raft log entry carries an encoded [`Command`]. There are two main kinds:
 //!
-//! A server gives the store a place for [files](FileStorage), into which the map grows beyond its memory.
+//! - A [`Txn`] changes the key-value store, which the code calls the `map`. Each change creates a
+//!   new revision, and old revisions are kept until they are compacted (MVCC). A [`Query`] can
+//!   therefore read the keys at an older revision, or the changes since that revision.
+//! - A [`message`] appends a text to the message log. Two messages also make every server print a
+//!   line: `count` prints the number of messages, and `print` prints all messages. Both are stored
+//!   and counted like any other message.
 //!
-//! Applying a command is deliberately cheap. A `print` takes a shared [`View`] of the messages, which
-//! another thread turns into text, and a snapshot shares all data.
+//! A server gives the store a [directory for its files](FileStorage), so the key-value store can
+//! grow larger than memory.
+//!
+//! Applying a command is kept cheap by sharing data instead of copying it. For example, `print`
+//! only takes a shared [`View`] of the messages, and another thread renders that view as text. A
+//! snapshot shares all its data with the store in the same way.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -57,7 +63,7 @@ use raftwright_server::{
     Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
 };
 
-use admission::{adds_data, ends_refusal};
+use admission::{adds_data, clears_refused_bytes};
 use alarms::Alarms;
 use command::answer::encode_txn;
 use command::parse_single_put;
@@ -92,64 +98,76 @@ pub use retention::Retention;
 pub use status::StoreStatus;
 pub use watch::{Watch, watcher};
 
-/// Message that makes every server show the number of messages.
+/// The message that makes every server print the number of messages.
 pub const COUNT: &[u8] = b"count";
 
-/// Message that makes every server show all messages.
+/// The message that makes every server print all messages.
 pub const PRINT: &[u8] = b"print";
 
-/// Memory in bytes that a message takes in addition to its text.
+/// Memory overhead of one message in addition to its text, in bytes.
 pub const MESSAGE_BYTES: u64 = 4;
 
-/// The text log and the map as a state machine.
+/// The state machine that contains the key-value store and the message log.
 ///
-/// The leader first checks a command against its own [`Limits`] (`admission.rs`). Once the command is committed,
-/// every member applies it. The fields from `messages` to `staged` are replicated, and saved in snapshots.
+/// The leader checks each command against its own [`Limits`] before appending it to the Raft log
+/// (`admission.rs`). Once the command is committed, every member applies it. The fields from
+/// `messages` to `staged` are replicated state and are saved in snapshots.
 #[derive(Debug, Default)]
 pub struct Store {
     limits: Limits,
     storage: Arc<Storage>,
-    /// The text log.
+    /// The message log.
     messages: Messages,
-    /// The files that have the older messages. Members differ in them.
+    /// The files that contain the older messages. Each member splits the messages into files
+    /// differently.
     message_files: MessageFiles,
-    /// Keys with their history, and leases.
+    /// The key-value store: keys, their history, and leases.
     map: MvccMap,
-    /// `NOSPACE` alarms. While there is one, the leader admits no command that grows the map.
+    /// `NOSPACE` alarms. While any is set, the leader rejects commands that would grow the
+    /// key-value store.
     alarms: Alarms,
-    /// `CORRUPT` alarms. While there is one, no key changes.
+    /// `CORRUPT` alarms, which this project calls fences. While any is set, no key can change.
     fences: Alarms,
-    /// `None` if the store never was a standby.
+    /// Replication state if this cluster is or was a standby (an asynchronous copy of another
+    /// cluster). `None` if it has never been a standby.
     standby: Option<Standby>,
-    /// Records that a standby has received, but not yet added to the map.
+    /// Records that a standby has received but not yet added to the key-value store.
     staged: Spool,
-    /// Index and cluster time of the last command.
+    /// Log index of the last applied command.
     index: Index,
+    /// Cluster time of the last applied command.
     time_ms: u64,
-    /// Bytes that the last command to grow the map wanted to add, if this member refused it; else 0.
+    /// If this member rejected the last command that would have grown the key-value store, the
+    /// number of bytes that the command needed. Otherwise 0.
     refused_bytes: AtomicU64,
-    /// Bytes of the largest command that waits for a compaction to make room.
+    /// Size in bytes of the largest command that is waiting for a history compaction to free space.
     awaited_bytes: AtomicU64,
-    /// Cluster times of some revisions, for compaction by age.
+    /// The cluster times of a sample of revisions, which are used to compact the history by age.
     revision_times: RevisionTimes,
 }
 
-/// Size limits of a store. Members may differ in them: those of the leader decide which commands
-/// are admitted, and when the history is compacted.
+/// Size limits of a store.
+///
+/// Members may have different limits. The leader's limits determine which commands are admitted and
+/// when the history is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum bytes of all messages together, with [`MESSAGE_BYTES`] for each.
+    /// Maximum total size of the message log in bytes, including [`MESSAGE_BYTES`] per message.
     pub text_bytes_max: u64,
-    /// Maximum bytes of the map's records, including its history and leases. See also [`Storage::set_quota`].
+    /// Maximum size of the key-value store in bytes, including its history and leases.
+    /// [`Storage::set_quota`] overrides this limit.
     pub map_bytes_max: u64,
-    /// Maximum bytes of the line that `print` shows. Of a longer one it shows the beginning and the
-    /// end.
+    /// Maximum length in bytes of the line that `print` prints. A longer line is shortened to its
+    /// first and last messages.
     pub print_bytes_max: u64,
-    /// Maximum bytes of the text log, the leases and the leases' keys together, if the memory of the process is known.
+    /// Maximum total size in bytes of the data that must stay in memory: the message log, the
+    /// leases, and the keys attached to leases. `None` if the memory available to the process is
+    /// unknown.
     pub memory_bytes_max: Option<u64>,
-    /// History that is kept.
+    /// How much history to keep.
     pub history: Retention,
-    /// The member has a source to follow. As the leader, it makes an empty store a [standby].
+    /// Whether this member is configured to replicate from another cluster (the source). If so, the
+    /// member turns an empty store into a [standby] when it is the leader.
     pub has_source: bool,
 }
 
@@ -173,24 +191,25 @@ impl Store {
         Self { limits, ..Self::default() }
     }
 
-    /// Returns this empty store with other sizes for its memory and its files, and a cache that it may share.
+    /// Sets the memory and file sizes of this store, and its cache, which other stores may share.
+    /// The store must still be empty.
     #[must_use]
     pub fn with_storage(self, storage: &Arc<Storage>) -> Self {
         Self { storage: Arc::clone(storage), ..self }
     }
 
-    /// Replaces the limits from now on.
+    /// Replaces the limits. The new limits apply to later commands.
     pub const fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// Returns the messages of the text log.
+    /// Returns the message log.
     #[must_use]
     pub const fn messages(&self) -> &Messages {
         &self.messages
     }
 
-    /// Returns the newest revision of the map.
+    /// Returns the current revision of the key-value store.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.map.revision
@@ -202,48 +221,57 @@ impl Store {
         self.map.key_count()
     }
 
-    /// Returns `true` if the map keeps all its records in memory, until they are compacted.
+    /// Returns `true` if the key-value store keeps all records in memory until they are compacted.
     #[must_use]
     pub const fn is_in_memory(&self) -> bool {
         self.map.is_in_memory()
     }
 
-    /// Returns the present state of the map. Its records are shared, not copied.
+    /// Returns a view of the current state of the key-value store. Records are shared, not copied.
     #[must_use]
     pub fn map_view(&self) -> MapView {
         self.map.view()
     }
 
-    /// Returns a view for reads at the newest revision only.
+    /// Returns a view that can read only the current revision.
     #[must_use]
     pub fn newest_view(&self) -> ReadView {
         self.read_view(self.revision())
     }
 
-    /// Returns a view for reads at the newest revision, and at older ones from `oldest_wanted` on.
+    /// Returns a view that can read all revisions from `oldest_wanted` to the current revision.
     #[must_use]
     pub fn read_view(&self, oldest_wanted: u64) -> ReadView {
         self.map.read_view(oldest_wanted)
     }
 
-    /// Returns the cluster time of the last command in milliseconds; 0 if there was none since the start.
+    /// Returns the cluster time of the last applied command in milliseconds, or 0 if no command has
+    /// been applied since startup.
+    ///
+    /// Cluster time is the clock that leaders record in log entries, so all members see the same
+    /// time at the same entry.
     #[must_use]
     pub const fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// Returns the revision after which the history has all changes.
+    /// Returns the revision up to which the history has been compacted. All later changes are
+    /// available.
     #[must_use]
     pub const fn oldest_revision(&self) -> u64 {
         self.map.oldest
     }
 
-    /// Returns the changes of some keys after a revision, and the revision up to which they are complete.
-    /// There are only whole revisions, as many as fit into `bytes_max`, and at least one. One call searches a few
-    /// thousand revisions. It may wait for the disk; a server reads from a [view](Self::changes_view) instead.
+    /// Returns the changes to `keys` after the revision `after`, and the revision up to which that
+    /// list is complete.
+    ///
+    /// A revision is never split. The result contains as many revisions as fit into `bytes_max`,
+    /// but at least one, and one call scans at most a few thousand revisions. This method may block
+    /// on disk I/O, so a server reads from a [view](Self::changes_view) instead.
     ///
     /// # Errors
-    /// [`Refusal::Compacted`] if the history begins later, and this member does not [hold](Self::hold_changes) them.
+    /// Returns [`Refusal::Compacted`] if the changes have been compacted and this member does not
+    /// [hold](Self::hold_changes) them.
     pub fn changes(
         &self,
         keys: &Keys,
@@ -253,7 +281,7 @@ impl Store {
         Ok(self.changes_view(after)?.changes(keys, after, bytes_max, true, ReadMode::Blocking)?)
     }
 
-    /// Returns a view for the [changes](ReadView::changes) after a revision.
+    /// Returns a view for reading the [changes](ReadView::changes) after the revision `after`.
     ///
     /// # Errors
     /// The same as for [`Self::changes`].
@@ -261,18 +289,21 @@ impl Store {
         self.map.changes_view(after)
     }
 
-    /// Keeps the changes after a revision for [`Self::changes`], even if they are compacted. A member may apply
-    /// a change and its compaction at once, and its watchers must not miss it.
+    /// Keeps the changes after the revision `after` available to [`Self::changes`], even once they
+    /// are compacted.
+    ///
+    /// A member may apply a change and the compaction that removes it in the same batch. Without
+    /// this hold, the member's watchers would miss the change.
     pub fn hold_changes(&self, after: u64) {
         self.map.held_after.fetch_min(after, Ordering::Relaxed);
     }
 
-    /// Stops holding the changes up to a revision.
+    /// Releases the held changes up to and including the revision `through`.
     pub fn release_changes(&self, through: u64) {
         self.map.held_after.fetch_max(through, Ordering::Relaxed);
     }
 
-    /// Returns a lease.
+    /// Returns the lease with this ID, if it exists.
     #[must_use]
     pub fn lease(&self, id: u64) -> Option<&Lease> {
         self.map.leases.get(id)
@@ -284,30 +315,32 @@ impl Store {
         self.map.leases.iter().len()
     }
 
-    /// Returns the ids of all leases.
+    /// Returns the IDs of all leases.
     #[must_use]
     pub fn lease_ids(&self) -> Vec<u64> {
         self.map.leases.iter().map(|(id, _)| id).collect()
     }
 
-    /// Returns the members for which a client has set an alarm.
+    /// Returns the IDs of the members for which a client has set a `NOSPACE` alarm.
     pub fn alarms(&self) -> impl Iterator<Item = u64> {
         self.alarms.0.iter().copied()
     }
 
-    /// Returns the ids of the [fences](Command::SetFence).
+    /// Returns the IDs of the [fences](Command::SetFence) that are set.
     pub fn fences(&self) -> impl Iterator<Item = u64> {
         self.fences.0.iter().copied()
     }
 
-    /// Answers a query. It may wait for the disk.
+    /// Runs a query. This may block on disk I/O.
     #[must_use]
     pub fn ask(&self, query: &Query) -> Answer {
         self.begin_answer(query.clone()).finish()
     }
 
+    /// Starts a query. Work that needs the disk is returned to the caller, which can run it on
+    /// another thread.
     fn begin_answer(&self, query: Query) -> Answering<Answer> {
-        Answering::Done(match query {
+        let answer = match query {
             Query::Range(range) => return self.map.range(range),
             Query::Events { keys, after, skip } => return self.map.events(keys, after, skip),
             Query::Count => Answer::Count(self.messages.count()),
@@ -315,22 +348,27 @@ impl Store {
             Query::Leases => Answer::Leases(
                 self.map.leases.iter().map(|(id, it)| LeaseTtl { id, ttl_ms: it.ttl_ms }).collect(),
             ),
-        })
+        };
+        Answering::Done(answer)
     }
 
-    /// Returns the reason why neither clients nor the time may change keys, leases or the history.
+    /// Returns why the store is read-only, or `None` if it is writable.
+    ///
+    /// In a read-only store, clients cannot change keys, leases or the history, and leases do not
+    /// expire.
     fn write_refusal(&self) -> Option<Refusal> {
         let fenced = (!self.fences.0.is_empty()).then_some(Refusal::Fenced);
         self.is_following().then_some(Refusal::Standby).or(fenced)
     }
 
-    /// Refuses a command that a standby or a fenced store does not apply.
+    /// Returns the command if it may be applied, or the reason why a standby or a fenced store
+    /// rejects it.
     fn check_writable(&self, command: Command) -> Result<Command, Refusal> {
         match (self.write_refusal(), &command) {
             (None, _) | (_, Command::Message(_) | Command::Standby(_)) => Ok(command),
             (_, Command::SetAlarm { .. } | Command::SetFence { .. }) => Ok(command),
-            // As in etcd, a fenced store still renews leases. An empty renewal only updates the cluster time, so
-            // a standby accepts it, too.
+            // As in etcd, a fenced store still renews leases. A standby also accepts a renewal of
+            // no leases, because that only updates the cluster time.
             (Some(why), Command::RenewLeases(ids)) if why == Refusal::Fenced || ids.is_empty() => {
                 Ok(command)
             }
@@ -338,7 +376,8 @@ impl Store {
         }
     }
 
-    /// Returns the revision up to which the history should be compacted, unless it is already.
+    /// Returns the revision up to which the retention policy wants the history compacted, or `None`
+    /// if no compaction is due.
     fn due_compaction(&self, time_ms: u64) -> Option<u64> {
         let bytes_max = self.history_bytes_max();
         let oldest = self.limits.history.oldest_revision_to_keep(
@@ -350,12 +389,14 @@ impl Store {
         (oldest > self.map.oldest).then_some(oldest)
     }
 
+    /// Compacts the history up to a revision, and clears the pending request for a compaction.
     fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         *self.awaited_bytes.get_mut() = 0;
         self.map.compact(revision)
     }
 
-    /// Returns a snapshot that contains all messages and the whole map.
+    /// Returns a self-contained snapshot, which includes all messages and the whole key-value
+    /// store.
     fn capture(&self) -> StoreSnapshot {
         StoreSnapshot {
             messages: self.messages.clone(),
@@ -369,12 +410,13 @@ impl Store {
         }
     }
 
+    /// Records the current revision at this cluster time, for compaction by age.
     fn record_time(&mut self, time_ms: u64) {
         self.revision_times.record(self.limits.history, time_ms, self.map.revision);
     }
 
-    /// Appends a message to the text log. The response to `count` is the number as decimal text;
-    /// any other response is empty.
+    /// Appends a message to the message log. The response to `count` is the number of messages in
+    /// decimal. The response to any other message is empty.
     fn append_message(&mut self, message: &Bytes, output: &mut Output) -> Bytes {
         self.messages.push(message);
         if message == COUNT {
@@ -396,16 +438,16 @@ impl StateMachine for Store {
     type Command = Bytes;
     type Response = Bytes;
 
-    /// Applies a command. The response to a transaction, and to an invalid command, is an
-    /// [`Answer`].
+    /// Applies a command. The response is an encoded [`Answer`], unless the command is a message.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] for a command in an unknown format; any error of the files.
+    /// Returns [`io::ErrorKind::Unsupported`] if the command has an unknown format, and any I/O
+    /// error from the store's files.
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         self.index = entry.id.index;
         self.time_ms = entry.time_ms;
 
-        // Most commands are single puts, which are read in place.
+        // Fast path: most commands are a single put, which is parsed without copying.
         if let Some((key, value)) = parse_single_put(&entry.command)
             && self.write_refusal().is_none()
         {
@@ -417,7 +459,7 @@ impl StateMachine for Store {
 
         let command =
             Command::decode(&entry.command).and_then(|command| self.check_writable(command));
-        if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(ends_refusal) {
+        if *self.refused_bytes.get_mut() > 0 && command.as_ref().is_ok_and(clears_refused_bytes) {
             *self.refused_bytes.get_mut() = 0;
         }
 
@@ -443,7 +485,8 @@ impl StateMachine for Store {
                 Answer::Changed { revision: self.revision() }
             }
             Ok(Command::Standby(step)) => self.apply_step(step, entry.time_ms, entry.date_ms)?,
-            // A newer version has sent this command, and may have changed its state.
+            // A newer version sent this command, and members that run that version may have applied
+            // it. Skipping the command would make this member's state diverge.
             Err(refusal @ Refusal::UnknownFormat { .. }) => {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, refusal.to_string()));
             }
@@ -453,11 +496,13 @@ impl StateMachine for Store {
         Ok(answer.encode())
     }
 
+    /// Returns the cluster time at which the next lease expires. Leases do not expire while the
+    /// store is read-only.
     fn next_wake(&self) -> Option<u64> {
         self.map.leases.next_end().filter(|_| self.write_refusal().is_none())
     }
 
-    /// Deletes the keys of leases that have ended.
+    /// Removes the expired leases and deletes their keys.
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
         self.map.end_leases(entry.time_ms)?;
         self.record_time(entry.time_ms);
@@ -468,7 +513,11 @@ impl StateMachine for Store {
         self.map.revision
     }
 
-    /// A restored standby remains one, with the revisions of its source. But it no longer knows if that is fenced.
+    /// Prepares a store that was restored from a backup: removes all fences and jumps to a much
+    /// higher revision.
+    ///
+    /// A restored standby remains a standby and keeps its source's revisions. It aborts any cutover
+    /// in progress, because it no longer knows whether the source is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
         self.fences = Alarms::default();
         if !self.is_following() {
@@ -554,22 +603,25 @@ impl Queries for Store {
         }
     }
 
-    /// Returns the number of changes of the text log and the map.
+    /// Returns the total number of revisions and messages.
     fn version(&self, _: Index) -> u64 {
-        // A new import may take the revision back, but the version must not fall.
+        // A reimport on a standby may lower the revision, but the version must never decrease. So
+        // the revisions of replaced copies are counted too.
         (self.map.revision + self.messages.count()).saturating_add(self.replaced_revisions())
     }
 
-    /// Returns `true` if the answer to the query may have changed. A query for the events of some
-    /// keys is not woken by changes of other keys, nor by messages.
+    /// Returns `true` if the response to `query` may have changed since the version `since`.
+    ///
+    /// A waiting query for the events of some keys is not woken by messages or by changes to other
+    /// keys.
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         let version = self.version(Index(0));
         if version <= since {
             return false;
         }
         match Query::decode(query) {
-            // Each step of the version is a revision or a message, so at most this many were
-            // revisions.
+            // Each revision and each message increments the version, so at most `version - since`
+            // revisions are new.
             Ok(Query::Events { keys, after, skip: 0 }) => {
                 let oldest = self.map.revision.saturating_sub(version - since);
                 self.map.has_events(&keys, after, oldest)
@@ -580,13 +632,15 @@ impl Queries for Store {
 }
 
 impl Maintenance for Store {
-    /// Returns the compaction that is due, or the beginning of a standby.
+    /// Returns the command that the leader should propose on its own: the step that turns an empty
+    /// store into a standby, or a history compaction that is due.
     fn leader_proposal(&self, time_ms: u64) -> Option<Bytes> {
         if self.is_new_standby() {
             return Some(Step::Begin.encode());
         }
-        // The history may be needed to go back to the last good revision.
-        if self.is_following() && self.standby().is_some_and(|it| it.has_diverged) {
+        // A standby that has diverged from its source keeps its history, because an operator may
+        // need it to return to the last good revision.
+        if self.is_following() && self.standby().is_some_and(|standby| standby.has_diverged) {
             return None;
         }
         let command = match self.write_refusal() {
@@ -594,7 +648,7 @@ impl Maintenance for Store {
             Some(Refusal::Standby) => {
                 Command::Standby(Step::Compact(self.due_compaction(time_ms)?))
             }
-            // A fenced store would refuse it.
+            // A fenced store would reject the compaction.
             Some(_) => return None,
         };
         Some(command.encode())

@@ -1,12 +1,27 @@
-//! The older messages in state files, so that a checkpoint does not write them again.
+//! Stores the older part of the message log in immutable files, so that each checkpoint does not
+//! have to write all messages again.
 //!
-//! All messages stay in memory, and there may be gigabytes of them. Checkpoints come whenever a memtable is full, so they must
-//! be cheap. A checkpoint therefore contains only the newest messages, and lists files that have the others. When the newest
-//! messages reach a quarter of a memtable, by default 8 MiB, the next checkpoint moves them into a new file.
+//! A checkpoint is a snapshot that lists immutable files instead of containing their data. One is
+//! taken whenever a memtable fills up, so checkpoints must be cheap. However, the message log can
+//! grow to gigabytes, all of which stay in memory. A checkpoint therefore contains only the newest
+//! messages, and lists the files that contain the rest. Once the newest messages exceed a quarter
+//! of the memtable size (which comes to 8 MiB by default), the next checkpoint moves them into a
+//! new file.
 //!
-//! A file has messages without gaps, each preceded by its length, u32. Its label is the position of its first message in the
-//! log, u64. Members cut their files at different positions. Each file has a [`Span`], so that a member that catches up, and
-//! the continuous backup, can keep their own files and fetch only the messages that they lack.
+//! ```text
+//! checkpoint   listed files              messages in the checkpoint itself
+//! 1            none                      0..500
+//! 2            0..9000                   none: they had exceeded 8 MiB
+//! 3            0..9000                   9000..9400
+//! 4            0..9000, 9000..18500      none
+//! ```
+//!
+//! A file contains consecutive messages, each prefixed with its length as a `u32`. The file's label
+//! in the checkpoint is the position of its first message in the message log, as a `u64`.
+//!
+//! Each member splits the messages into files at different positions. A file's [`Span`] states
+//! which messages it covers. This allows a lagging member, or the continuous backup, to keep its
+//! own files and fetch only the missing messages.
 
 use std::io::{self, BufReader};
 use std::ops::Range;
@@ -19,13 +34,14 @@ use crate::StorageOptions;
 use crate::messages::Messages;
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 
-/// The [sequence](Span::sequence) of the messages. Those of the map are log indexes, and so are lower.
+/// The [sequence number](Span::sequence) that identifies message files. The key-value store uses
+/// log indexes as its sequence numbers, so its files sort before the message files.
 const SEQUENCE: u64 = u64::MAX;
 
-/// Bytes that are read or written at once.
+/// Size of the read and write buffers in bytes.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// The files that have the first [`Self::count`] messages. A clone shares them.
+/// The files that contain the first [`Self::count`] messages. Clones share the files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageFiles {
     files: Vec<Arc<MessageFile>>,
@@ -35,12 +51,14 @@ pub(crate) struct MessageFiles {
 
 #[derive(Debug)]
 struct MessageFile {
+    /// Positions in the message log of the messages that this file covers.
     positions: Range<u64>,
-    /// Empty until a checkpoint has written the file. If the disk has no room, the next checkpoint tries again.
+    /// Empty until a checkpoint has written the file. If the disk is full, the next checkpoint
+    /// tries again.
     written: OnceLock<ListedFile>,
 }
 
-/// Returns `true` if a file in the list of a checkpoint has messages.
+/// Returns `true` if a file that a checkpoint lists is a message file.
 #[must_use]
 pub fn has_messages(listed: &ListedFile) -> bool {
     listed.span.is_some_and(|span| span.sequence == SEQUENCE)
@@ -58,14 +76,16 @@ impl MessageFiles {
         self.files.last().map_or(0, |last| last.positions.end)
     }
 
-    /// Returns `true` if a file is known to be corrupt, so that a checkpoint should replace it.
+    /// Returns `true` if a file is known to be corrupt. The next checkpoint replaces such a file.
     pub(crate) fn has_corrupt_file(&self) -> bool {
         self.files.iter().any(|file| file.is_corrupt())
     }
 
-    /// Assigns the newest messages to a new file, if there are enough of them. It does no I/O.
+    /// Plans the files for the next checkpoint, without doing any I/O. The newest messages are
+    /// assigned to a new file if they are large enough.
     pub(crate) fn plan(&mut self, messages: &Messages, options: &StorageOptions) {
-        // The messages of a corrupt file are still intact in memory, but the next start would fail on the file.
+        // The messages of a corrupt file are still intact in memory. Rewrite the file, because the
+        // next startup would fail to read it.
         for file in &mut self.files {
             if file.is_corrupt() {
                 let positions = file.positions.clone();
@@ -80,7 +100,7 @@ impl MessageFiles {
         }
     }
 
-    /// Writes the files that are only planned, and returns the list of all.
+    /// Writes the planned files that do not exist yet, and returns the list of all message files.
     pub(crate) fn write(
         &self,
         messages: &Messages,
@@ -114,13 +134,14 @@ impl MessageFiles {
     }
 }
 
+/// Writes the messages at `positions` to a new file.
 fn write_file(
     messages: &Messages,
     positions: Range<u64>,
     dir: &StateFiles,
 ) -> io::Result<ListedFile> {
     let Range { start, end } = positions;
-    assert!(start < end && end <= messages.count(), "a file is planned for messages that exist");
+    assert!(start < end && end <= messages.count(), "a file must cover existing messages");
     let mut writer = dir.create(Writing::Background)?;
     let mut buffer = Vec::new();
     for message in messages.iter_from(start).take((end - start) as usize) {
@@ -138,14 +159,17 @@ fn write_file(
     })
 }
 
-/// Appends the messages within the span of a file. The file may have more, if its span was cut to fit another member's list.
+/// Appends the messages in a file's span to `messages`.
+///
+/// The file may contain messages outside its span. This happens when a member reuses its own file
+/// for a snapshot from another member, and narrows the span to fit.
 fn read_file(listed: &ListedFile, messages: &mut Messages) -> io::Result<()> {
     let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
         return Err(damage_error("the label of a message file is malformed"));
     };
     let first = u64::from_le_bytes(label);
     if span.start != messages.count().into() || first > messages.count() {
-        return Err(damage_error("the message files do not continue each other"));
+        return Err(damage_error("the message files have a gap or overlap"));
     }
 
     let mut input = BufReader::with_capacity(BUFFER_BYTES, listed.file.reader());
@@ -161,6 +185,7 @@ fn read_file(listed: &ListedFile, messages: &mut Messages) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
-    // The checksum is compared at the end of the file.
-    io::copy(&mut input, &mut io::sink()).map(drop)
+    // Read the rest of the file, because the reader verifies the checksum only at the end.
+    io::copy(&mut input, &mut io::sink())?;
+    Ok(())
 }

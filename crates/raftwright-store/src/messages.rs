@@ -1,9 +1,11 @@
-//! The message log: all messages in order, shared with views and snapshots.
+//! The in-memory message log. Views and snapshots share its messages instead of copying them.
 //!
-//! Short messages are packed into chunks of about 64 KiB; a long one is a chunk of its own. Full
-//! chunks never change, so a [`View`] shares them. A view also shares the chunk that is being
-//! filled: the next push copies that one chunk if a view still holds it, and nothing else. Besides
-//! its text, a message takes 4 bytes for the position of its end.
+//! Short messages are packed into chunks of about 64 KiB, and each long message is a chunk of its
+//! own. Full chunks are immutable, so a [`View`] can share them. A view also shares the chunk that
+//! is currently being filled. That chunk is copy-on-write: if a view still refers to it, the next
+//! push copies this one chunk.
+//!
+//! In addition to its text, each message uses 4 bytes to store its end offset.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -13,31 +15,35 @@ use raftwright_server::Render;
 
 use crate::MESSAGE_BYTES;
 
-/// A chunk with this many bytes of text, or this many messages, is full. A message with at least
-/// this many bytes gets a chunk of its own.
+/// A chunk is full when it contains this many bytes of text. A message of at least this size gets a
+/// chunk of its own.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
+/// A chunk is also full when it contains this many messages.
 const CHUNK_MESSAGES_MAX: usize = 8 * 1024;
 
-/// A message of at least this length shares the buffer that it arrived in. A shorter one is copied,
-/// because that buffer may be much larger.
+/// A message of at least this size keeps a reference to the buffer in which it arrived. A shorter
+/// message is copied, because a reference could keep a much larger buffer alive.
 const SHARED_BYTES_MIN: usize = 256 * 1024;
 
 /// The message log: an append-only list of messages.
 #[derive(Clone, Debug, Default)]
 pub struct Messages {
+    /// The immutable chunks, oldest first.
     full: Arc<Vec<MessageChunk>>,
+    /// The chunk to which short messages are appended.
     filling: Arc<PackedMessages>,
     count: u64,
     bytes: u64,
 }
 
-/// Messages at one point of the log.
+/// An immutable view of the message log at one point in time.
 ///
-/// Rendered as `Logs [first second third]`: one space between the messages, line feed and carriage
-/// return as `\n` and `\r` so that it stays one line, all other bytes as they are. Backslashes are
-/// left alone, because a message without line ends must look exactly as it was sent.
+/// A view renders as `Logs [first second third]`, with one space between messages. Line feeds and
+/// carriage returns are escaped as `\n` and `\r` to keep the output on one line. All other bytes,
+/// including backslashes, are written unchanged, because a message without line breaks must appear
+/// exactly as it was sent.
 ///
-/// If that is longer than wanted, the messages in the middle are only counted:
+/// If the line would exceed the size limit, the messages in the middle are replaced by their count:
 /// `Logs [first second ... 1000 more ... last]`.
 #[derive(Clone, Debug)]
 pub struct View {
@@ -52,11 +58,11 @@ enum MessageChunk {
     Long(Bytes),
 }
 
-/// Short messages one after the other in one buffer.
+/// Short messages, concatenated in one buffer.
 #[derive(Clone, Debug, Default)]
 struct PackedMessages {
     text: Vec<u8>,
-    /// End of each message in `text`.
+    /// End offset of each message in `text`.
     ends: Vec<u32>,
 }
 
@@ -79,7 +85,7 @@ impl Messages {
         }
     }
 
-    /// Adds the messages collected so far to the full chunks, and begins an empty chunk.
+    /// Moves the chunk that is being filled to the full chunks, and starts an empty chunk.
     fn close_chunk(&mut self) {
         let mut filled = std::mem::take(&mut self.filling);
         if !filled.ends.is_empty() {
@@ -96,25 +102,26 @@ impl Messages {
         self.count
     }
 
-    /// Returns the bytes of all messages together.
+    /// Returns the total size of all messages in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns a view of the present messages, which later pushes do not change. Copies no message.
-    /// The view shows at most about `bytes_max` bytes of them.
+    /// Returns a view of the current messages, without copying any. Later pushes do not affect the
+    /// view. The view renders at most about `bytes_max` bytes.
     #[must_use]
     pub fn view(&self, bytes_max: u64) -> View {
         View { messages: self.clone(), bytes_max }
     }
 
-    /// Returns all messages, first to last.
+    /// Iterates over all messages, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.iter_from(0)
     }
 
-    /// Returns all messages but the first `skip`. Full chunks are skipped as a whole.
+    /// Iterates over all messages except the first `skip`. Whole chunks are skipped without
+    /// visiting their messages.
     pub(crate) fn iter_from(&self, mut skip: u64) -> impl Iterator<Item = &[u8]> {
         let mut full = self.full.as_slice();
         while let [first, rest @ ..] = full
@@ -127,7 +134,8 @@ impl Messages {
         rest.skip(usize::try_from(skip).unwrap_or(usize::MAX))
     }
 
-    /// Returns the bytes that the messages take in memory, and also in a file.
+    /// Returns the size of the messages including their overhead, which is the same in memory and
+    /// in a file.
     pub(crate) const fn stored_bytes(&self) -> u64 {
         self.bytes + self.count * MESSAGE_BYTES
     }
@@ -151,8 +159,8 @@ impl MessageChunk {
 }
 
 impl PackedMessages {
-    /// Appends a message. Text and message must be shorter than `CHUNK_BYTES_MAX`, so that ends fit
-    /// in a `u32`.
+    /// Appends a message. Both `text` and the message must be shorter than `CHUNK_BYTES_MAX`, so
+    /// that the end offset fits in a `u32`.
     fn push(&mut self, message: &[u8]) {
         self.text.extend_from_slice(message);
         self.ends.push(self.text.len() as u32);
@@ -177,24 +185,26 @@ impl Render for View {
 }
 
 impl View {
-    /// Writes as many of the first and of the last messages as fit into one half of the limit each.
+    /// Writes the first and the last messages, using up to half of the size limit for each group.
     fn render_ends(&self, to: &mut dyn Write) -> io::Result<()> {
         let count = self.messages.count();
         let room = self.bytes_max / 2;
-        let first = count_fitting(self.messages.iter(), room);
-        // Each message takes at least one byte, so no more than `room` messages can fit.
-        let last: Vec<&[u8]> = self.messages.iter_from(count.saturating_sub(room)).collect();
-        let last = &last[last.len() - count_fitting(last.iter().rev().copied(), room)..];
-        let left_out = count - (first + last.len()) as u64;
-        write_joined(self.messages.iter().take(first), to)?;
-        let before = if first > 0 { " " } else { "" };
+        let first_count = count_fitting(self.messages.iter(), room);
+        // Each message uses at least one byte, so at most `room` messages can fit.
+        let tail: Vec<&[u8]> = self.messages.iter_from(count.saturating_sub(room)).collect();
+        let last_count = count_fitting(tail.iter().rev().copied(), room);
+        let last = &tail[tail.len() - last_count..];
+        let left_out = count - (first_count + last_count) as u64;
+
+        write_joined(self.messages.iter().take(first_count), to)?;
+        let before = if first_count > 0 { " " } else { "" };
         let after = if last.is_empty() { "" } else { " " };
         write!(to, "{before}... {left_out} more ...{after}")?;
         write_joined(last.iter().copied(), to)
     }
 }
 
-/// Returns the number of leading messages that fit into `room` bytes together, each with a space.
+/// Returns how many of the leading messages fit into `room` bytes, counting one space per message.
 fn count_fitting<'a>(messages: impl Iterator<Item = &'a [u8]>, mut room: u64) -> usize {
     let mut count = 0;
     for message in messages {
@@ -205,7 +215,7 @@ fn count_fitting<'a>(messages: impl Iterator<Item = &'a [u8]>, mut room: u64) ->
     count
 }
 
-/// Writes messages with one space between them.
+/// Writes messages separated by spaces.
 fn write_joined<'a>(
     messages: impl Iterator<Item = &'a [u8]>,
     to: &mut dyn Write,
@@ -219,7 +229,7 @@ fn write_joined<'a>(
     Ok(())
 }
 
-/// Writes a message with its line ends replaced by `\n` and `\r`.
+/// Writes a message with its line breaks escaped as `\n` and `\r`.
 fn write_on_one_line(message: &[u8], to: &mut dyn Write) -> io::Result<()> {
     let mut rest = message;
     while let Some(at) = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')) {

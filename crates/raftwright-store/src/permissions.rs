@@ -1,4 +1,4 @@
-//! Permissions that commands and queries need.
+//! Authorization: checks whether a user's permissions allow a command or a query.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +9,23 @@ use crate::command::answer::Query;
 use crate::command::txn::{Keys, Op, Txn};
 use crate::{COUNT, PRINT, Store};
 
-/// Returns `true` if a user with these permissions may apply the command. Of a transaction, both branches
-/// must be allowed, so that an answer never depends on keys that the user may not read.
+/// Returns `true` if a user with these permissions may run the command.
+///
+/// Both branches of a transaction must be allowed, so that the response never depends on keys that
+/// the user may not read.
 pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
     match command {
         Command::Message(text) => {
-            // The answer to `count` and the lines of both say what the log contains.
+            // `count` and `print` reveal the contents of the message log, so they also need read
+            // access.
             let reads = text == COUNT || text == PRINT;
             permissions.allow(Access::Write, &Scope::Log)
                 && (!reads || permissions.allow(Access::Read, &Scope::Log))
         }
         Command::Txn(txn) => permits_txn(permissions, txn),
-        // A new lease has no keys. For the others, see `permits_leases`.
+        // A new lease has no keys. Renewals and revocations are checked in `permits_leases`.
         Command::GrantLease { .. } | Command::RenewLeases(_) | Command::RevokeLease(_) => true,
-        // They may delete the history of any key, or stop all puts.
+        // These commands can delete the history of any key, or block all puts.
         Command::Compact(_) | Command::MarkCompacted(_) | Command::SetAlarm { .. } => {
             permissions.allow(Access::Write, &Scope::all_keys())
         }
@@ -30,8 +33,10 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
     }
 }
 
-/// Returns `true` if the user may write all keys of the leases that a command renews, revokes or attaches keys to,
-/// as in etcd. Otherwise one user could keep or end the lock of another.
+/// Returns `true` if the user may write every key of the leases that the command renews, revokes or
+/// attaches keys to.
+///
+/// etcd has the same rule. Without it, one user could extend or release another user's lock.
 pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
     let ids = match command {
         Command::RenewLeases(ids) => ids.iter().copied().collect(),
@@ -43,14 +48,19 @@ pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: 
     keys.all(|key| permissions.allow(Access::Write, &Scope::key(key)))
 }
 
-/// Returns the leases that a transaction may attach keys to.
+/// Returns the IDs of the leases to which a transaction may attach keys, in either branch.
 pub(crate) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
-    let leases = |op: &Op| match op {
-        Op::Update { lease: Some(lease), .. } => BTreeSet::from([*lease]),
-        Op::Txn(txn) => leases_of(txn),
-        _ => BTreeSet::new(),
-    };
-    txn.success.iter().chain(&txn.failure).flat_map(leases).collect()
+    let mut ids = BTreeSet::new();
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            Op::Update { lease: Some(id), .. } => {
+                ids.insert(*id);
+            }
+            Op::Txn(nested) => ids.extend(leases_of(nested)),
+            _ => {}
+        }
+    }
+    ids
 }
 
 /// Returns `true` if a user with these permissions may run both branches of a transaction.
@@ -68,7 +78,7 @@ pub fn permits_txn(permissions: &Permissions, txn: &Txn) -> bool {
         })
 }
 
-/// Returns `true` if a user with these permissions may ask the query.
+/// Returns `true` if a user with these permissions may run the query.
 pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
     let scope = match query {
         Query::Range(range) => range.keys.scope(),
@@ -80,7 +90,7 @@ pub(crate) fn permits_query(permissions: &Permissions, query: &Query) -> bool {
 }
 
 impl Keys {
-    /// Returns these keys as the scope of a permission.
+    /// Converts these keys to the scope of a permission.
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self {

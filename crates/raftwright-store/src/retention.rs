@@ -1,5 +1,20 @@
-//! The policy by which a leader compacts the history. Applying a command removes no history by itself, so members
-//! may differ in their policy, and so may versions.
+//! The retention policy, which determines when the leader compacts the key-value store's history,
+//! and up to which revision.
+//!
+//! The leader proposes each compaction as an explicit command, and no other command removes
+//! history. Members and versions can therefore have different policies without diverging.
+//!
+//! # Example
+//!
+//! With [`Retention::DEFAULT`], the store is at revision 250,000, and was at revision 200,000 an
+//! hour ago.
+//!
+//! 1. The last 100,000 revisions must be kept, which allows a compaction up to revision 150,000.
+//! 2. The last hour must be kept, which allows a compaction up to revision 200,000.
+//! 3. Both rules must hold, so the lower revision wins. The leader compacts up to revision 149,999,
+//!    which leaves the changes of revision 150,000 available to watchers.
+//! 4. If the history exceeded its size limit, the leader would compact as far as needed to meet
+//!    that limit, regardless of the first two rules.
 
 use std::collections::VecDeque;
 
@@ -8,23 +23,29 @@ use crate::mvcc::MvccMap;
 /// Number of compactions per retention period.
 const STEPS: u64 = 10;
 
-/// A compaction by size frees a margin below the limit of the history: the limit divided by this number, so 5 %.
+/// A compaction by size shrinks the history to 5% (1/20) below its limit.
 const MARGIN_DIVISOR: u64 = 20;
 
-/// History that the leader keeps: the changes of some time, and the last revisions however old they are. The oldest
-/// ones go earlier if they take too much room.
+/// Specifies how much history the leader keeps.
+///
+/// A change is kept if it is younger than `age_ms`, or if it belongs to the last `revisions`
+/// revisions. If the history exceeds its size limit, the oldest changes are compacted earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// Cluster time for which a change is kept, in milliseconds.
+    /// How long a change is kept, in milliseconds of cluster time (the clock that leaders record in
+    /// log entries).
     pub age_ms: u64,
-    /// Number of revisions before the newest one that can be read.
+    /// Number of revisions before the current revision that remain readable, regardless of their
+    /// age.
     pub revisions: u64,
-    /// Largest share of the history in the room that the present keys leave, in percent.
+    /// Size limit of the history, as a percentage of the quota that the current keys leave free.
     pub room_percent: u8,
 }
 
-/// Cluster times at which the map had some revisions, the oldest first. They are in no snapshot: after a start, all
-/// revisions in the snapshot count as new.
+/// A sample of revisions with the cluster time of each, oldest first.
+///
+/// The sample is not saved in snapshots. After a restart, all revisions in the snapshot are treated
+/// as new.
 #[derive(Debug, Default)]
 pub(crate) struct RevisionTimes(VecDeque<RevisionTime>);
 
@@ -35,31 +56,33 @@ struct RevisionTime {
 }
 
 impl Retention {
-    /// Keeps an hour, and 100,000 revisions.
+    /// Keeps at least one hour and at least 100,000 revisions.
     pub const DEFAULT: Self = Self { age_ms: 3_600_000, revisions: 100_000, room_percent: 50 };
 
-    /// Keeps everything until a client compacts it, or the store is nearly full.
+    /// Keeps all history until a client compacts it or the store is nearly full.
     pub const MANUAL: Self = Self::of_age(u64::MAX);
 
-    /// Keeps the changes of this many milliseconds.
+    /// Keeps the changes of the last `age_ms` milliseconds.
     #[must_use]
     pub const fn of_age(age_ms: u64) -> Self {
         Self { age_ms, revisions: 0, room_percent: 90 }
     }
 
-    /// Keeps this many revisions, and ten seconds, so that a client can finish a list under any load.
+    /// Keeps this many revisions. Also keeps the last 10 seconds, so that a client can finish a
+    /// paginated list however high the write rate is.
     #[must_use]
     pub const fn of_revisions(revisions: u64) -> Self {
         Self { revisions, ..Self::of_age(10_000) }
     }
 
-    /// Returns the bytes that the history may take of the room that the present keys leave.
+    /// Returns the size limit of the history in bytes, given the `room` that the current keys leave
+    /// free.
     pub(crate) fn bytes_max(self, room: u64) -> u64 {
         u64::try_from(u128::from(room) * u128::from(self.room_percent) / 100).unwrap_or(room)
     }
 
-    /// Returns the oldest revision to keep at the cluster time `now`. It moves in steps, so that few log entries
-    /// are compactions.
+    /// Returns the revision up to which the history should be compacted at the cluster time `now`.
+    /// The result advances in steps, so that compactions make up only a few of the log entries.
     pub(crate) fn oldest_revision_to_keep(
         self,
         map: &MvccMap,
@@ -74,14 +97,15 @@ impl Retention {
         let by_age = expired.last().map_or(0, |it| it.revision);
 
         let by_size = if map.history_bytes > bytes_max {
-            // The margin keeps the next put from causing another compaction.
+            // Without the margin, the next put would trigger another compaction.
             let target_bytes = bytes_max - bytes_max / MARGIN_DIVISOR;
             map.compaction_to_fit(target_bytes)
         } else {
             0
         };
 
-        // The changes of a revision can be watched only if the one before it is kept.
+        // Subtract 1, because the changes of a revision can be watched only if the preceding
+        // revision is kept.
         by_count.min(by_age).saturating_sub(1).max(by_size)
     }
 
@@ -91,7 +115,8 @@ impl Retention {
 }
 
 impl RevisionTimes {
-    /// Records the revision of the map at a cluster time. Keeps the last one of each step of the policy.
+    /// Records that the store was at `revision` at the cluster time `now`. Only the last sample in
+    /// each tenth of the retention period is kept.
     pub(crate) fn record(&mut self, retention: Retention, now: u64, revision: u64) {
         let step = (retention.age_ms / STEPS).max(1);
         let new = RevisionTime { time_ms: now, revision };
@@ -101,7 +126,8 @@ impl RevisionTimes {
             _ => self.0.push_back(new),
         }
 
-        // The newest expired revision stays: it says how far the history may be compacted.
+        // Keep the newest expired sample, because it determines how far the history may be
+        // compacted.
         while self.0.get(1).is_some_and(|next| retention.has_expired(next.time_ms, now)) {
             self.0.pop_front();
         }

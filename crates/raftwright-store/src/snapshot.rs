@@ -1,12 +1,25 @@
-//! Snapshot of the store. All numbers are little-endian, and a *piece* is a length, u32, followed by that many bytes.
+//! The snapshot format of the store.
+//!
+//! There are two variants. A *full snapshot* is self-contained. A *checkpoint* refers to immutable
+//! files, which contain the records of the key-value store, the older messages, and the older data
+//! that a standby has staged. The checkpoint itself contains only the remaining state, such as
+//! counters and leases.
+//!
+//! All integers are little-endian. A *piece* is a `u32` length followed by that many bytes.
 //!
 //! ```text
-//! format u8 | number of messages in files u64 | number of further messages u64 | those as pieces | the map |
-//! its marked revision u64 | alarms | fences | the standby as a piece | number of staged pieces u64 | those pieces
+//! u8       format: 4 for a full snapshot, 5 for a checkpoint
+//! u64      number of messages in files
+//! u64      number of remaining messages
+//! pieces   the remaining messages
+//! ...      the key-value store (see mvcc/)
+//! u64      the revision recorded by Command::MarkCompacted
+//! ...      NOSPACE alarms (see alarms.rs)
+//! ...      fences, which are CORRUPT alarms
+//! piece    the standby state; empty if the store has never been a standby
+//! u64      number of staged pieces that follow
+//! pieces   the staged data
 //! ```
-//!
-//! A whole snapshot has everything. In a checkpoint, the map has only numbers and leases, because its records are in the listed
-//! files. So are the older messages, and the older staged pieces.
 
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
@@ -24,21 +37,22 @@ use crate::mvcc::{CheckpointFiles, MapView, MvccMap};
 use crate::snapshot_codec::{SnapshotReader, damage_error, write_piece};
 use crate::standby::Standby;
 
-/// First byte of a whole snapshot, and of a checkpoint.
+/// First byte of a full snapshot.
 const FORMAT: u8 = 4;
+/// First byte of a checkpoint.
 const CHECKPOINT_FORMAT: u8 = 5;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// State of text log and map at one point of the log, from which a snapshot is written.
+/// The state of the store at one log index, from which a snapshot is written.
 #[derive(Debug)]
 pub(crate) struct StoreSnapshot {
     pub(crate) messages: Messages,
-    /// Empty if the snapshot contains all messages.
+    /// Empty for a full snapshot.
     pub(crate) message_files: MessageFiles,
     pub(crate) map: MapView,
-    /// `None` if the snapshot contains the whole map.
+    /// The files of the key-value store, or `None` for a full snapshot.
     pub(crate) files: Option<CheckpointFiles>,
     pub(crate) alarms: Alarms,
     pub(crate) fences: Alarms,
@@ -70,7 +84,8 @@ impl Snapshot for StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    /// Writes the snapshot in a format, with the map as `write_map` writes it.
+    /// Writes the snapshot in the given format. `write_map` writes the section for the key-value
+    /// store.
     fn encode(
         &self,
         format: u8,
@@ -95,16 +110,21 @@ impl StoreSnapshot {
             state.encode(&mut standby);
         }
         write_piece(to, &standby)?;
+
         if format == CHECKPOINT_FORMAT {
             to.write_all(&(self.staged.recent().len() as u64).to_le_bytes())?;
-            return self.staged.recent().iter().try_for_each(|piece| write_piece(to, piece));
+            for piece in self.staged.recent() {
+                write_piece(to, piece)?;
+            }
+            return Ok(());
         }
         to.write_all(&self.staged.count().to_le_bytes())?;
         self.staged.visit(|piece| write_piece(to, piece))
     }
 }
 
-/// Reads a snapshot into a store with the default limits.
+/// Reads a full snapshot or a checkpoint into a new store with the default limits. `files` are the
+/// files that a checkpoint lists.
 pub(crate) fn read_snapshot(
     from: &mut dyn Read,
     files: Vec<ListedFile>,
@@ -116,26 +136,29 @@ pub(crate) fn read_snapshot(
     let [format] = from.array()?;
     if format != FORMAT && format != CHECKPOINT_FORMAT {
         let what = format!(
-            "the store's snapshot has format {format}; this version reads {FORMAT} and {CHECKPOINT_FORMAT}"
+            "the store's snapshot has format {format}; this version reads {FORMAT} and \
+             {CHECKPOINT_FORMAT}"
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, what));
     }
     if format == FORMAT && !files.is_empty() {
-        return Err(damage_error("it has the whole map, and files too"));
+        return Err(damage_error("a full snapshot must not list any files"));
     }
 
-    let (of_messages, files) = files.into_iter().partition(has_messages);
-    let (message_files, mut messages) = MessageFiles::read(of_messages)?;
-    if from.u64()? != messages.count() {
-        return Err(damage_error("its files have another number of messages than it states"));
+    let (files_with_messages, other_files) = files.into_iter().partition(has_messages);
+    let (message_files, mut messages) = MessageFiles::read(files_with_messages)?;
+    let expected = from.u64()?;
+    if expected != messages.count() {
+        let what = format!("expected {expected} messages in files, but found {}", messages.count());
+        return Err(damage_error(&what));
     }
     for _ in 0..from.u64()? {
         messages.push(&Bytes::copy_from_slice(from.piece()?));
     }
 
-    let (mut staged, files) = Spool::open(files, storage)?;
+    let (mut staged, map_files) = Spool::open(other_files, storage)?;
     let mut map = match format {
-        CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, files, storage)?,
+        CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,
     };
     map.marked_compacted = from.u64()?;
@@ -163,7 +186,7 @@ fn read_standby(bytes: &[u8]) -> io::Result<Option<Standby>> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let malformed = |_| damage_error("the state of the standby is malformed");
+    let malformed = |_| damage_error("the standby state is malformed");
     let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
     let standby = Standby::decode(&mut reader).map_err(malformed)?;
     reader.end().map_err(malformed)?;

@@ -1,20 +1,23 @@
-//! Reads and writes the numbers and byte strings of which a snapshot consists.
+//! Reads and writes the integers and length-prefixed byte strings ("pieces") that make up a
+//! snapshot.
 
 use std::io::{self, Read, Write};
 
-/// Writes a byte string, preceded by its length.
+/// Writes a byte string, prefixed with its length as a little-endian `u32`.
 pub(crate) fn write_piece(to: &mut dyn Write, piece: &[u8]) -> io::Result<()> {
     to.write_all(&(piece.len() as u32).to_le_bytes())?;
     to.write_all(piece)
 }
 
-/// Creates the error for data that is damaged or not a snapshot of the store.
+/// Creates the error for data that is corrupt or is not a snapshot of the store.
 pub(crate) fn damage_error(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the store's snapshot is damaged: {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the store's snapshot is corrupt: {what}"))
 }
 
-/// Reader for a snapshot of the store. It allocates memory for bytes that arrive, not for a claimed
-/// length, and uses one buffer for all byte strings.
+/// Reads a snapshot of the store.
+///
+/// The reader allocates memory only for bytes that it has actually read, so a corrupt length cannot
+/// cause a huge allocation. It reuses one buffer for all byte strings.
 pub(crate) struct SnapshotReader<R> {
     input: R,
     buffer: Vec<u8>,
@@ -35,6 +38,7 @@ impl<R: Read> SnapshotReader<R> {
         self.array().map(u64::from_le_bytes)
     }
 
+    /// Reads a length-prefixed byte string.
     pub(crate) fn piece(&mut self) -> io::Result<&[u8]> {
         let length = u32::from_le_bytes(self.array()?);
         self.buffer.clear();
@@ -45,10 +49,11 @@ impl<R: Read> SnapshotReader<R> {
         Ok(&self.buffer)
     }
 
+    /// Returns an error if any input is left.
     pub(crate) fn end(&mut self) -> io::Result<()> {
         match self.input.read(&mut [0])? {
             0 => Ok(()),
-            _ => Err(damage_error("something follows its end")),
+            _ => Err(damage_error("unexpected data after the end")),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The state of a store, as a member reports it.
+//! Extracts the state of the store from a member's status report.
 //!
-//! The status of a node has one row of [`Usage`] for each limit of its state machine. The names of the rows are a released
-//! format, which only this file knows.
+//! A status report contains one [`Usage`] row for each size limit of the state machine. The row
+//! names are part of a released format and must not change. They are defined only in this file.
 
 use raftwright_server::Usage;
 
@@ -9,26 +9,29 @@ pub(crate) const TEXT_LOG: &str = "text log";
 pub(crate) const MAP: &str = "map";
 pub(crate) const HISTORY: &str = "history";
 pub(crate) const MEMORY: &str = "memory";
-/// Only a standby has this row.
+/// This row is present only on a standby.
 pub(crate) const STAGED: &str = "staged";
-/// Only a fenced store has this row.
+/// This row is present only while the store is fenced (made read-only by a `CORRUPT` alarm).
 pub(crate) const FENCES: &str = "fences";
 
-/// What a member's status says about its store. Unlike a query, a status needs no rights to keys.
+/// The state of a member's store, according to the member's status report. Unlike a query, a status
+/// request needs no permissions on keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreStatus {
-    /// Keys, values, leases and history, and their quota.
+    /// Total size of the keys, values, leases and history, and the quota for that total.
     pub map: Usage,
-    /// Size of the messages in the text log.
+    /// Size of the message log in bytes.
     pub text_log_bytes: u64,
-    /// The store follows a source, and is not promoted yet.
+    /// Whether the store is a standby that replicates from another cluster and has not been
+    /// promoted yet.
     pub is_standby: bool,
-    /// The store refuses writes, because a standby is taking over from it.
+    /// Whether the store rejects writes because a standby is taking over from this cluster.
     pub is_fenced: bool,
 }
 
 impl StoreStatus {
-    /// Decodes the rows of a status. Returns `None` for another state machine, or one that was too busy to report.
+    /// Decodes the usage rows of a status report. Returns `None` if the member runs a different
+    /// state machine, or if the state machine was too busy to report.
     #[must_use]
     pub fn decode(rows: &[Usage]) -> Option<Self> {
         let row = |name| rows.iter().find(|row| row.what == name);

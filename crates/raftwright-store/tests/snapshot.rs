@@ -161,7 +161,7 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
     assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 4 and 5");
     let longer = [&bytes[..], &[0]].concat();
     let error = store.restore(&mut &longer[..]).expect_err("additional bytes").to_string();
-    assert_eq!(error, "the store's snapshot is damaged: something follows its end");
+    assert_eq!(error, "the store's snapshot is corrupt: unexpected data after the end");
     assert!(saved(&store) == before);
 }
 
@@ -183,16 +183,16 @@ fn inconsistent_histories_are_refused() {
         }
     }
     assert_eq!(taken, 4 * (leases + values + mark));
-    let damaged = |what| format!("the store's snapshot is damaged: {what}");
+    let damaged = |what| format!("the store's snapshot is corrupt: {what}");
     for what in [
-        "a change of the map cannot be",
-        "a change of the map is missing",
-        "a record of the map is none",
-        "a revision of the map is missing",
-        "the map's history is not in order",
-        "the map's revisions cannot be",
+        "a change does not follow from its key's previous version",
+        "a change is missing from the history",
+        "invalid key-value record",
+        "a revision is missing: ",
+        "the history is out of order",
+        "invalid revisions: ",
     ] {
-        assert!(why.contains(&damaged(what)), "{what}: {why:#?}");
+        assert!(why.iter().any(|error| error.starts_with(&damaged(what))), "{what}: {why:#?}");
     }
 }
 
@@ -207,16 +207,25 @@ fn commands_without_space_are_refused() {
     };
     assert_eq!(full(&store, message(&[b'm'; 16])), "");
     let said = full(&store, message(&[b'm'; 17]));
-    assert_eq!(said, "the text log is full: it has 0 bytes of at most 20, and this takes 21");
+    assert_eq!(
+        said,
+        "the message log is full: 0 of 20 bytes are used, and this request needs 21 more"
+    );
     apply(&mut store, &message(b"01234567"));
     assert_eq!(full(&store, message(b"abcd")), "");
-    assert!(full(&store, message(b"abcde")).contains("12 bytes of at most 20, and this takes 9"));
+    assert!(
+        full(&store, message(b"abcde"))
+            .contains("12 of 20 bytes are used, and this request needs 9 more")
+    );
     let put = |bytes| Command::from(Txn::put("k", vec![b'v'; bytes])).encode();
     assert_eq!(full(&store, put(63)), "");
     let said = full(&store, put(64));
-    assert_eq!(said, "the map is full: it has 0 bytes of at most 100, and this takes 101");
+    assert_eq!(
+        said,
+        "the key-value store is full: 0 of 100 bytes are used, and this request needs 101 more"
+    );
     apply(&mut store, &put(63));
-    assert!(full(&store, put(0)).contains("it has 100 bytes of at most 100"));
+    assert!(full(&store, put(0)).contains("100 of 100 bytes are used"));
     assert_eq!(full(&store, Command::from(Txn::delete(Keys::prefix(""))).encode()), "");
     let fill = |what: &str, bytes, bytes_max| Usage {
         what: what.into(),
@@ -238,14 +247,14 @@ fn commands_in_progress_count_until_they_are_applied() {
     let put = Command::from(Txn::put("k", "v")).encode();
     assert_eq!(store.admits(&message(b"0123456789"), 6), Ok(()));
     let soon = |what: &str, max| {
-        let text = format!("the {what} may be full soon: it has 0 bytes of at most {max}");
+        let text = format!("the {what} may be full soon: 0 of {max} bytes are used");
         Err(NotAdmitted::Undecided(text))
     };
-    assert_eq!(store.admits(&message(b"0123456789"), 7), soon("text log", 20));
-    assert_eq!(store.admits(&message(b"0123456789"), u64::MAX), soon("text log", 20));
+    assert_eq!(store.admits(&message(b"0123456789"), 7), soon("message log", 20));
+    assert_eq!(store.admits(&message(b"0123456789"), u64::MAX), soon("message log", 20));
     // A transaction may need four times its size in records.
     assert_eq!(store.admits(&put, 240), Ok(()));
-    assert_eq!(store.admits(&put, 241), soon("map", 1000));
+    assert_eq!(store.admits(&put, 241), soon("key-value store", 1000));
     let delete = Command::from(Txn::delete(Keys::prefix(""))).encode();
     assert_eq!(store.admits(&delete, u64::MAX), Ok(()));
 }
@@ -270,7 +279,7 @@ fn a_put_takes_less_than_four_times_the_size_of_its_command() {
 #[test]
 fn invalid_commands_are_always_refused() {
     let unknown = |format| {
-        let text = format!("format {format} is not known to this version");
+        let text = format!("format {format} is not supported by this version");
         Err(NotAdmitted::Invalid(text))
     };
     assert_eq!(store().admits(&Bytes::from_static(&[9]), 0), unknown(9));

@@ -1,4 +1,5 @@
-//! Queries, answers and their encoding. The first byte names the format.
+//! Read-only queries, the store's responses to queries and commands, and the encoding of both. The
+//! first byte identifies the format.
 
 use bytes::{BufMut, Bytes};
 
@@ -9,97 +10,105 @@ use crate::command::txn::{Keys, LARGE_OPS_MAX, NESTING_MAX, Range};
 use crate::mvcc::Record;
 use crate::standby::Standby;
 
-/// Format version of queries and answers, which is their first byte.
+/// Format version of queries and responses, which is stored in their first byte.
 pub const FORMAT: u8 = 1;
 
-/// Maximum bytes of records in an answer to a query. A single larger record is returned all the
-/// same.
+/// Maximum total size in bytes of the records in the response to a query. A single record that
+/// exceeds this limit is still returned.
 pub const ANSWER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Bytes of an answer to a transaction, without the one byte for each put.
+/// Encoded size in bytes of the response to a transaction, excluding the results of its operations.
+/// The result of a put is one byte.
 const TXN_ANSWER_BYTES: usize = 15;
 
-/// A query to the store.
+/// A read-only request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// Reads keys, at the newest or an older revision.
+    /// Reads keys at the current revision or an older revision.
     Range(Range),
-    /// Reads the changes of some keys after a revision.
+    /// Reads the changes to some keys after a revision.
     Events {
-        /// Keys whose changes are returned.
+        /// The keys whose changes are returned.
         keys: Keys,
-        /// Last revision whose changes the client already has.
+        /// The last revision whose changes the client has already received in full.
         after: u64,
-        /// Number of later changes that the client has, from an [`Answer::SomeEvents`].
+        /// Number of further changes that the client has already received in [`Answer::SomeEvents`]
+        /// responses.
         skip: u64,
     },
-    /// Reads the number of messages in the text log.
+    /// Reads the number of messages in the message log.
     Count,
-    /// Reads the state of a standby.
+    /// Reads the replication state of a standby.
     Standby,
-    /// Reads all leases.
+    /// Lists all leases.
     Leases,
 }
 
-/// Answer to a transaction or a query.
+/// The store's response to a command or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The transaction ran.
+    /// The transaction was executed.
     Txn {
-        /// Newest revision; the transaction's own, if it changed something.
+        /// The current revision. If the transaction changed anything, this is the revision that it
+        /// created.
         revision: u64,
         /// `true` if all compares held.
         succeeded: bool,
         /// Results of the operations in the branch that ran.
         done: Vec<Done>,
     },
-    /// Answer to [`Query::Range`].
+    /// Response to [`Query::Range`].
     Range {
-        /// Newest revision.
+        /// The current revision.
         revision: u64,
-        /// Records found.
+        /// The matching records.
         found: Found,
     },
-    /// Answer to [`Query::Events`]. A deletion is a record without a value, with version 0.
+    /// Response to [`Query::Events`]. A deletion is represented as a record with version 0 and no
+    /// value.
     Events {
-        /// Newest revision.
+        /// The current revision.
         revision: u64,
-        /// Revision up to which the events are complete. The next query should continue after it.
+        /// Revision up to which the events are complete. The next query should continue after this
+        /// revision.
         through: u64,
-        /// Changed records by revision, those of one revision in the order of the operations.
+        /// The changed records, ordered by revision, and within a revision by the order of the
+        /// operations.
         events: Vec<Record>,
     },
-    /// Answer to [`Query::Count`].
+    /// Response to [`Query::Count`].
     Count(u64),
-    /// The request was refused; nothing was changed.
+    /// The request was rejected, and nothing was changed.
     Refused(Refusal),
-    /// A lease was created or ended, or history was removed. Contains the newest revision.
+    /// A lease was granted or revoked, the history was compacted, or an alarm was set or cleared.
     Changed {
-        /// Newest revision.
+        /// The current revision.
         revision: u64,
     },
     /// Leases were renewed.
     Renewed {
-        /// Newest revision.
+        /// The current revision.
         revision: u64,
-        /// Time of each lease in milliseconds; 0 if it does not exist.
+        /// The TTL of each lease in milliseconds, or 0 if the lease does not exist.
         ttls_ms: Vec<u64>,
     },
-    /// A part of the changes of one revision, which are too many for one answer. [`Query::Events`] reads
-    /// the next part. The last one is an [`Answer::Events`].
+    /// Some of the changes of a revision that is too large for one response. The client sends
+    /// another [`Query::Events`] to read the next part. The final part arrives as an
+    /// [`Answer::Events`].
     SomeEvents(Vec<Record>),
-    /// Answer to [`Query::Standby`], and to a step of a standby. `None` if the store never was one.
+    /// Response to [`Query::Standby`] or to a standby step. `None` if the store has never been a
+    /// standby.
     Standby(Option<Box<Standby>>),
-    /// Answer to [`Query::Leases`].
+    /// Response to [`Query::Leases`].
     Leases(Vec<LeaseTtl>),
 }
 
-/// A lease and its granted time to live.
+/// A lease and its granted time to live (TTL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTtl {
-    /// Id of the lease.
+    /// ID of the lease.
     pub id: u64,
-    /// Granted time in milliseconds.
+    /// The granted TTL in milliseconds.
     pub ttl_ms: u64,
 }
 
@@ -108,11 +117,11 @@ pub struct LeaseTtl {
 pub enum Done {
     /// The value was set.
     Put,
-    /// Number of deleted keys.
+    /// The number of deleted keys.
     Deleted(u64),
-    /// Records found.
+    /// The records that a read returned.
     Got(Found),
-    /// Results of a transaction within this one.
+    /// The results of a nested transaction.
     Txn {
         /// `true` if all compares held.
         succeeded: bool,
@@ -121,14 +130,14 @@ pub enum Done {
     },
 }
 
-/// Records that a range read found, and the number of all keys in the range.
+/// The result of a range read: the returned records, and the total number of keys in the range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// Records in the order of their keys.
+    /// The records, sorted by key.
     pub records: Vec<Record>,
     /// Number of keys in the range, including those that were not returned.
     pub count: u64,
-    /// `true` if a limit cut the list, so that more records follow its last key.
+    /// `true` if a limit truncated the list, so more records follow the last returned key.
     pub more: bool,
 }
 
@@ -179,7 +188,7 @@ impl Query {
 }
 
 impl Answer {
-    /// Encodes the answer.
+    /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = vec![FORMAT];
@@ -237,10 +246,10 @@ impl Answer {
         bytes.into()
     }
 
-    /// Decodes an answer.
+    /// Decodes a response.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the bytes are not a valid answer.
+    /// Returns a [`Refusal`] if the bytes are not a valid response.
     pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
         let mut reader = Reader::of_format(bytes, FORMAT)?;
         let from = &mut reader;
@@ -277,7 +286,7 @@ impl Answer {
 
 /// Encodes an [`Answer::Txn`].
 pub(crate) fn encode_txn(revision: u64, succeeded: bool, done: &[Done]) -> Bytes {
-    // The answer is kept for its session, so it allocates no more than it needs.
+    // The client's session keeps this response to deduplicate retries, so avoid spare capacity.
     let mut bytes = Vec::with_capacity(TXN_ANSWER_BYTES + done.len());
     bytes.put_slice(&[FORMAT, 0]);
     bytes.put_u64_le(revision);
@@ -336,12 +345,12 @@ impl Found {
     }
 }
 
-/// Appends an encoded record of the map to an answer.
+/// Appends an encoded record to a response.
 fn put_record(record: &Record, to: &mut Vec<u8>) {
     put_piece(to, record.as_bytes());
 }
 
-/// Decodes a record of the map from an answer.
+/// Decodes a record from a response.
 fn take_record(from: &mut Reader) -> Result<Record, Refusal> {
     Record::from_bytes(&from.piece()?).ok_or(Refusal::Malformed)
 }

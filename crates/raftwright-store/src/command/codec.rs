@@ -1,17 +1,19 @@
-//! Encoding of numbers and byte strings: little-endian, with a length before everything of variable
-//! length.
+//! Encoding primitives for commands, queries and responses.
+//!
+//! Integers are little-endian. Byte strings ("pieces") and lists are prefixed with their length as
+//! a `u32`.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::command::refusal::Refusal;
 
-/// Appends a byte string, preceded by its length.
+/// Appends a length-prefixed byte string.
 pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
     to.put_u32_le(piece.len() as u32);
     to.put_slice(piece);
 }
 
-/// Appends a list, preceded by its length.
+/// Appends a list, prefixed with its number of items.
 pub(crate) fn put_list<T>(to: &mut Vec<u8>, list: &[T], put: impl Fn(&T, &mut Vec<u8>)) {
     to.put_u32_le(list.len() as u32);
     for item in list {
@@ -19,12 +21,14 @@ pub(crate) fn put_list<T>(to: &mut Vec<u8>, list: &[T], put: impl Fn(&T, &mut Ve
     }
 }
 
-/// Decoder of numbers and byte strings. The byte strings share memory with the input.
+/// Decodes integers, byte strings and lists from untrusted input. Decoded byte strings share memory
+/// with the input.
 pub(crate) struct Reader {
     bytes: Bytes,
-    /// Number of items that all further lists may have together.
+    /// Maximum total number of items in all remaining lists.
     items_left: usize,
-    /// Number of items for which memory may still be reserved: one for each byte of the input.
+    /// Number of list items for which memory may still be preallocated. It starts at the length of
+    /// the input, because each item uses at least one byte.
     reservable: usize,
 }
 
@@ -33,7 +37,7 @@ impl Reader {
         Self { reservable: bytes.len(), bytes, items_left: usize::MAX }
     }
 
-    /// Creates a reader for bytes that must begin with this format number.
+    /// Creates a reader, and checks that the first byte is `format`.
     pub(crate) fn of_format(bytes: &Bytes, format: u8) -> Result<Self, Refusal> {
         let mut reader = Self::new(bytes.clone());
         match reader.u8()? {
@@ -54,17 +58,17 @@ impl Reader {
         self.bytes.try_get_u64_le().map_err(|_| Refusal::Malformed)
     }
 
-    /// Decodes a `bool`; any other byte than 0 and 1 is an error.
+    /// Decodes a `bool`. Any byte other than 0 or 1 is an error.
     pub(crate) fn flag(&mut self) -> Result<bool, Refusal> {
         self.one_of(&[false, true])
     }
 
-    /// Decodes a byte that is the position of a value in this list.
+    /// Decodes one byte as an index into `values`, and returns that value.
     pub(crate) fn one_of<T: Copy>(&mut self, values: &[T]) -> Result<T, Refusal> {
         values.get(usize::from(self.u8()?)).copied().ok_or(Refusal::Malformed)
     }
 
-    /// Decodes a value that may be absent; a byte before it tells.
+    /// Decodes an optional value, which is preceded by a flag that says whether it is present.
     pub(crate) fn optional<T>(
         &mut self,
         take: impl FnOnce(&mut Self) -> Result<T, Refusal>,
@@ -72,7 +76,7 @@ impl Reader {
         if self.flag()? { take(self).map(Some) } else { Ok(None) }
     }
 
-    /// Decodes a byte string, which is preceded by its length.
+    /// Decodes a length-prefixed byte string.
     pub(crate) fn piece(&mut self) -> Result<Bytes, Refusal> {
         let length = self.u32()? as usize;
         if length > self.bytes.len() {
@@ -82,24 +86,25 @@ impl Reader {
         }
     }
 
-    /// Decodes a byte string that is UTF-8.
+    /// Decodes a length-prefixed UTF-8 string.
     pub(crate) fn text(&mut self) -> Result<String, Refusal> {
         String::from_utf8(self.piece()?.into()).map_err(|_| Refusal::Malformed)
     }
 
-    /// Reads a byte string, or the available part of it.
+    /// Decodes a length-prefixed byte string. If the input is truncated, returns the part that is
+    /// available.
     pub(crate) fn start_of_piece(&mut self) -> Result<Bytes, Refusal> {
         let length = self.u32()? as usize;
         Ok(self.bytes.split_to(length.min(self.bytes.len())))
     }
 
-    /// Limits the number of items in all further lists together.
+    /// Limits the total number of items in all remaining lists.
     pub(crate) const fn limit_items(&mut self, max: usize) {
         self.items_left = max;
     }
 
-    /// Reads a list of at most `max` items. Memory grows with the items, not with the claimed
-    /// length.
+    /// Decodes a list of at most `max` items. Memory is allocated as items are decoded, so a bogus
+    /// length cannot cause a large allocation.
     pub(crate) fn list<T>(
         &mut self,
         max: usize,
@@ -108,8 +113,9 @@ impl Reader {
         (0..self.list_length(max)?).map(|_| take(self)).collect()
     }
 
-    /// Reads a list of at most `max` small items with one allocation. A vector that doubles would
-    /// hold three times its items for a moment.
+    /// Decodes a list of at most `max` small items with a single allocation. This avoids the memory
+    /// peak of a growing vector, which briefly needs three times the size of its items when it
+    /// doubles.
     pub(crate) fn reserved_list<T>(
         &mut self,
         max: usize,
@@ -124,6 +130,7 @@ impl Reader {
         Ok(items)
     }
 
+    /// Decodes the length of a list, and checks it against both `max` and the limit for all lists.
     fn list_length(&mut self, max: usize) -> Result<usize, Refusal> {
         let count = self.u32()? as usize;
         if count > max.min(self.items_left) {

@@ -1,4 +1,4 @@
-//! Conditions of transactions.
+//! The conditions of a transaction, which etcd calls compares, and their encoding.
 
 use bytes::{BufMut, Bytes};
 
@@ -6,41 +6,41 @@ use crate::command::codec::{Reader, put_piece};
 use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
 
-/// A condition of a transaction on one key.
+/// A condition of a transaction, which tests one key or a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// The key.
+    /// The key to test, or the first key of the range.
     pub key: Bytes,
-    /// Condition on the key.
+    /// The test to apply.
     pub test: Test,
 }
 
-/// Condition on a key in a transaction: on its existence, value, version or revisions.
+/// A test of a key's existence, value, version, revisions or lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Test {
     /// The key exists (`true`) or is missing (`false`).
     Exists(bool),
     /// Compares the value, in byte order.
     Value(Is, Bytes),
-    /// Compares the version: the number of puts since the key was created.
+    /// Compares the version, which is the number of puts since the key was created.
     Version(Is, u64),
-    /// Compares the revision that created the key.
+    /// Compares the revision that created the key (etcd's `create_revision`).
     Created(Is, u64),
-    /// Compares the revision that last changed the key.
+    /// Compares the revision that last changed the key (etcd's `mod_revision`).
     Modified(Is, u64),
-    /// Compares the lease; a key without one has 0.
+    /// Compares the lease ID, which is 0 for a key without a lease.
     Lease(Is, u64),
-    /// The test holds for all keys from this one to before `end`, or to the last key. If there are none,
-    /// it must hold for a missing key.
+    /// Applies a test to every key in the range that starts at [`Compare::key`]. If the range is
+    /// empty, the test is applied to a key that does not exist.
     Range {
-        /// First key after the range.
+        /// End of the range (exclusive), or `None` if the range has no upper bound.
         end: Option<Bytes>,
-        /// Test for each key; it is no range itself.
+        /// The test that must hold for each key. It must not be another range.
         test: Box<Self>,
     },
 }
 
-/// Comparison operator in a transaction's condition: equal, not equal, less or greater.
+/// The comparison operator of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Is {
     /// Equal.
@@ -67,7 +67,7 @@ impl Compare {
         Ok(Self { key: from.piece()?, test: Test::decode(from, true)? })
     }
 
-    /// Returns the keys whose state decides.
+    /// Returns the keys that this condition reads.
     #[must_use]
     pub fn keys(&self) -> Keys {
         match &self.test {
@@ -80,16 +80,16 @@ impl Compare {
 
 impl Test {
     fn encode(&self, to: &mut Vec<u8>) {
-        let mut number = |kind, is: Is, number: u64| {
+        let mut put_number = |kind, is: Is, number: u64| {
             to.put_u8(kind);
             to.put_u8(is as u8);
             to.put_u64_le(number);
         };
         match self {
-            Self::Version(is, version) => number(2, *is, *version),
-            Self::Created(is, revision) => number(3, *is, *revision),
-            Self::Modified(is, revision) => number(4, *is, *revision),
-            Self::Lease(is, lease) => number(5, *is, *lease),
+            Self::Version(is, version) => put_number(2, *is, *version),
+            Self::Created(is, revision) => put_number(3, *is, *revision),
+            Self::Modified(is, revision) => put_number(4, *is, *revision),
+            Self::Lease(is, lease) => put_number(5, *is, *lease),
             Self::Exists(exists) => to.put_slice(&[0, u8::from(*exists)]),
             Self::Value(is, value) => {
                 to.put_slice(&[1, *is as u8]);

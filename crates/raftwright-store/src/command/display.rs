@@ -1,4 +1,4 @@
-//! Commands as text, for display when inspecting a log.
+//! Formats commands as human-readable text, for inspecting a Raft log.
 
 use std::fmt;
 
@@ -19,10 +19,10 @@ impl fmt::Display for Command {
             Self::RevokeLease(id) => write!(f, "revoke lease {id:x}"),
             Self::Compact(revision) => write!(f, "compact up to revision {revision}"),
             Self::MarkCompacted(revision) => write!(f, "mark revision {revision} as compacted"),
-            Self::SetAlarm { member, is_on: true } => write!(f, "set the alarm of {member:x}"),
-            Self::SetAlarm { member, is_on: false } => write!(f, "clear the alarm of {member:x}"),
-            Self::SetFence { id, is_on: true } => write!(f, "set the fence {id:x}"),
-            Self::SetFence { id, is_on: false } => write!(f, "lift the fence {id:x}"),
+            Self::SetAlarm { member, is_on: true } => write!(f, "set NOSPACE alarm {member:x}"),
+            Self::SetAlarm { member, is_on: false } => write!(f, "clear NOSPACE alarm {member:x}"),
+            Self::SetFence { id, is_on: true } => write!(f, "set fence {id:x}"),
+            Self::SetFence { id, is_on: false } => write!(f, "lift fence {id:x}"),
             Self::Standby(step) => write!(f, "standby: {step}"),
         }
     }
@@ -41,7 +41,7 @@ impl fmt::Display for Txn {
     }
 }
 
-/// Formats the items of a list, with a separator between them.
+/// Formats the items of a list, separated by `with`.
 fn join_texts(list: &[impl fmt::Display], with: &str) -> String {
     list.iter().map(ToString::to_string).collect::<Vec<_>>().join(with)
 }
@@ -56,7 +56,7 @@ impl fmt::Display for Keys {
         match self {
             Self::One(key) => f.write_str(&quote_bytes(key)),
             Self::Between(first, end) => {
-                write!(f, "{} to before {}", quote_bytes(first), quote_bytes(end))
+                write!(f, "{} up to {} (exclusive)", quote_bytes(first), quote_bytes(end))
             }
             Self::From(first) => write!(f, "{} and above", quote_bytes(first)),
         }

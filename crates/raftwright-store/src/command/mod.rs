@@ -1,4 +1,5 @@
-//! Commands of the store and their encoding. The first byte names the format.
+//! The commands that the store applies, and their encoding in Raft log entries. The first byte of a
+//! command identifies its format.
 
 pub(crate) mod answer;
 pub(crate) mod codec;
@@ -16,67 +17,74 @@ use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::mvcc::RECORD_BYTES;
 use crate::standby::{STANDBY_FORMAT, Step};
 
-/// First byte of a message; the rest is its text.
+/// First byte of a message. The remaining bytes are the message's text.
 pub const MESSAGE_FORMAT: u8 = 1;
 /// First byte of a transaction.
 pub const TXN_FORMAT: u8 = 2;
 
-/// First byte of a command for leases, the history or alarms.
+/// First byte of a command that concerns leases, history compaction or alarms.
 pub const LEASE_FORMAT: u8 = 3;
 
-/// Version of the store's commands. A release that adds a command increases it, and returns it for that command from
-/// `StateMachine::needed_version`. The leader then refuses the command until `raft member finish-upgrade`.
+/// Version of the store's command set.
+///
+/// A release that adds a command must increase this version, and return it for the new command from
+/// `StateMachine::needed_version`. The leader then rejects the new command until an operator has
+/// run `raft member finish-upgrade`.
 pub const COMMANDS_VERSION: u32 = 0;
 
-/// Maximum number of leases that one command renews.
+/// Maximum number of leases that one command can renew.
 pub const RENEWED_MAX: usize = 10_000;
 
-/// Bytes that a usual transaction has besides its puts: enough for a compare and a read.
+/// Buffer capacity in bytes that is reserved for the parts of a transaction other than its puts. It
+/// is enough for a typical compare and a read.
 const OTHER_BYTES: usize = 256;
 
-/// A command of the store.
+/// A command that changes the store.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::From)]
 pub enum Command {
-    /// Text to append to the text log.
+    /// Appends a text to the message log.
     Message(Bytes),
-    /// Transaction on the map.
+    /// Runs a transaction on the key-value store.
     #[from]
     Txn(Txn),
-    /// Creates a lease. When it ends, its keys are deleted.
+    /// Creates a lease. When the lease expires or is revoked, the keys attached to it are deleted.
     GrantLease {
-        /// Number of the lease, above zero.
+        /// ID of the lease, which must not be 0.
         id: u64,
-        /// Time after which it ends, unless it is renewed, in milliseconds.
+        /// Time to live (TTL) in milliseconds. The lease expires unless it is renewed within this
+        /// time.
         ttl_ms: u64,
     },
-    /// Gives leases their full time again.
+    /// Resets the remaining time of these leases to their full TTL.
     RenewLeases(Vec<u64>),
-    /// Ends a lease now.
+    /// Revokes a lease immediately.
     RevokeLease(u64),
-    /// Removes the history up to this revision. It can only be read while it is the newest.
+    /// Compacts the history up to and including this revision. Afterward, this revision can be read
+    /// only as long as it is the current revision.
     Compact(u64),
-    /// Records a compaction of etcd's API at revision 1 or 2, before which there is no history.
+    /// Records that an etcd client has compacted at revision 1 or 2. There is no history to remove
+    /// before those revisions, so only the number is stored.
     MarkCompacted(u64),
-    /// Sets or clears an alarm. While there is one, the leader admits no puts.
+    /// Sets or clears a `NOSPACE` alarm. While any such alarm is set, the leader rejects puts.
     SetAlarm {
-        /// Number by which the client names the alarm: usually the id of a member.
+        /// The client's identifier for the alarm, which is usually a member ID.
         member: u64,
-        /// `true` sets the alarm.
+        /// `true` sets the alarm, and `false` clears it.
         is_on: bool,
     },
-    /// Sets or lifts a fence, which is etcd's alarm `CORRUPT`. While there is one, no key changes, no lease begins or
-    /// ends, and nothing is compacted.
+    /// Sets or lifts a fence, which is etcd's `CORRUPT` alarm. While any fence is set, no key
+    /// changes, no lease is granted, revoked or expired, and the history is not compacted.
     SetFence {
-        /// Number by which the client names the fence.
+        /// The client's identifier for the fence.
         id: u64,
-        /// `true` sets the fence.
+        /// `true` sets the fence, and `false` lifts it.
         is_on: bool,
     },
-    /// Changes a standby.
+    /// Changes the state of a [standby](crate::standby).
     Standby(Step),
 }
 
-/// Encodes the command that appends this message.
+/// Encodes the command that appends `text` to the message log.
 #[must_use]
 pub fn message(text: &[u8]) -> Bytes {
     [&[MESSAGE_FORMAT], text].concat().into()
@@ -105,10 +113,10 @@ impl Command {
         }
     }
 
-    /// Decodes a command and checks it against the limits.
+    /// Decodes and validates a command.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the command is malformed or breaks a limit.
+    /// Returns a [`Refusal`] if the command is malformed or exceeds a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, Refusal> {
         match bytes.first() {
             Some(&MESSAGE_FORMAT) => Ok(Self::Message(bytes.slice(1..))),
@@ -123,6 +131,7 @@ impl Command {
         }
     }
 
+    /// Decodes a command that [`encode_numbers`] has encoded.
     fn decode_numbers(bytes: &Bytes) -> Result<Self, Refusal> {
         let mut reader = Reader::of_format(bytes, LEASE_FORMAT)?;
         let kind = reader.u8()?;
@@ -141,28 +150,32 @@ impl Command {
     }
 }
 
-/// Encodes a command that consists of numbers.
+/// Encodes a command whose arguments are all integers, as `LEASE_FORMAT | kind u8 | list of u64`.
 fn encode_numbers(kind: u8, numbers: &[u64]) -> Bytes {
     let mut bytes = vec![LEASE_FORMAT, kind];
     put_list(&mut bytes, numbers, |number, to| to.put_u64_le(*number));
     bytes.into()
 }
 
-/// First bytes of an encoded transaction with a single put: no compares, one operation, a put.
+/// The prefix of an encoded transaction that consists of a single put: the format, 0 compares, 1
+/// operation, and the tag of a put.
 const PUT: &[u8] = &[TXN_FORMAT, 0, 0, 0, 0, 1, 0, 0, 0, 0];
 
-/// Returns key and value if the command is a single put within the limits, as most are. The command
-/// is read in place; [`Command::decode`] handles all others.
+/// Returns the key and the value if the command is a single put within the size limits.
+///
+/// This is the fast path for the most common command, and copies nothing. [`Command::decode`]
+/// handles all other commands.
 pub(crate) fn parse_single_put(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (key, rest) = split_byte_string(bytes.strip_prefix(PUT)?)?;
     let (value, rest) = split_byte_string(rest)?;
     let fits = (1..=KEY_BYTES_MAX).contains(&key.len())
         && RECORD_BYTES + key.len() + value.len() <= CHANGE_BYTES_MAX;
-    // The rest is the length of the second branch, which must be empty.
+    // The remaining bytes are the length of the failure branch, which must be 0.
     (fits && rest == [0; 4]).then_some((key, value))
 }
 
-/// Splits off a byte string that is preceded by its length.
+/// Splits a length-prefixed byte string off the front of `bytes`. Returns the string and the
+/// remaining bytes, or `None` if `bytes` is too short.
 pub(crate) fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)

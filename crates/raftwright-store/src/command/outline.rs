@@ -1,4 +1,5 @@
-//! Short descriptions of commands, made from their first bytes.
+//! One-line summaries of encoded commands. A summary can be built from just the first bytes of a
+//! command.
 
 use std::borrow::Cow;
 
@@ -11,45 +12,48 @@ use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_single_put};
 use crate::standby::STANDBY_FORMAT;
 
-/// Describes a command: a message by its text, a transaction as `put KEY`, `del KEY`, `cas KEY`, or
-/// `txn KEY` if it has other conditions, followed by ` ...` if it names more keys. The bytes of the
-/// command may be cut off anywhere.
+/// Returns a short description of a command. `start` may be truncated at any position.
+///
+/// A message is described by its text. A transaction is described as `put KEY`, `del KEY`,
+/// `get KEY` or `cas KEY`, or as `txn KEY` if it has other conditions. ` ...` is appended if the
+/// transaction refers to more keys.
 #[must_use]
 pub fn outline(start: &Bytes) -> String {
     match start.split_first() {
         Some((&MESSAGE_FORMAT, message)) => decode_text(message),
-        Some((&LEASE_FORMAT, _)) => {
-            Command::decode(start).map_or_else(|_| "leases".into(), |command| command.to_string())
-        }
+        Some((&LEASE_FORMAT, _)) => match Command::decode(start) {
+            Ok(command) => command.to_string(),
+            Err(_) => "leases".into(),
+        },
         Some((&STANDBY_FORMAT, _)) => "standby".into(),
         _ => outline_transaction(start).unwrap_or_else(|| "txn".into()),
     }
 }
 
-/// Converts bytes to text, without a character that is cut off at the end.
+/// Converts bytes to text, dropping a truncated UTF-8 character at the end.
 fn decode_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches(char::REPLACEMENT_CHARACTER).to_owned()
 }
 
-/// Returns the verb of a command as in its [`outline`], and the first key that it names. Only a transaction has
-/// them.
+/// Returns the verb of a transaction, as in its [`outline`], and its first key. Returns `None` for
+/// other commands.
 #[must_use]
 pub fn verb_and_key(command: &Bytes) -> Option<(&'static str, Cow<'_, [u8]>)> {
     if let Some((key, _)) = parse_single_put(command) {
         return Some(("put", key.into()));
     }
-    let (verb, key, _) = first_key(command).ok()??;
+    let Ok(Some((verb, key, _))) = first_key(command) else { return None };
     Some((verb, Vec::from(key).into()))
 }
 
 fn outline_transaction(start: &Bytes) -> Option<String> {
-    let (verb, key, has_more) = first_key(start).ok()??;
+    let Ok(Some((verb, key, has_more))) = first_key(start) else { return None };
     let verb = if is_cas(start).unwrap_or(false) { "cas" } else { verb };
     Some(format!("{verb} {}{}", decode_text(&key), if has_more { " ..." } else { "" }))
 }
 
-/// Returns the verb and the key of a transaction's first condition, or of its first operation if it has none, and
-/// whether it names more keys.
+/// Returns the verb of a transaction, its first key, and whether it refers to more keys. The key
+/// comes from the first compare, or from the first operation if there are no compares.
 fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refusal> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.u32()?;
@@ -57,7 +61,7 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refus
         return Ok(Some(("txn", reader.start_of_piece()?, compares > 1)));
     }
     let ops = reader.u32()?;
-    // The numbers are the kinds that `Op::encode` and `Keys::encode` write.
+    // These numbers are the tags that `Op::encode` and `Keys::encode` write.
     let (verb, is_one_key) = match (ops, reader.u8()?) {
         (0, _) | (_, 4) => return Ok(None),
         (_, 0 | 3) => ("put", true),
@@ -67,8 +71,8 @@ fn first_key(start: &Bytes) -> Result<Option<(&'static str, Bytes, bool)>, Refus
     Ok(Some((verb, reader.start_of_piece()?, ops > 1 || !is_one_key)))
 }
 
-/// Returns `true` if the transaction only sets a value, on condition that the key has a given value
-/// or does not exist.
+/// Returns `true` if the transaction is a compare-and-swap: a single put, on the condition that the
+/// same key has a given value or does not exist.
 fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
     let mut reader = Reader::of_format(start, TXN_FORMAT)?;
     let compares = reader.list(COMMAND_OPS_MAX, Compare::decode)?;

@@ -1,69 +1,74 @@
-//! Reasons for refusing a transaction or a query. A refused request changes nothing.
+//! The reasons why the store rejects a command or a query. A rejected request changes nothing.
 
 use bytes::BufMut;
 
 use crate::command::codec::Reader;
 use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, NESTED_OPS_MAX, OPS_MAX};
 
-/// Reason for refusing a transaction or a query.
+/// The reason why the store rejected a command or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// This version does not know the format.
-    #[error("format {format} is not known to this version")]
+    /// This version does not support the request's format.
+    #[error("format {format} is not supported by this version")]
     UnknownFormat {
-        /// Format number in the first byte.
+        /// The format number, which is the first byte of the request.
         format: u8,
     },
     /// The bytes are not a valid encoding.
-    #[error("the bytes are not what they claim to be")]
+    #[error("the encoding is malformed")]
     Malformed,
-    /// More than [`OPS_MAX`] compares, or operations in one branch. Or more than
-    /// [`NESTED_OPS_MAX`] with those of inner transactions. A [large](crate::LARGE_OPS_MAX) one has a higher limit.
-    #[error("more than {OPS_MAX} compares or operations, or {NESTED_OPS_MAX} with inner ones")]
+    /// The transaction has more than [`OPS_MAX`] compares, more than [`OPS_MAX`] operations in one
+    /// branch, or more than [`NESTED_OPS_MAX`] in total including nested transactions. A [large
+    /// transaction](crate::LARGE_OPS_MAX) has a higher limit.
+    #[error(
+        "the transaction has more than {OPS_MAX} compares or operations, or more than \
+         {NESTED_OPS_MAX} including nested transactions"
+    )]
     TooManyOps,
     /// A key is empty.
     #[error("a key is empty")]
     EmptyKey,
-    /// A key has more than [`KEY_BYTES_MAX`] bytes.
-    #[error("a key has more than {KEY_BYTES_MAX} bytes")]
+    /// A key is longer than [`KEY_BYTES_MAX`] bytes.
+    #[error("a key is longer than {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
     /// One branch changes the same key twice.
-    #[error("a key is changed twice")]
+    #[error("the transaction changes the same key twice")]
     DuplicateKey,
-    /// The changes take more than [`CHANGE_BYTES_MAX`] bytes.
-    #[error("the changes take more than {CHANGE_BYTES_MAX} bytes")]
+    /// The transaction writes more than [`CHANGE_BYTES_MAX`] bytes.
+    #[error("the transaction writes more than {CHANGE_BYTES_MAX} bytes")]
     TooLarge,
-    /// An operation keeps the value or the lease of a key that does not exist.
+    /// An operation tries to keep the current value or lease of a key that does not exist.
     #[error("the key does not exist")]
     KeyNotFound,
-    /// The lease does not exist, or not any more.
-    #[error("the lease does not exist, or not any more")]
+    /// The lease has never existed, has expired or was revoked.
+    #[error("the lease does not exist; it may have expired or been revoked")]
     LeaseNotFound,
-    /// There is a lease with this id already.
-    #[error("the lease exists already")]
+    /// A lease with this ID already exists.
+    #[error("the lease already exists")]
     LeaseExists,
-    /// The revision is older than the history.
-    #[error("the history begins after revision {oldest}")]
+    /// The requested revision has been compacted.
+    #[error("the revision has been compacted; the history begins after revision {oldest}")]
     Compacted {
-        /// Revision after which the history begins.
+        /// The history contains only the changes after this revision.
         oldest: u64,
     },
-    /// The revision does not exist yet.
-    #[error("the newest revision is {revision}")]
+    /// The requested revision does not exist yet.
+    #[error("the revision does not exist yet; the newest revision is {revision}")]
     Future {
-        /// Newest revision.
+        /// The current revision.
         revision: u64,
     },
-    /// The store is a standby, and only its source changes it.
-    #[error("this cluster is a standby of another one")]
+    /// The store is a standby, which changes only by replicating from its source cluster.
+    #[error("this cluster is a read-only standby of another cluster")]
     Standby,
-    /// The store is fenced.
+    /// The store is read-only because a [fence](crate::Command::SetFence) is set.
     #[error("this cluster is fenced against writes")]
     Fenced,
-    /// A step does not fit the state of the standby, or the store is none.
-    #[error("the step does not fit the state of the standby")]
+    /// A standby step is not allowed in the standby's current state, or the store is not a standby.
+    #[error("the step is not allowed in the standby's current state")]
     StaleStep,
-    /// This member cannot answer a query, because a file is damaged or cannot be read. Another member can.
+    /// This member cannot run the query because a file is corrupt or unreadable. The client can
+    /// retry on another member.
     #[error("this member cannot read the data from its disk")]
     Unreadable,
 }

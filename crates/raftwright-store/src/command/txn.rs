@@ -1,9 +1,20 @@
-//! Transactions: compares, followed by one of two lists of operations, all at one revision.
+//! Transactions on the key-value store, with their validation and encoding.
 //!
-//! As in etcd, a missing key has the revisions and the version 0, and no compare of its value
-//! holds. The operations run in order, and each sees the effects of those before it. Every put
-//! stores the next revision as `mod_revision`. A transaction that changes nothing creates no
-//! revision.
+//! As in etcd, a transaction is an atomic if/then/else: a list of compares selects one of two lists
+//! of operations. For example, this is a compare-and-swap:
+//!
+//! ```text
+//! if    value of "lock" = "free"
+//! then  put "lock" = "mine"
+//! else  get "lock"
+//! ```
+//!
+//! The operations run in order, and each sees the effects of the earlier operations. All changes of
+//! a transaction share one new revision, which every put stores as its `mod_revision`. A
+//! transaction that changes nothing does not create a revision.
+//!
+//! Also as in etcd, a key that does not exist compares as if its version and revisions were 0, and
+//! every compare of its value is false.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -17,47 +28,48 @@ use crate::command::compare::{Compare, Is, Test};
 use crate::command::refusal::Refusal;
 use crate::mvcc::RECORD_BYTES;
 
-/// Maximum number of compares in a client's transaction, and of operations in each branch.
+/// Maximum number of compares in a client's transaction, and also of operations in each branch.
 pub const OPS_MAX: usize = 128;
-/// The same for a command, in which one operation of an etcd client may take two.
+/// The limit that corresponds to [`OPS_MAX`] for an encoded command. It is twice as high, because
+/// one operation of an etcd client may translate into two.
 pub const COMMAND_OPS_MAX: usize = 2 * OPS_MAX;
-/// Maximum number of transactions within each other.
+/// Maximum nesting depth of transactions.
 pub const NESTING_MAX: usize = 16;
-/// Maximum number of compares and operations in a transaction and all those within it.
+/// Maximum total number of compares and operations in a transaction, including nested transactions.
 pub const NESTED_OPS_MAX: usize = 4096;
-/// Maximum number of compares and operations in a large transaction, which is one above [`COMMAND_OPS_MAX`] or
-/// [`NESTED_OPS_MAX`].
+/// Maximum total number of compares and operations in a large transaction. A transaction is large
+/// if it exceeds [`COMMAND_OPS_MAX`] or [`NESTED_OPS_MAX`].
 pub const LARGE_OPS_MAX: usize = 128 * 1024;
-/// Maximum bytes of a key: more than fit into a request of etcd's API.
+/// Maximum length of a key in bytes. This is more than fits into a request of etcd's API.
 pub const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum bytes that one transaction may put, with [`crate::RECORD_BYTES`] for each key.
+/// Maximum number of bytes that one transaction may put, including [`crate::RECORD_BYTES`] per key.
 pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// A selection of keys.
+/// A single key or a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {
     /// A single key.
     One(Bytes),
-    /// Keys from the first (included) to the second (excluded), in byte order.
+    /// The keys from the first bound (inclusive) to the second bound (exclusive), in byte order.
     Between(Bytes, Bytes),
-    /// This key and all above it.
+    /// This key and all greater keys.
     From(Bytes),
 }
 
-/// A read of some keys at one revision.
+/// A request to read a range of keys at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
     /// Keys to read.
     pub keys: Keys,
-    /// Revision to read at; 0 for the newest.
+    /// Revision to read at, or 0 for the current revision.
     pub revision: u64,
-    /// Maximum number of keys; 0 for as many as an answer may hold.
+    /// Maximum number of keys to return, or 0 for as many as fit into one response.
     pub limit: u64,
-    /// Parts of the records to return.
+    /// Which parts of the records to return.
     pub only: Only,
 }
 
-/// Parts of the records that a range read returns: all, only the keys, or only their number.
+/// Selects what a range read returns: whole records, only the keys, or only the number of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Only {
     /// Keys and values.
@@ -69,42 +81,44 @@ pub enum Only {
     Count,
 }
 
-/// A transaction on the key-value map: conditions, the operations to run if all of them hold, and
-/// those to run otherwise.
+/// An atomic transaction on the key-value store: a list of conditions, the operations to run if all
+/// conditions hold, and the operations to run otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// Conditions: if all of them hold, `success` runs, otherwise `failure`.
+    /// The conditions, all of which must hold for the transaction to succeed.
     pub compares: Vec<Compare>,
-    /// Operations of the first branch.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// Operations of the second branch.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
 /// An operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Sets a value. The key has no lease afterwards.
+    /// Sets a key to a value, and detaches the key from its lease, if any.
     Put(Bytes, Bytes),
     /// Deletes keys.
     Delete(Keys),
-    /// Reads the state as the previous operations left it.
+    /// Reads keys. The read sees the effects of the transaction's earlier operations.
     Get(Range),
-    /// Sets the value and the lease of a key. `None` keeps what an existing key has.
+    /// Sets the value and the lease of a key. A field that is `None` keeps its current content, in
+    /// which case the key must exist.
     Update {
         /// The key.
         key: Bytes,
         /// The new value.
         value: Option<Bytes>,
-        /// The new lease, which must exist; 0 for none.
+        /// ID of the new lease, which must exist, or 0 for no lease.
         lease: Option<u64>,
     },
-    /// Runs another transaction. Its conditions are evaluated before all operations.
+    /// Runs a nested transaction. Its conditions are evaluated before any operation of the outer
+    /// transaction runs.
     Txn(Box<Txn>),
 }
 
 impl Keys {
-    /// Selects all keys with this prefix; all keys if it is empty.
+    /// Selects all keys that start with `prefix`. An empty prefix selects all keys.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let prefix = prefix.into();
@@ -127,7 +141,8 @@ impl Keys {
         key
     }
 
-    /// Returns the selected keys from this one on, which must be among them.
+    /// Returns the same selection with its lower bound moved to `first`, which must be a selected
+    /// key.
     #[must_use]
     pub fn starting_at(&self, first: Bytes) -> Self {
         match self {
@@ -179,7 +194,7 @@ impl Keys {
     }
 }
 
-/// Returns the lowest key above this one, if there is one.
+/// Returns the smallest valid key that is greater than `key`, if there is one.
 fn key_after(key: &[u8]) -> Option<Bytes> {
     if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { end_of_prefix(key) }
 }
@@ -193,18 +208,23 @@ fn check_length(key: &[u8]) -> Result<(), Refusal> {
 }
 
 impl Range {
-    /// Reads these keys with their values at the newest revision.
+    /// Creates a request for these keys and their values at the current revision.
     #[must_use]
     pub const fn of(keys: Keys) -> Self {
         Self { keys, revision: 0, limit: 0, only: Only::All }
     }
 
-    /// Returns the next range to read if `found` is incomplete, because an answer holds a limited
-    /// number of bytes. The next range has the same revision, so that all answers together are one
-    /// state. `revision` is that of the answer.
+    /// Returns the request for the next page if the size limit of a response has cut `found` short,
+    /// or `None` if the read is complete.
+    ///
+    /// `revision` is the revision of that response. All pages are read at the same revision, so
+    /// together they form a consistent result.
     #[must_use]
     pub fn rest(&self, revision: u64, found: &Found) -> Option<Self> {
-        let last = found.records.last().filter(|_| found.more)?;
+        if !found.more {
+            return None;
+        }
+        let last = found.records.last()?;
         let limit = match self.limit {
             0 => 0,
             limit => limit.checked_sub(found.records.len() as u64).filter(|left| *left > 0)?,
@@ -236,24 +256,28 @@ impl Range {
 }
 
 impl Txn {
-    /// Sets a value.
+    /// Creates a transaction that sets a key to a value.
     #[must_use]
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self { success: vec![Op::Put(key.into(), value.into())], ..Self::default() }
     }
 
-    /// Deletes keys.
+    /// Creates a transaction that deletes keys.
     #[must_use]
     pub fn delete(keys: Keys) -> Self {
         Self { success: vec![Op::Delete(keys)], ..Self::default() }
     }
 
-    /// Sets a value if the present value equals `old`; otherwise reads the present record. With
-    /// `None`, the key must not exist.
+    /// Creates a compare-and-swap transaction, which sets the key to `new` if its current value
+    /// equals `old`, and otherwise reads the key. If `old` is `None`, the condition is that the key
+    /// does not exist.
     #[must_use]
     pub fn cas(key: impl Into<Bytes>, old: Option<Bytes>, new: impl Into<Bytes>) -> Self {
         let key = key.into();
-        let test = old.map_or(Test::Exists(false), |old| Test::Value(Is::Equal, old));
+        let test = match old {
+            Some(old) => Test::Value(Is::Equal, old),
+            None => Test::Exists(false),
+        };
         Self {
             compares: vec![Compare { key: key.clone(), test }],
             success: vec![Op::Put(key.clone(), new.into())],
@@ -261,26 +285,17 @@ impl Txn {
         }
     }
 
-    /// Returns the maximum number of bytes that the transaction may add to the map.
+    /// Returns the maximum number of bytes that the transaction can add to the key-value store.
     pub(crate) fn max_added_bytes(&self) -> u64 {
-        let bytes = |ops: &[Op]| -> u64 {
-            let put = |op: &Op| match op {
-                Op::Put(key, value) => (RECORD_BYTES + key.len() + value.len()) as u64,
-                Op::Update { key, value, .. } => {
-                    (RECORD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64
-                }
-                Op::Txn(txn) => txn.max_added_bytes(),
-                Op::Delete(_) | Op::Get(_) => 0,
-            };
-            ops.iter().map(put).sum()
-        };
-        bytes(&self.success).max(bytes(&self.failure))
+        let success: u64 = self.success.iter().map(Op::max_added_bytes).sum();
+        let failure: u64 = self.failure.iter().map(Op::max_added_bytes).sum();
+        success.max(failure)
     }
 
-    /// Checks a client's transaction before it is sent.
+    /// Validates a transaction on the client side, before it is sent.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] for the first rule that the transaction breaks.
+    /// Returns a [`Refusal`] for the first rule that the transaction violates.
     pub fn check(&self) -> Result<(), Refusal> {
         if self.lengths().iter().any(|length| *length > OPS_MAX) || self.is_large() {
             return Err(Refusal::TooManyOps);
@@ -288,12 +303,15 @@ impl Txn {
         self.check_keys()
     }
 
-    /// Checks the keys of a transaction of any size.
+    /// Validates the keys of a transaction, without limiting the number of operations.
     ///
     /// # Errors
-    /// A key is empty or too long, or a branch changes one twice.
+    /// Returns a [`Refusal`] if a key is empty or too long, or if a branch changes the same key
+    /// twice.
     pub fn check_keys(&self) -> Result<(), Refusal> {
-        self.compares.iter().try_for_each(|compare| check_key(&compare.key))?;
+        for compare in &self.compares {
+            check_key(&compare.key)?;
+        }
         check_branch(&self.success)?;
         check_branch(&self.failure)
     }
@@ -302,20 +320,25 @@ impl Txn {
         [self.compares.len(), self.success.len(), self.failure.len()]
     }
 
-    /// Returns `true` if the transaction is above [`COMMAND_OPS_MAX`] or [`NESTED_OPS_MAX`].
+    /// Returns `true` if the transaction exceeds [`COMMAND_OPS_MAX`] or [`NESTED_OPS_MAX`].
     pub(crate) fn is_large(&self) -> bool {
         self.count_if_short().is_none_or(|count| count > NESTED_OPS_MAX)
     }
 
-    /// Returns the number of compares and operations with the inner ones, unless a list is above [`COMMAND_OPS_MAX`].
+    /// Returns the total number of compares and operations, including nested transactions. Returns
+    /// `None` if any single list is longer than [`COMMAND_OPS_MAX`].
     fn count_if_short(&self) -> Option<usize> {
         let lengths = self.lengths();
         if lengths.iter().any(|length| *length > COMMAND_OPS_MAX) {
             return None;
         }
-        let inner = |op: &Op| if let Op::Txn(txn) = op { txn.count_if_short() } else { Some(0) };
-        let inner = self.success.iter().chain(&self.failure).map(inner).sum::<Option<usize>>()?;
-        Some(inner + lengths.iter().sum::<usize>())
+        let mut count: usize = lengths.iter().sum();
+        for op in self.success.iter().chain(&self.failure) {
+            if let Op::Txn(nested) = op {
+                count += nested.count_if_short()?;
+            }
+        }
+        Some(count)
     }
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
@@ -325,13 +348,15 @@ impl Txn {
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
-        // The memory for the parts, and the time of their checks, grow faster than their bytes.
+        // Limit the total number of items. A limit on the encoded size is not enough, because the
+        // memory for the items and the time to validate them grow faster than that size.
         from.limit_items(LARGE_OPS_MAX);
         let txn = Self::decode_parts(from, NESTING_MAX)?;
         txn.check_keys()?;
         Ok(txn)
     }
 
+    /// Decodes a transaction without validating its keys. `nesting` is the remaining nesting depth.
     fn decode_parts(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
         let op = |from: &mut Reader| Op::decode(from, nesting);
         Ok(Self {
@@ -342,20 +367,26 @@ impl Txn {
     }
 }
 
-/// Checks the operations in one branch of a transaction: all keys are valid, and no key is put twice or
+/// Validates one branch of a transaction: all keys must be valid, and no key may be put twice, or
 /// both put and deleted.
 fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
-    ops.iter().try_for_each(|op| match op {
-        Op::Put(key, _) | Op::Update { key, .. } => check_key(key),
-        Op::Delete(keys) => keys.check(),
-        Op::Get(range) => range.keys.check(),
-        Op::Txn(txn) => txn.check_keys(),
-    })?;
-    // A single operation, the usual case, needs no list.
-    if ops.len() > 1 { ChangedKeys::of(ops).map(drop) } else { Ok(()) }
+    for op in ops {
+        match op {
+            Op::Put(key, _) | Op::Update { key, .. } => check_key(key)?,
+            Op::Delete(keys) => keys.check()?,
+            Op::Get(range) => range.keys.check()?,
+            Op::Txn(txn) => txn.check_keys()?,
+        }
+    }
+
+    // The common case of a single operation cannot conflict, so skip building the set of keys.
+    if ops.len() > 1 {
+        ChangedKeys::of(ops)?;
+    }
+    Ok(())
 }
 
-/// Keys that operations change.
+/// The keys that a list of operations puts and deletes. Used to detect conflicts within a branch.
 #[derive(Default)]
 struct ChangedKeys<'a> {
     put: BTreeSet<&'a [u8]>,
@@ -363,11 +394,13 @@ struct ChangedKeys<'a> {
 }
 
 impl<'a> ChangedKeys<'a> {
-    /// Returns the keys that some operations change, or an error if they change a key twice.
+    /// Collects the keys that `ops` change. Fails if a key is put twice, or both put and deleted.
     fn of(ops: &'a [Op]) -> Result<Self, Refusal> {
         let each = ops.iter().map(Self::of_op).collect::<Result<Vec<_>, _>>()?;
-        // Each delete is looked up among the later puts, and then among the earlier ones. To compare each put with
-        // all deletes would take quadratic time.
+
+        // Comparing every put with every delete would take quadratic time. Instead, look up each
+        // delete in a sorted set of puts. This first pass checks against the puts that follow the
+        // delete.
         if each.iter().any(|changed| !changed.deleted.is_empty()) {
             let mut later = Self::default();
             for changed in each.iter().rev() {
@@ -377,6 +410,8 @@ impl<'a> ChangedKeys<'a> {
                 later.put.extend(&changed.put);
             }
         }
+
+        // The second pass checks each put and each delete against the puts that precede it.
         let mut all = Self::default();
         for more in each {
             if !all.put.is_disjoint(&more.put) || all.puts_any(&more.deleted) {
@@ -395,7 +430,8 @@ impl<'a> ChangedKeys<'a> {
             }
             Op::Delete(keys) => changed.deleted.push(keys),
             Op::Get(_) => {}
-            // Only one of its branches runs, so both may change the same key.
+            // Only one branch of a nested transaction runs, so both branches may change the same
+            // key.
             Op::Txn(txn) => {
                 changed.add(Self::of(&txn.success)?);
                 changed.add(Self::of(&txn.failure)?);
@@ -404,7 +440,7 @@ impl<'a> ChangedKeys<'a> {
         Ok(changed)
     }
 
-    /// Returns `true` if a key in one of these selections is put.
+    /// Returns `true` if any key that is put lies in one of these selections.
     fn puts_any(&self, selections: &[&Keys]) -> bool {
         selections.iter().any(|keys| {
             let mut from_first = self.put.range::<[u8], _>((Included(keys.first()), Unbounded));
@@ -413,13 +449,25 @@ impl<'a> ChangedKeys<'a> {
     }
 
     fn add(&mut self, mut more: Self) {
-        // `append` would rebuild the whole set for each operation.
+        // Use `extend`, because `BTreeSet::append` would rebuild the whole set for each operation.
         self.put.extend(more.put);
         self.deleted.append(&mut more.deleted);
     }
 }
 
 impl Op {
+    /// Returns the maximum number of bytes that the operation can add to the key-value store.
+    fn max_added_bytes(&self) -> u64 {
+        match self {
+            Self::Put(key, value) => (RECORD_BYTES + key.len() + value.len()) as u64,
+            Self::Update { key, value, .. } => {
+                (RECORD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64
+            }
+            Self::Txn(txn) => txn.max_added_bytes(),
+            Self::Delete(_) | Self::Get(_) => 0,
+        }
+    }
+
     fn encode(&self, to: &mut Vec<u8>) {
         match self {
             Self::Put(key, value) => {
@@ -454,7 +502,7 @@ impl Op {
         }
     }
 
-    /// Decodes an operation with at most `nesting` transactions within each other.
+    /// Decodes an operation, which may contain transactions up to `nesting` levels deep.
     pub(crate) fn decode(from: &mut Reader, nesting: usize) -> Result<Self, Refusal> {
         match from.u8()? {
             0 => Ok(Self::Put(from.piece()?, from.piece()?)),

@@ -1,4 +1,7 @@
-//! A flush writes changes into new files: their records into value-log files, and their keys into a sorted run of each index.
+//! Flushing: writes a batch of changes from memory to new files.
+//!
+//! The records go to one or more value-log files, in revision order. Their keys go to one new
+//! sorted run in each index, in key order.
 
 use std::io;
 use std::sync::Arc;
@@ -11,35 +14,41 @@ use super::value_log::{ValueLogFile, key_of};
 use super::{FileSet, IndexKind, LsmTree, ReadMode, Revision, Storage};
 use crate::{Record, RecordMeta};
 
-/// A change that is to be flushed.
+/// A put or deletion that is waiting to be flushed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Change<'a> {
     pub(crate) rev: Revision,
     pub(crate) record: &'a Record,
-    /// Before this change, the key existed; and it had a lease.
+    /// Whether the key existed before this change.
     pub(crate) existed: bool,
+    /// Whether the key had a lease before this change.
     pub(crate) had_lease: bool,
-    /// Bytes that the change adds to the history.
+    /// Number of bytes that the change adds to the history.
     pub(crate) history_bytes: u32,
 }
 
-/// The state of the map at a flush, as far as the files need it.
+/// The state of the store at a flush, as far as background work needs to know it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlushPoint {
-    /// All changes before this revision are in the files, and no others.
+    /// The files cover exactly the changes before this revision.
     pub(crate) end: Revision,
-    /// No read needs a revision before this one, not even after a start from a checkpoint at this point.
+    /// No read needs a revision older than this, even after a restart from a checkpoint taken at
+    /// this flush. Background work may drop versions that only such a read could see.
     pub(crate) gc_watermark: u64,
-    /// Bytes of the records of the keys and of the history.
+    /// Total size in bytes of the live records: those of the current keys and those of the history.
     pub(crate) needed_bytes: u64,
 }
 
-/// Writes a sorted run of each index from the versions of keys, which come in the order of a sorted run.
+/// Writes one sorted run for each index. Versions must be pushed in sorted-run order: by key, and
+/// newest first within a key.
 struct SortedRunWriters([SsTableWriter; 2]);
 
 impl LsmTree {
-    /// Adds the next changes, which are in the order of their revisions. Returns the files that end at `point`. After an
-    /// error, nothing was added. `writing` is for the value-log files.
+    /// Writes the next batch of changes, which must be in revision order, and returns the new file
+    /// set, which ends at `point`.
+    ///
+    /// `writing` selects how the value-log files are written. If an error occurs, no file is added
+    /// to the tree.
     pub(crate) fn flush(
         &self,
         dir: &StateFiles,
@@ -51,7 +60,8 @@ impl LsmTree {
 
         let keyed = changes.iter().zip(&entries).map(|(it, entry)| (it.record.key(), it, entry));
         let mut sorted: Vec<_> = keyed.rev().collect();
-        // The sort is stable, so the versions of a key stay in their order: the newest first.
+        // The list was reversed above and the sort is stable, so the versions of each key end up
+        // newest first.
         sorted.sort_by_key(|(key, ..)| *key);
         let mut runs = SortedRunWriters::new(dir, &self.storage);
         for (key, change, entry) in sorted {
@@ -61,13 +71,18 @@ impl LsmTree {
 
         Ok(self.publish(0, |set| {
             set.log_files.extend(log_files);
-            runs.into_iter().for_each(|(index, run)| set.runs_mut(index).push(run));
+            for (index, run) in runs {
+                set.runs_mut(index).push(run);
+            }
             set.point = point;
         }))
     }
 
-    /// Replaces the index by one with the keys of an older revision, if `keeps` accepts them. The value-log files stay. All
-    /// changes must be flushed, and no background work may run.
+    /// Replaces both indexes with new ones that contain only the keys as of `revision`, and returns
+    /// the new file set.
+    ///
+    /// A key is dropped if `keeps` returns `false` for it. The value-log files are not changed. All
+    /// changes must have been flushed, and no background work may be running.
     pub(crate) fn rewind(
         &self,
         dir: &StateFiles,
@@ -78,21 +93,31 @@ impl LsmTree {
             self.newest().versions(IndexKind::Keys, b"", revision, ReadMode::Streaming)?;
         let mut runs = SortedRunWriters::new(dir, &self.storage);
         while versions.key().is_some() {
-            if let Some(entry) =
-                versions.pass_key(revision)?.filter(|it| !it.is_tombstone() && keeps(it))
+            if let Some(entry) = versions.consume_key(revision)?
+                && !entry.is_tombstone()
+                && keeps(&entry)
             {
-                runs.push(versions.passed_key(), entry, false, false)?;
+                runs.push(versions.consumed_key(), entry, false, false)?;
             }
         }
         let runs = runs.finish()?;
+
         Ok(self.publish(0, |set| {
-            IndexKind::ALL.into_iter().for_each(|index| set.runs_mut(index).clear());
-            runs.into_iter().for_each(|(index, run)| set.runs_mut(index).push(run));
+            for index in IndexKind::ALL {
+                set.runs_mut(index).clear();
+            }
+            for (index, run) in runs {
+                set.runs_mut(index).push(run);
+            }
         }))
     }
 }
 
-/// Also returns the entry of the index for each change, which is made while the record is in the processor's cache.
+/// Writes the records to new value-log files. Returns those files and the index entry of each
+/// change.
+///
+/// The index entries are built here because their checksums are cheapest to compute while the
+/// record is in the CPU cache.
 fn write_value_log(
     dir: &StateFiles,
     storage: &Arc<Storage>,
@@ -119,11 +144,9 @@ fn write_value_log(
                 checksum: checksum_of(change.record),
             });
         }
-        log_files.extend(
-            writer
-                .finish()?
-                .map(|table| ValueLogFile { end: table.metadata.highest.next(), table }),
-        );
+        if let Some(table) = writer.finish()? {
+            log_files.push(ValueLogFile { end: table.metadata.highest.next(), table });
+        }
     }
     Ok((log_files, entries))
 }
@@ -136,6 +159,7 @@ impl SortedRunWriters {
         )
     }
 
+    /// Adds a version of a key. `existed` and `had_lease` describe the key before this version.
     fn push(
         &mut self,
         key: &[u8],
@@ -147,6 +171,8 @@ impl SortedRunWriters {
         let key_count_delta = i64::from(!entry.is_tombstone()) - i64::from(existed);
         entry.encode(key, key_count_delta, |entry| keys.push(entry))?;
 
+        // The index of leased keys only records versions that have a lease or that detach the key
+        // from its lease. Detaching is stored as a tombstone.
         let has_lease = entry.meta.lease != 0;
         if has_lease || had_lease {
             let meta = if has_lease { entry.meta } else { RecordMeta::deleted_at(entry.rev.main) };
@@ -157,10 +183,13 @@ impl SortedRunWriters {
         Ok(())
     }
 
+    /// Makes the runs durable and returns them. An index that received no entries gets no run.
     fn finish(self) -> io::Result<Vec<(IndexKind, SortedRun)>> {
         let mut runs = Vec::new();
         for (index, writer) in IndexKind::ALL.into_iter().zip(self.0) {
-            runs.extend(writer.finish()?.map(|table| (index, SortedRun(table))));
+            if let Some(table) = writer.finish()? {
+                runs.push((index, SortedRun(table)));
+            }
         }
         Ok(runs)
     }

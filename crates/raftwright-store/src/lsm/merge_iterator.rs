@@ -1,4 +1,22 @@
-//! Reads several sorted runs as one: by key, and the versions of a key from the newest.
+//! Iterates over several sorted runs as if they were one: in key order, and newest version first
+//! within a key.
+//!
+//! Each version has a *weight*, which is the change in the number of keys: +1 if the version
+//! creates its key, 0 if it updates the key, and -1 if it is a tombstone.
+//!
+//! # Example
+//!
+//! ```text
+//! older run      newer run              merged
+//! a 2.0  +1      a 4.0             0    a 4.0, a 2.0,
+//! b 3.0  +1      b 5.0 tombstone  -1    b 5.0, b 3.0
+//! ```
+//!
+//! - A range read at revision 3 calls [`MergeIterator::consume_key`] once per key, and gets `a 2.0`
+//!   and `b 3.0`.
+//! - LSM compaction with a GC watermark of 5 calls [`MergeIterator::next_live`]. It gets `a 4.0`
+//!   with the summed weight +1, and nothing for `b`, which was both created and deleted within
+//!   these runs.
 
 use std::io;
 
@@ -6,17 +24,18 @@ use super::ReadMode;
 use super::sorted_run::{IndexEntry, SortedRun, beyond, newest_at, revision_of};
 use super::sstable::{Cursor, Entry};
 
-/// A position in several sorted runs, which only moves forward. After an error, it must not be used.
+/// A forward-only iterator over several sorted runs. It must not be used after an error.
 #[derive(Debug)]
 pub(crate) struct MergeIterator {
-    /// Sorted by their entries, the lowest last. None is at its end.
+    /// One cursor per run, in descending order of their current entries, so the last cursor has the
+    /// next version. Exhausted cursors are removed.
     cursors: Vec<Cursor>,
-    /// The key whose versions are being passed.
+    /// The key whose versions are being consumed.
     key: Vec<u8>,
 }
 
 impl MergeIterator {
-    /// Returns the position of the first version from a key on.
+    /// Creates an iterator that starts at the newest version of the first key at or after `first`.
     pub(super) fn new<'a>(
         runs: impl IntoIterator<Item = &'a SortedRun>,
         first: &[u8],
@@ -30,13 +49,14 @@ impl MergeIterator {
         Ok(merged)
     }
 
-    /// Returns the key of the next version; `None` after the last one.
+    /// Returns the key of the next version, or `None` if the iterator is exhausted.
     pub(crate) fn key(&self) -> Option<&[u8]> {
         self.entry().map(|entry| entry.key.bytes)
     }
 
-    /// Returns the key that was passed last by [`Self::pass_key`] or [`Self::next_live`].
-    pub(crate) fn passed_key(&self) -> &[u8] {
+    /// Returns the key of the versions that were consumed last, for example by
+    /// [`Self::consume_key`] or [`Self::next_live`].
+    pub(crate) fn consumed_key(&self) -> &[u8] {
         &self.key
     }
 
@@ -44,7 +64,8 @@ impl MergeIterator {
         self.cursors.last()?.entry()
     }
 
-    /// Returns the next version with its weight, if it is one of the key that is being passed.
+    /// Returns the next version and its weight without consuming it, or `None` if it does not
+    /// belong to `self.key`.
     fn version(&self) -> io::Result<Option<(IndexEntry, i64)>> {
         let Some(cursor) = self.cursors.last() else { return Ok(None) };
         let Some(entry) = cursor.entry().filter(|entry| entry.key.bytes == self.key) else {
@@ -53,7 +74,8 @@ impl MergeIterator {
         Ok(Some((cursor.table().decode_index_entry(entry)?, entry.weight)))
     }
 
-    /// Makes the next key the one that is being passed. Returns `false` after the last one.
+    /// Sets `self.key` to the key of the next version. Returns `false` if the iterator is
+    /// exhausted.
     fn begin_key(&mut self) -> bool {
         let Some(entry) = self.cursors.last().and_then(Cursor::entry) else { return false };
         self.key.clear();
@@ -61,7 +83,8 @@ impl MergeIterator {
         true
     }
 
-    /// Moves the last cursor to its place among the others, or drops it at its end.
+    /// Restores the order of `cursors` after the last cursor has moved. Removes that cursor if it
+    /// is exhausted.
     fn sort_last(&mut self) {
         if self.cursors.pop_if(|cursor| cursor.entry().is_none()).is_some() {
             return;
@@ -76,14 +99,18 @@ impl MergeIterator {
     }
 
     fn advance(&mut self) -> io::Result<()> {
-        self.cursors.last_mut().map_or(Ok(()), Cursor::advance)?;
+        if let Some(cursor) = self.cursors.last_mut() {
+            cursor.advance()?;
+        }
         self.sort_last();
         Ok(())
     }
 
-    /// Passes all versions of the next key, and returns its newest one up to a revision. That may be a tombstone. A key
-    /// with many versions costs only a search.
-    pub(crate) fn pass_key(&mut self, revision: u64) -> io::Result<Option<IndexEntry>> {
+    /// Consumes all versions of the next key, and returns the newest version at or before
+    /// `revision`. The result may be a tombstone.
+    ///
+    /// Unwanted versions are skipped by seeking, so a key with many versions costs only a search.
+    pub(crate) fn consume_key(&mut self, revision: u64) -> io::Result<Option<IndexEntry>> {
         let mut found = None;
         self.begin_key();
         while let Some((version, _)) = self.version()? {
@@ -92,13 +119,16 @@ impl MergeIterator {
             }
             let next =
                 if found.is_some() { beyond(&self.key) } else { newest_at(&self.key, revision) };
-            self.cursors.last_mut().map_or(Ok(()), |cursor| cursor.seek(next))?;
+            if let Some(cursor) = self.cursors.last_mut() {
+                cursor.seek(next)?;
+            }
             self.sort_last();
         }
         Ok(found)
     }
 
-    /// Passes the next version. Returns it with the size of the record that it has replaced, or 0.
+    /// Consumes the next version. Returns it together with the size of the record that it replaced,
+    /// or 0 if the key did not exist before.
     pub(crate) fn next_change(&mut self) -> io::Result<Option<(IndexEntry, u32)>> {
         self.begin_key();
         let Some((change, _)) = self.version()? else { return Ok(None) };
@@ -107,8 +137,11 @@ impl MergeIterator {
         Ok(Some((change, replaced.map_or(0, |(before, _)| before.size))))
     }
 
-    /// Passes the next version, and with it the older ones that no read from `gc_watermark` on can see. Returns
-    /// it with the sum of their weights. Returns `None` if even that version is not needed, or after the last one.
+    /// Consumes the next version, along with the older versions that no read at or after
+    /// `gc_watermark` can see. Returns that version with the summed weight of everything consumed.
+    ///
+    /// Returns `None` if the version is a tombstone that can be dropped too, or if the iterator is
+    /// exhausted.
     pub(super) fn next_live(&mut self, gc_watermark: u64) -> io::Result<Option<(IndexEntry, i64)>> {
         let is_history = self.entry().is_some_and(|entry| revision_of(entry) > gc_watermark);
         self.begin_key();
@@ -117,11 +150,14 @@ impl MergeIterator {
         if is_history {
             return Ok(Some((newest, sum)));
         }
+
+        // This is the newest version at or before the watermark, so it hides all older versions.
         while let Some((_, weight)) = self.version()? {
             sum = sum.wrapping_add(weight);
             self.advance()?;
         }
-        // If the key did not exist before these runs either, its tombstone hides nothing in older ones.
+        // A sum of 0 means that the key did not exist before these runs either. Its tombstone then
+        // hides nothing in older runs and can be dropped.
         let is_needed = !newest.is_tombstone() || sum != 0;
         Ok(is_needed.then_some((newest, sum)))
     }

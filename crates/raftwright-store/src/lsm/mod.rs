@@ -1,19 +1,23 @@
-//! The on-disk half of the key-value store: a log-structured merge tree (LSM tree) that keeps values apart from keys.
+//! The on-disk half of the key-value store: a log-structured merge tree (LSM tree) that stores
+//! values separately from keys.
 //!
-//! The store must hold far more than fits into memory, read any revision that is not compacted, and take a snapshot
-//! without copying its data. So changes go to files that are never modified, and a snapshot only lists those files. This
-//! module knows nothing of transactions, memtables or Raft: it receives changes in order, and answers reads.
-//! `docs/internals/storage.md` has the design and its reasons.
+//! The store must hold far more data than fits in memory, read any revision that is not compacted,
+//! and take a snapshot without copying its data. Changes are therefore written to immutable files,
+//! and a snapshot (called a *checkpoint*) only lists those files. This module knows nothing about
+//! transactions, memtables or Raft: it receives changes in order and serves reads.
+//! `docs/internals/storage.md` explains the design.
 //!
-//! Every file is an SSTable (`sstable/`): sorted entries in checksummed pages. There are two main kinds:
+//! Every file is an SSTable (`sstable/`): sorted entries in checksummed pages. There are two main
+//! kinds:
 //!
-//! - A *value-log file* (`value_log.rs`) has whole records, sorted by [`Revision`].
-//! - A *sorted run* (`sorted_run.rs`) is an index from each version of a key to the revision of its record.
+//! - A *value-log file* (`value_log.rs`) contains whole records, sorted by [`Revision`].
+//! - A *sorted run* (`sorted_run.rs`) is an index that maps each version of a key to the revision
+//!   of its record.
 //!
 //! # Example
 //!
-//! A first flush writes `put a=1` and `put b=2`. A second flush writes `put a=3` and `delete b`. Revisions are shown as
-//! `main.sub`, and the last column is the change in the number of keys.
+//! A first flush writes `put a=1` and `put b=2`. A second flush writes `put a=3` and `delete b`.
+//! Revisions are shown as `main.sub`, and the last column is the change in the number of keys.
 //!
 //! ```text
 //!            value log             sorted runs
@@ -24,21 +28,27 @@
 //!            5.0  b deleted        b  5.0 tombstone   -1
 //! ```
 //!
-//! 1. A read of `a` searches the sorted runs from the newest, finds revision 4.0, and reads that record from the value log.
-//!    A read of `a` at revision 3 skips the second run, and finds 2.0.
-//! 2. A count of all keys adds up the last column, which gives 1. Inner pages store these sums, so no key is visited.
-//! 3. A client compacts the history up to revision 5. The next flush raises the *GC watermark* to 5, which promises that no
-//!    read will ask for an older revision.
-//! 4. *LSM compaction* (`compaction.rs`) merges the sorted runs into one, which has only `a 4.0 +1`. It copies no values.
-//! 5. *Value-log GC* (`value_log_gc.rs`) rewrites the value log without the dead records, and keeps only `4.0 a=3`. The index
-//!    stays as it is, because it refers to records by revision and not by file offset.
+//! 1. A read of `a` searches the sorted runs from newest to oldest, finds revision 4.0, and reads
+//!    that record from the value log. A read of `a` at revision 3 skips the second run and finds
+//!    2.0.
+//! 2. A count of all keys adds up the last column, which gives 1. Inner pages store these sums, so
+//!    no key is visited.
+//! 3. A client compacts the history up to revision 5. The next flush raises the *GC watermark* to
+//!    5, which guarantees that no read will ask for an older revision.
+//! 4. *LSM compaction* (`compaction.rs`) merges the sorted runs into one run, which contains only
+//!    `a 4.0 +1`. It copies no values.
+//! 5. *Value-log GC* (`value_log_gc.rs`) rewrites the value log without the dead records, keeping
+//!    only `4.0 a=3`. The index does not change, because it refers to records by revision rather
+//!    than by file offset.
 //!
 //! # Types
 //!
-//! - [`FileSet`] is an immutable list of files, with the reads that span them.
-//! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work replaces some.
-//! - [`Storage`] has the settings and the cache.
-//! - A [`Spool`] keeps the records that a standby has received and not yet added to the store.
+//! - [`FileSet`] is an immutable list of files, and implements the reads that span them.
+//! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work
+//!   replaces files.
+//! - [`Storage`] holds the settings and the cache.
+//! - [`Spool`] buffers the records that a standby (a cluster that replicates a running etcd) has
+//!   received but not yet added to the store.
 
 mod compaction;
 mod file_set;
@@ -60,37 +70,46 @@ pub(crate) use spool::Spool;
 pub use storage::{ReadMode, Storage, StorageOptions};
 pub(crate) use tree::LsmTree;
 
-/// The position of a change in the history, as in etcd. It is the same on all members, and says nothing about files.
+/// The position of a change in the history, as in etcd. It is the same on all members, regardless
+/// of how their files are laid out.
 ///
-/// A variable of this type is called `rev`. One that is called `revision` is a plain `main` revision, as clients see it.
+/// By convention, a variable of this type is called `rev`, and a variable called `revision` is a
+/// plain `main` revision, as clients see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Revision {
     /// Revision of the transaction that made the change.
     pub(crate) main: u64,
-    /// Position of the change within that transaction, from 0.
+    /// Position of the change within that transaction, starting at 0.
     pub(crate) sub: u32,
 }
 
 impl Revision {
-    /// Returns the lowest position after all changes of a main revision.
+    /// Returns the first position after all changes of the revision `main`.
     pub(crate) const fn after(main: u64) -> Self {
         Self { main: main.saturating_add(1), sub: 0 }
     }
 
-    /// Returns the position for a change of this main revision, if `self` is the lowest free position.
+    /// Returns the position for the next change of the revision `main`, given that `self` is the
+    /// first unused position.
+    ///
+    /// For example, if `self` is 4.2, another change of revision 4 gets 4.2, and the first change
+    /// of revision 5 gets 5.0.
     pub(crate) fn claim(self, main: u64) -> Self {
         self.max(Self { main, sub: 0 })
     }
 
+    /// Returns the next position within the same transaction.
     pub(crate) const fn next(self) -> Self {
         Self { sub: self.sub.saturating_add(1), ..self }
     }
 
-    /// Returns a value that sorts in the opposite order.
+    /// Flips all bits, which reverses the sort order. Sorted runs use this to store the newest
+    /// version first.
     const fn inverted(self) -> Self {
         Self { main: !self.main, sub: !self.sub }
     }
 
+    /// Packs the position into a single number with the same sort order.
     const fn to_number(self) -> u128 {
         (self.main as u128) << 32 | self.sub as u128
     }

@@ -1,8 +1,17 @@
-//! A sorted run: an SSTable with an entry for each version of a key, the newest first.
+//! A sorted run: an SSTable that indexes records by key. It has one entry per version of a key,
+//! newest version first.
 //!
-//! The key of an entry is that of the record, with its inverted revision. The weight is the key-count delta: +1 if
-//! the version creates the key, and -1 if it is a tombstone. The value is `create_revision u64 | version u64 | lease u64 |
-//! size of the record u32 | checksum of the record u32`.
+//! The fields of an entry are used as follows:
+//!
+//! - The *key* is the record's key plus its revision. The revision is inverted so that newer
+//!   versions sort first.
+//! - The *weight* is the change in the number of keys: +1 if the version creates the key, -1 if it
+//!   is a tombstone, and 0 otherwise. Summing the weights of a range counts its keys.
+//! - The *value* is the record's metadata:
+//!
+//! ```text
+//! create_revision u64 | version u64 | lease u64 | record size u32 | record checksum u32
+//! ```
 
 use std::io;
 use std::sync::Arc;
@@ -16,39 +25,45 @@ use crate::{Keys, Record, RecordMeta};
 
 const VALUE_BYTES: usize = 32;
 
-/// Number of entries that a fast count visits at most.
+/// Maximum number of entries that a count may visit in [`ReadMode::Fast`].
 const FAST_ENTRIES_MAX: usize = 4096;
 
-/// What the index knows of a version of a key.
+/// The index's description of one version of a key: everything except the key and the value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexEntry {
+    /// Revision of the change, which also locates the record in the value log.
     pub(crate) rev: Revision,
     pub(crate) meta: RecordMeta,
-    /// Bytes of the record.
+    /// Size of the record in bytes.
     pub(crate) size: u32,
-    /// See [`checksum_of`].
+    /// Checksum of the record, from [`checksum_of`].
     pub(crate) checksum: u32,
 }
 
+/// An SSTable that is part of an index.
 #[derive(Clone, Debug)]
 pub(super) struct SortedRun(pub(super) Arc<SsTable>);
 
-/// Returns the checksum by which the index recognises its record, also in the value-log file of another member.
+/// Returns the record checksum that is stored in the index.
+///
+/// It proves that a record is the one that an index entry refers to, even if the index and the
+/// value-log file were written by different members.
 pub(crate) fn checksum_of(record: &Record) -> u32 {
     xxh3_64(record.as_bytes()) as u32
 }
 
-/// Returns the lowest key of a sorted run for the versions of a key up to a revision.
+/// Returns the search key that finds the newest version of the key `bytes` at or before `revision`.
 pub(super) const fn newest_at(bytes: &[u8], revision: u64) -> Key<'_> {
     Key { bytes, rev: Revision { main: revision, sub: u32::MAX }.inverted() }
 }
 
-/// Returns a key of a sorted run that is above all versions of a key, because no change has revision 0.
+/// Returns a search key that sorts after all versions of the key `bytes`. This works because no
+/// change has revision 0.
 pub(super) const fn beyond(bytes: &[u8]) -> Key<'_> {
     newest_at(bytes, 0)
 }
 
-/// Returns the revision of an entry of a sorted run.
+/// Returns the main revision of a sorted-run entry.
 pub(super) const fn revision_of(entry: Entry<'_>) -> u64 {
     entry.key.rev.inverted().main
 }
@@ -58,8 +73,12 @@ impl IndexEntry {
         self.meta.version == 0
     }
 
+    /// Decodes a sorted-run entry. Returns `None` if it is malformed.
     pub(super) fn decode(entry: Entry<'_>) -> Option<Self> {
-        let mut value = (entry.value.len() == VALUE_BYTES).then_some(entry.value)?;
+        if entry.value.len() != VALUE_BYTES {
+            return None;
+        }
+        let mut value = entry.value;
         let rev = entry.key.rev.inverted();
         let meta = RecordMeta {
             create_revision: value.get_u64_le(),
@@ -68,12 +87,13 @@ impl IndexEntry {
             lease: value.get_u64_le(),
         };
         let decoded = Self { rev, meta, size: value.get_u32_le(), checksum: value.get_u32_le() };
-        // Each put takes a revision, and the next one must be able to count on.
+        // Each put uses up a revision, so the version cannot exceed the revision. The upper bound
+        // ensures that the next put can increment the version without overflow.
         let is_plausible = (1..1 << 63).contains(&rev.main) && meta.version <= rev.main;
         is_plausible.then_some(decoded)
     }
 
-    /// Passes this version of a key to `push`, as an entry of a sorted run.
+    /// Encodes this version of `key` as a sorted-run entry and passes the entry to `push`.
     pub(super) fn encode<T>(
         &self,
         key: &[u8],
@@ -93,7 +113,7 @@ impl IndexEntry {
 
 impl SsTable {
     pub(super) fn decode_index_entry(&self, entry: Entry<'_>) -> io::Result<IndexEntry> {
-        IndexEntry::decode(entry).ok_or_else(|| self.damage("an entry of the index is malformed"))
+        IndexEntry::decode(entry).ok_or_else(|| self.damage("an index entry is malformed"))
     }
 }
 
@@ -102,15 +122,18 @@ impl SortedRun {
         self.0.metadata.entries
     }
 
+    /// Returns the oldest revision in this run. Revisions are stored inverted, so it is the highest
+    /// stored value.
     pub(super) fn first_revision(&self) -> u64 {
         self.0.metadata.highest.inverted().main
     }
 
+    /// Returns the newest revision in this run.
     pub(super) fn last_revision(&self) -> u64 {
         self.0.metadata.lowest.inverted().main
     }
 
-    /// Returns the newest version of a key up to a revision, which may be a tombstone.
+    /// Returns the newest version of `key` at or before `revision`. The result may be a tombstone.
     pub(super) fn get(
         &self,
         key: &[u8],
@@ -126,7 +149,8 @@ impl SortedRun {
         self.0.read_first(newest_at(key, revision), Some(hash), mode, read)?.transpose()
     }
 
-    /// Returns by how many the changes of this run up to a revision have increased the number of some keys.
+    /// Returns the net number of keys in `keys` that this run's changes up to `revision` have
+    /// added. The result is negative if they deleted more keys than they created.
     pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<i64> {
         if revision < self.first_revision() {
             return Ok(0);
@@ -135,6 +159,8 @@ impl SortedRun {
             return self.sum_between(keys, |key| self.0.weight_before(key, mode));
         }
 
+        // Only some of the run's changes count, so the precomputed sums are of no use and every
+        // entry in the range must be visited.
         let mut cursor = Cursor::new(&self.0, newest_at(keys.first(), u64::MAX), mode)?;
         let mut sum = 0_i64;
         for visited in 0.. {
@@ -153,11 +179,13 @@ impl SortedRun {
         Ok(sum)
     }
 
-    /// Like [`Self::count`] at the newest revision, from the pages that are in memory.
+    /// Estimates [`Self::count`] at the newest revision, using only the pages that are in memory.
     pub(super) fn estimate_count(&self, keys: &Keys) -> i64 {
         self.sum_between(keys, |key| Ok(self.0.estimate_weight_before(key))).unwrap_or(0)
     }
 
+    /// Sums the weights of the entries in `keys`. `before` returns the sum of the weights of all
+    /// entries before a search key.
     fn sum_between(
         &self,
         keys: &Keys,
@@ -169,7 +197,7 @@ impl SortedRun {
             Keys::Between(first, end) if end <= first => return Ok(0),
             Keys::Between(_, end) => before(newest_at(end, u64::MAX))?,
         };
-        // The number of all keys is needed often, and needs no page.
+        // Counting all keys is common. With this shortcut, it reads no page.
         let start =
             if keys.first().is_empty() { 0 } else { before(newest_at(keys.first(), u64::MAX))? };
         Ok(end.wrapping_sub(start))

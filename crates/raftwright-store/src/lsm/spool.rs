@@ -1,6 +1,10 @@
-//! A spool: byte strings that are appended, and later read in their order. All but the most recent ones are in SSTables.
+//! A spool: an append-only list of byte strings that spills to disk and is later read back in
+//! order.
 //!
-//! The key of an entry has no bytes, and its position in the SSTable as its main revision.
+//! A standby (a cluster that replicates a running etcd) uses a spool to collect the records that it
+//! has received, until it can add them to the store together. The most recent strings are kept in
+//! memory, and the rest in SSTables. An SSTable entry has an empty key, and uses its position
+//! within the file as its main revision.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +16,8 @@ use super::sstable::{Cursor, Entry, SsTable, SsTableWriter, TableKind, TableMeta
 use super::value_log::key_of;
 use super::{ReadMode, Revision, Storage};
 
-/// A list of byte strings that may be larger than memory. Members differ in how many of them are in files.
+/// A list of byte strings that may be larger than memory. Members may differ in how many of the
+/// strings they have written to files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Spool {
     tables: Vec<Arc<SsTable>>,
@@ -21,7 +26,8 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// Opens the files of a spool in the list of a checkpoint, and returns the other files.
+    /// Opens the spool files among the files that a checkpoint lists. Returns the spool and the
+    /// remaining files.
     pub(crate) fn open(
         files: Vec<ListedFile>,
         storage: &Arc<Storage>,
@@ -39,23 +45,24 @@ impl Spool {
         Ok((spool, others))
     }
 
-    /// Returns the files for the list of a checkpoint, which must also have the [recent](Self::recent) strings.
+    /// Returns the files to list in a checkpoint. The checkpoint must also store the
+    /// [recent](Self::recent) strings.
     pub(crate) fn list(&self) -> impl Iterator<Item = ListedFile> {
         self.tables.iter().map(|table| table.listed(None))
     }
 
-    /// Returns the strings that are in no file.
+    /// Returns the strings that have not been written to a file yet.
     pub(crate) fn recent(&self) -> &[Bytes] {
         &self.recent
     }
 
-    /// Returns the number of all strings.
+    /// Returns the total number of strings.
     pub(crate) fn count(&self) -> u64 {
         self.tables.iter().map(|table| table.metadata.entries).sum::<u64>()
             + self.recent.len() as u64
     }
 
-    /// Returns the bytes of all strings.
+    /// Returns the total size of the strings in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.tables.iter().map(|table| table.metadata.value_bytes).sum::<u64>() + self.recent_bytes
     }
@@ -65,8 +72,10 @@ impl Spool {
         self.recent.push(bytes);
     }
 
-    /// Moves the recent strings into a file, if they take as much as a memtable. On a full disk they stay in memory: the
-    /// log is then full, too, and brings few more.
+    /// Moves the recent strings to a new file once they are as large as a memtable.
+    ///
+    /// If the disk is full, the strings stay in memory. They cannot grow much further, because the
+    /// Raft log that delivers them is then out of space too.
     pub(crate) fn limit_memory(
         &mut self,
         dir: &StateFiles,
@@ -91,9 +100,9 @@ impl Spool {
         storage: &Arc<Storage>,
     ) -> io::Result<Option<Arc<SsTable>>> {
         let mut writer = SsTableWriter::new(TableKind::Spool, dir, Writing::Uncached, storage);
-        for (revision, value) in (0..).zip(&self.recent) {
+        for (position, value) in (0..).zip(&self.recent) {
             writer.push(Entry {
-                key: key_of(Revision { main: revision, sub: 0 }),
+                key: key_of(Revision { main: position, sub: 0 }),
                 weight: 0,
                 value,
             })?;
@@ -101,7 +110,7 @@ impl Spool {
         writer.finish()
     }
 
-    /// Calls `visit` for each string in order.
+    /// Calls `visit` for each string, in order.
     pub(crate) fn visit(&self, mut visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         for table in &self.tables {
             let mut cursor = Cursor::new(table, key_of(Revision::default()), ReadMode::Streaming)?;

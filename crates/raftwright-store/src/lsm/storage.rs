@@ -1,4 +1,4 @@
-//! The settings of the map's files, and the cache of their pages and records.
+//! Settings for the key-value store's memory and files, and the cache of pages and records.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,56 +14,64 @@ use super::sstable::Page;
 use super::tree::locked;
 use crate::Record;
 
-/// Memory that the cache needs for an item besides its bytes.
+/// Memory overhead of each cached item, in bytes.
 const ITEM_BYTES: u64 = 128;
 
-/// Bytes of the cache for each of its locks. An item must fit into one such part.
+/// Target size of a cache shard in bytes. Each shard has its own lock, and an item must fit into a
+/// single shard.
 const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 16;
 
-/// Smallest size at which a memtable is full, unless the options ask for less.
+/// Lower bound for a memtable size that is derived from the cache size or the disk size. Explicit
+/// options may set a smaller size.
 const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
 
-/// Sizes of the map's memory and files. Members may differ in them, and no answer depends on them.
+/// Memory and file sizes of the key-value store. They may differ between members, and never affect
+/// the result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageOptions {
-    /// Bytes of pages and records that are cached.
+    /// Capacity of the cache of pages and records, in bytes.
     pub cache_bytes: u64,
-    /// Bytes of memory up to which the whole map stays there, so that no read uses the files.
+    /// Memory size in bytes up to which the whole store is kept in memory, so that no read uses the
+    /// files.
     pub in_memory_bytes: u64,
-    /// Bytes of memory at which the changes are flushed. Up to four times as many wait for that.
+    /// Size in bytes at which the changes in memory are flushed to files. If flushing falls behind,
+    /// up to four times this amount may accumulate.
     pub memtable_bytes: u64,
-    /// Bytes at which a page of a file is full.
+    /// Size in bytes at which a file page is full.
     pub page_bytes: usize,
-    /// The records in new files are compressed with lz4. The index always is.
+    /// Whether the records in new files are compressed with lz4. The index is always compressed.
     pub compresses: bool,
 }
 
-/// How long a read may take.
+/// Whether a read may block on the disk, and how it uses the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// It uses only memory, and little time. Otherwise it fails, and can be repeated on another thread.
+    /// The read uses only memory and finishes quickly. If that is not possible, it fails with
+    /// `WouldBlock`, and the caller can retry it in another mode on a thread that may block.
     Fast,
-    /// It may wait for the disk.
+    /// The read may wait for the disk, and adds what it reads to the cache.
     Blocking,
-    /// It may wait for the disk, and reads so much that it must not displace what is in the cache.
+    /// The read may wait for the disk. It covers so much data that it avoids filling the cache,
+    /// which would evict more useful items.
     Streaming,
 }
 
-/// What the stores of one server share: a server has two while it installs a snapshot.
+/// The settings and the cache that all stores of one server share. A server has two stores while it
+/// installs a snapshot.
 #[derive(derive_more::Debug, Default)]
 pub struct Storage {
     pub(crate) options: StorageOptions,
-    /// See [`Self::set_quota`]; 0 if there is none.
+    /// The quota in bytes, or 0 if none is set. See [`Self::set_quota`].
     quota: AtomicU64,
-    /// The free space and the size of the files, when they were last measured.
+    /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
-    /// Created by the first read, which a small store never makes.
+    /// Created lazily by the first read from a file. A store that fits in memory may never need it.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
 }
 
-/// The name of a file, and the position of an item in it.
+/// Identifies a cached item by the name of its file and its position in that file.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum CacheKey {
     Page { file: u64, offset: u64 },
@@ -76,43 +84,49 @@ pub(super) enum Cached {
     Record(Record),
 }
 
+/// Weighs cached items by their size in bytes.
 #[derive(Clone, Copy)]
 struct ByBytes;
 
 impl StorageOptions {
-    /// Returns the options for a process that may use this many bytes of memory. The operating system caches the files,
-    /// too, so most of the memory is left to it.
+    /// Returns the options for a process that may use `bytes` of memory.
+    ///
+    /// The cache gets only a fifth of that memory, because the operating system caches the files
+    /// too.
     #[must_use]
     pub fn for_memory(bytes: u64) -> Self {
         Self::for_cache(bytes / 5)
     }
 
-    /// Returns the options for a cache of this many bytes.
+    /// Returns the options for a cache of `cache_bytes`, and derives the other sizes from that.
     #[must_use]
     pub fn for_cache(cache_bytes: u64) -> Self {
         Self {
             cache_bytes,
-            // A start loads this much in about a second.
+            // Startup loads this much in about a second.
             in_memory_bytes: cache_bytes.min(256 << 20),
-            // A start replays the changes of a memtable or two, and reads the index for each.
+            // Startup replays one or two memtables' worth of changes, and reads the index for each
+            // change.
             memtable_bytes: (cache_bytes / 8).clamp(MEMTABLE_BYTES_MIN, 32 << 20),
             page_bytes: 8 << 10,
             compresses: false,
         }
     }
 
-    /// Returns the bytes of keys and history that this many files can hold. With dead records, those take twice as much.
+    /// Returns how many bytes of keys and history fit into `files` files. The estimate allows for
+    /// dead records, which double the space that is used.
     #[must_use]
     pub const fn bytes_in_files(&self, files: u64) -> u64 {
         files.saturating_mul(self.memtable_bytes / 2)
     }
 
-    /// Returns the bytes of records at which a value-log file is full.
+    /// Returns the total record size in bytes at which a value-log file is full.
     pub(super) const fn value_log_file_bytes(&self) -> u64 {
         4 * self.memtable_bytes
     }
 
-    /// Returns the number of revisions that a pass over the index may collect. They take an eighth of the cache's size.
+    /// Returns how many revisions one pass over the index may collect in memory. Together they take
+    /// an eighth of the cache size.
     pub(crate) fn revs_max(&self) -> usize {
         (self.cache_bytes as usize / 8 / size_of::<Revision>()).max(self.page_bytes)
     }
@@ -125,38 +139,45 @@ impl Default for StorageOptions {
 }
 
 impl ReadMode {
-    /// Returns the error of a fast read, unless this one may take longer.
+    /// Fails with `WouldBlock` if this is a fast read. Call it before disk I/O or other slow work.
     pub(crate) fn allow_waiting(self) -> io::Result<()> {
         if self == Self::Fast { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
     }
 }
 
 impl Storage {
-    /// Creates the storage for the stores of one server.
+    /// Creates the storage that the stores of one server share.
     #[must_use]
     pub fn new(options: StorageOptions) -> Arc<Self> {
         Arc::new(Self { options, ..Self::default() })
     }
 
-    /// Sets the quota of the map, which may change while the server runs. It replaces [`Limits::map_bytes_max`](crate::Limits).
+    /// Sets the quota of the key-value store in bytes, overriding
+    /// [`Limits::map_bytes_max`](crate::Limits). The quota may be changed while the server is
+    /// running.
     pub fn set_quota(&self, bytes: u64) {
         self.quota.store(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn quota(&self) -> Option<u64> {
-        Some(self.quota.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+        let bytes = self.quota.load(Ordering::Relaxed);
+        (bytes > 0).then_some(bytes)
     }
 
     pub(super) fn set_disk_usage(&self, usage: DiskUsage) {
         *locked(&self.disk) = usage;
     }
 
-    /// Returns the limits for the files, if they need this reserve.
+    /// Returns the size limits that follow from the disk's size, given that `reserved_bytes` must
+    /// stay free.
     pub(crate) fn disk_budget(&self, reserved_bytes: u64) -> DiskBudget {
         DiskBudget::of(DiskUsage { reserved_bytes, ..*locked(&self.disk) })
     }
 
-    /// Returns the options with a memtable that suits the disk. The tolerated garbage and the reserve follow from it.
+    /// Returns the options, with the memtable size reduced if the disk is small.
+    ///
+    /// The amount of garbage that value-log GC tolerates and the reserved disk space are both
+    /// derived from the memtable size, so they shrink too.
     pub(crate) fn fitted_options(&self) -> StorageOptions {
         let fitting = self.disk_budget(0).memtable.max(MEMTABLE_BYTES_MIN);
         StorageOptions { memtable_bytes: self.options.memtable_bytes.min(fitting), ..self.options }
@@ -174,7 +195,7 @@ impl Storage {
                 .weight_capacity(bytes)
                 .shards((bytes / SHARD_BYTES).clamp(1, SHARDS_MAX) as usize);
             let options = options.build().expect("the capacity is set");
-            // With a fixed hash, the same reads miss in each run of the simulator.
+            // A fixed hash seed makes cache misses reproducible in the simulator.
             Cache::with_options(
                 options,
                 ByBytes,
@@ -190,10 +211,10 @@ impl Storage {
 
 impl Weighter<CacheKey, Cached> for ByBytes {
     fn weight(&self, _: &CacheKey, item: &Cached) -> u64 {
-        ITEM_BYTES
-            + match item {
-                Cached::Page(page) => page.bytes(),
-                Cached::Record(record) => record.size(),
-            }
+        let bytes = match item {
+            Cached::Page(page) => page.bytes(),
+            Cached::Record(record) => record.size(),
+        };
+        ITEM_BYTES + bytes
     }
 }

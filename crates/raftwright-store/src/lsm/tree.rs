@@ -1,5 +1,8 @@
-//! The newest files of the LSM tree. Three threads share them: one applies commands, one flushes, and one runs LSM
-//! compaction and value-log GC.
+//! [`LsmTree`] owns the newest set of files and schedules the background work on them.
+//!
+//! Three threads share the tree: one applies commands, one flushes, and one runs the background
+//! work, which is LSM compaction and value-log GC. The background work is split into short steps.
+//! Each step advances an LSM compaction if one is due, and otherwise the value-log GC.
 
 use std::io;
 use std::mem;
@@ -13,21 +16,21 @@ use super::sorted_run::SortedRun;
 use super::value_log_gc::{Progress, ValueLogGc, is_wasteful};
 use super::{FileSet, FlushPoint, IndexKind, Storage};
 
-/// Bytes of a memtable for each entry of the index that a step of background work visits. A step then takes some
-/// dozen milliseconds.
+/// A step of background work visits one index entry for every this many bytes of the configured
+/// memtable size. A step then takes a few dozen milliseconds.
 const BYTES_PER_STEP_ENTRY: u64 = 256;
 
-/// Number of memtables that may wait to be freed.
+/// Maximum number of [`LsmTree::drop_later`] calls whose memtables may be waiting to be freed.
 const GARBAGE_MAX: usize = 2;
 
-/// The files of a map.
+/// The files of the key-value store, and the state of their background work.
 #[derive(derive_more::Debug)]
 #[debug("LsmTree")]
 pub(crate) struct LsmTree {
     pub(crate) storage: Arc<Storage>,
     /// Locked only to read or replace its fields, never during I/O.
     shared: Mutex<Shared>,
-    /// Locked for a whole step.
+    /// Locked for the whole duration of a background step.
     tasks: Mutex<Tasks>,
 }
 
@@ -36,33 +39,41 @@ struct Shared {
     dir: Option<StateFiles>,
     newest: Arc<FileSet>,
     status: FileStatus,
-    /// A value-log GC that began at this point has changed nothing, so another one would not either.
+    /// The flush point at which the last value-log GC started, if that GC changed nothing. Running
+    /// another GC at the same point would be just as useless.
     last_futile_gc: Option<FlushPoint>,
-    /// Memory to free. That takes too long for the thread that applies commands.
+    /// Memory for the background thread to free. Freeing it would stall the thread that applies
+    /// commands.
     garbage: Vec<Box<dyn Send>>,
 }
 
-/// Sums over the newest files, which apply reads after each batch.
+/// Totals for the newest file set. They are precomputed because they are read after every batch of
+/// applied commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FileStatus {
-    /// Bytes of the records in the value-log files, needed or not.
+    /// Total size of the records in the value-log files, live or dead.
     record_bytes: u64,
-    /// Bytes on the disk.
+    /// Size of the value-log files on disk.
     value_log_bytes: u64,
+    /// Size of the sorted runs on disk.
     run_bytes: u64,
-    /// Bytes of the files that were replaced since the last checkpoint. Only the next one removes them.
+    /// Size of the files that were replaced since the last checkpoint. They are not deleted until
+    /// the next checkpoint.
     replaced_bytes: u64,
+    /// Whether background work is due or in progress.
     pub(crate) has_work: bool,
 }
 
 /// Background work in progress.
 #[derive(Default)]
 struct Tasks {
-    /// The last one runs. It has newer and smaller runs than those before it, and must not wait for them.
+    /// A stack, of which only the last compaction advances. It merges newer and smaller runs than
+    /// the compactions below it, and must not have to wait for them.
     compactions: Vec<Compaction>,
     gc: Option<ValueLogGc>,
 }
 
+/// Locks a mutex, ignoring poisoning.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -78,7 +89,8 @@ impl LsmTree {
         Arc::new(tree)
     }
 
-    /// Returns the directory for new files. A store that a tool has only opened has none.
+    /// Returns the directory for new files, or `None` if none was set, as when an offline tool has
+    /// only opened the store.
     pub(crate) fn dir(&self) -> Option<StateFiles> {
         locked(&self.shared).dir.clone()
     }
@@ -95,7 +107,8 @@ impl LsmTree {
         locked(&self.shared).status
     }
 
-    /// Tells the storage how much disk space the files have or can get.
+    /// Reports the free disk space and the size of the files to the [`Storage`], which derives its
+    /// limits from them.
     pub(crate) fn measure_disk(&self) {
         let Shared { dir, status, .. } = &*locked(&self.shared);
         self.storage.set_disk_usage(DiskUsage {
@@ -105,23 +118,29 @@ impl LsmTree {
         });
     }
 
-    /// Records that a checkpoint will list files that are at least as new as the present ones.
+    /// Records that a checkpoint is being taken. It will list the current files or newer ones,
+    /// which releases the files replaced so far.
     pub(crate) fn note_checkpoint(&self) {
         locked(&self.shared).status.replaced_bytes = 0;
     }
 
-    /// Frees memory in the next step of the background work. If those steps do not keep up, it does so at once.
+    /// Drops `garbage` in the next step of background work. If the background work is falling
+    /// behind, drops it immediately.
     pub(crate) fn drop_later(&self, garbage: impl Send + 'static) {
         let mut shared = locked(&self.shared);
         if shared.garbage.len() >= GARBAGE_MAX {
             drop(shared);
-            return drop(garbage);
+            drop(garbage);
+            return;
         }
         shared.garbage.push(Box::new(garbage));
         shared.status.has_work = true;
     }
 
-    /// Changes the list of the files, and returns the new one. The files that leave it have `replaced_bytes`.
+    /// Applies `change` to a copy of the newest file set, makes the copy the newest set, and
+    /// returns it.
+    ///
+    /// `replaced_bytes` is the total size of the files that `change` removes from the set.
     pub(super) fn publish(
         &self,
         replaced_bytes: u64,
@@ -140,7 +159,7 @@ impl LsmTree {
         };
         let set = Arc::new(set);
         let old = mem::replace(&mut shared.newest, Arc::clone(&set));
-        // Closing or removing a file takes time, so the lock is released first.
+        // Dropping the old set may close or delete files, which is slow, so release the lock first.
         drop(shared);
         drop(old);
         set
@@ -155,23 +174,25 @@ impl LsmTree {
         last_futile_gc != Some(set.point) && set.is_due_for_gc(&self.storage.fitted_options())
     }
 
+    /// Starts any background work that is due, and performs one step of the most urgent task.
     fn advance(&self, tasks: &mut Tasks, dir: &StateFiles) -> io::Result<()> {
         let set = self.newest();
         let gc_watermark = set.point.gc_watermark;
         let entries = (self.storage.options.memtable_bytes / BYTES_PER_STEP_ENTRY).max(1) as usize;
+
+        // LSM compaction takes priority over value-log GC.
         for index in IndexKind::ALL {
             if let Some(runs) = due_for_compaction(tasks.unclaimed(index, set.runs(index))) {
                 tasks.compactions.push(Compaction::begin(self, dir, index, runs, gc_watermark)?);
             }
         }
         if let Some(mut compaction) = tasks.compactions.pop() {
-            return match compaction.advance(entries)? {
-                true => compaction.finish(self),
-                false => {
-                    tasks.compactions.push(compaction);
-                    Ok(())
-                }
-            };
+            let is_done = compaction.advance(entries)?;
+            if is_done {
+                return compaction.finish(self);
+            }
+            tasks.compactions.push(compaction);
+            return Ok(());
         }
 
         let last_futile_gc = locked(&self.shared).last_futile_gc;
@@ -182,6 +203,7 @@ impl LsmTree {
         match gc.advance(self, dir, entries)? {
             Progress::Continues => {}
             Progress::IndexIsWasteful if set.runs(IndexKind::Keys).is_empty() => {}
+            // Most index entries are dead, so merge all runs regardless of their sizes.
             Progress::IndexIsWasteful => {
                 tasks.compactions.push(Compaction::begin(
                     self,
@@ -201,16 +223,15 @@ impl LsmTree {
 }
 
 impl Tasks {
-    /// Returns the sorted runs that are newer than all those in an LSM compaction.
+    /// Returns the sorted runs that are newer than every run that an LSM compaction is already
+    /// merging.
     fn unclaimed<'a>(&self, index: IndexKind, runs: &'a [SortedRun]) -> &'a [SortedRun] {
-        let newest = self
-            .compactions
-            .iter()
-            .rfind(|compaction| compaction.index == index)
-            .and_then(|it| it.runs.last());
-        let claimed =
-            newest.and_then(|newest| runs.iter().position(|run| Arc::ptr_eq(&run.0, &newest.0)));
-        &runs[claimed.map_or(0, |at| at + 1)..]
+        let compaction = self.compactions.iter().rfind(|compaction| compaction.index == index);
+        let Some(newest_claimed) = compaction.and_then(|it| it.runs.last()) else { return runs };
+        match runs.iter().position(|run| Arc::ptr_eq(&run.0, &newest_claimed.0)) {
+            Some(at) => &runs[at + 1..],
+            None => runs,
+        }
     }
 }
 
@@ -219,9 +240,14 @@ impl FileWork for LsmTree {
         let mut tasks = locked(&self.tasks);
         let garbage = mem::take(&mut locked(&self.shared).garbage);
         drop(garbage);
-        let result = self.dir().map_or(Ok(()), |dir| self.advance(&mut tasks, &dir));
+
+        let result = match self.dir() {
+            Some(dir) => self.advance(&mut tasks, &dir),
+            None => Ok(()),
+        };
         if result.is_err() {
-            // This removes their unfinished files, whose space may be what is lacking.
+            // Abandon all tasks. This deletes their unfinished files, which helps if the disk is
+            // full.
             *tasks = Tasks::default();
         }
 
@@ -234,20 +260,24 @@ impl FileWork for LsmTree {
 }
 
 impl FileStatus {
-    /// Returns `true` if a checkpoint would give back enough space of replaced files.
+    /// Returns `true` if the replaced files take enough space to justify a checkpoint, which would
+    /// delete them.
     pub(crate) fn has_space_to_free(&self, storage: &Storage) -> bool {
-        // While the work goes on, a large store waits for more: each checkpoint lists all of its files.
+        // Every checkpoint lists all files, which is expensive for a large store. While background
+        // work is still replacing files, such a store waits until more space can be freed.
         let enough = if self.has_work { self.value_log_bytes / 64 } else { 0 };
         self.replaced_bytes >= enough.max(storage.fitted_options().memtable_bytes)
     }
 
-    /// Returns `true` if the value-log files would need GC, if a flush told them that only this many bytes are needed.
+    /// Returns `true` if no background work is pending now, but value-log GC would become due if a
+    /// flush reported that only `needed_bytes` are live.
     pub(crate) fn would_need_gc(&self, needed_bytes: u64, storage: &Storage) -> bool {
         !self.has_work && is_wasteful(self.record_bytes, needed_bytes, &storage.fitted_options())
     }
 
-    /// Returns the disk space for one rewritten value-log file, for the deletions of all keys, and for an LSM compaction
-    /// of all sorted runs.
+    /// Returns the disk space that must stay free to delete all keys and reclaim their space. It
+    /// covers the deletions, an LSM compaction of all sorted runs, and one rewritten value-log
+    /// file.
     pub(crate) fn reserved_bytes(&self, storage: &Storage) -> u64 {
         let gc_bytes = self.value_log_bytes.min(storage.fitted_options().value_log_file_bytes());
         reserve_for_deletion(self.run_bytes, gc_bytes)

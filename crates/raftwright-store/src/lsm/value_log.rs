@@ -1,7 +1,11 @@
-//! A value-log file: an SSTable with the records of a span of revisions.
+//! A value-log file: an SSTable that holds the records of a range of revisions, called its *span*.
 //!
-//! The key of an entry has no bytes, only the revision. The value is the record. The weight is the bytes that the change
-//! adds to the history: those of the record that it has replaced, and its own if it is a deletion.
+//! The fields of an entry are used as follows:
+//!
+//! - The *key* is only the revision of the change. Its bytes are empty.
+//! - The *value* is the encoded record.
+//! - The *weight* is the number of bytes that the change adds to the history: the size of the
+//!   record that it replaced, plus the size of its own record if that is a tombstone.
 
 use std::io;
 use std::sync::Arc;
@@ -12,19 +16,24 @@ use super::storage::{CacheKey, Cached};
 use super::{ReadMode, Revision};
 use crate::Record;
 
-/// A value-log file in a list. Its span begins where that of the one before it ends. Its SSTable may have other records, too.
+/// One file in the list of value-log files.
+///
+/// Its span starts where the span of the previous file ends. The SSTable may also contain records
+/// outside of the span, which are ignored.
 #[derive(Clone, Debug)]
 pub(super) struct ValueLogFile {
     pub(super) table: Arc<SsTable>,
+    /// The first revision after the span.
     pub(super) end: Revision,
 }
 
+/// Returns the SSTable key of the record at `rev`.
 pub(super) const fn key_of(rev: Revision) -> Key<'static> {
     Key { bytes: &[], rev }
 }
 
 impl ValueLogFile {
-    /// Returns the bytes of all records in the file, needed or not.
+    /// Returns the total size of the records in the file, live or dead.
     pub(super) fn record_bytes(&self) -> u64 {
         self.table.metadata.value_bytes
     }
@@ -40,7 +49,7 @@ impl ValueLogFile {
         }
     }
 
-    /// Returns the record that an entry of the index names.
+    /// Reads the record that an index entry refers to, from the cache if possible.
     pub(super) fn record(&self, wanted: &IndexEntry, mode: ReadMode) -> io::Result<Record> {
         if let Some(record) = self.cached(wanted.rev) {
             return Ok(record);
@@ -56,45 +65,55 @@ impl ValueLogFile {
         Ok(record)
     }
 
-    /// Checks that the record found at `rev` has that main revision, and has this checksum.
+    /// Checks the result of looking up `rev`. The record must exist, have that main revision, and
+    /// match `checksum` if one is given. Otherwise the file is reported as corrupt.
     pub(super) fn verified(
         &self,
         found: Option<Record>,
         rev: Revision,
         checksum: Option<u32>,
     ) -> io::Result<Record> {
-        let is_right = |record: &Record| {
-            record.mod_revision() == rev.main && checksum.is_none_or(|it| it == checksum_of(record))
-        };
-        found.filter(is_right).ok_or_else(|| self.missing(rev))
+        if let Some(record) = found
+            && record.mod_revision() == rev.main
+            && checksum.is_none_or(|it| it == checksum_of(&record))
+        {
+            return Ok(record);
+        }
+        Err(self.missing(rev))
     }
 
+    /// Marks the file as corrupt because it lacks the right record for `rev`, and returns the
+    /// error.
     pub(super) fn missing(&self, rev: Revision) -> io::Error {
-        self.table.damage(&format!("a record of revision {} is missing or wrong", rev.main))
+        self.table.damage(&format!("a record of revision {} is missing or corrupt", rev.main))
     }
 
-    /// Returns the bytes that the changes of this value-log file from a revision on add to the history.
+    /// Returns the number of bytes that this file's changes at or after `start` add to the history.
     pub(super) fn history_bytes_from(&self, start: Revision) -> io::Result<u64> {
         let metadata = &self.table.metadata;
-        let before = |rev| match rev {
-            _ if rev <= metadata.lowest => Ok(0),
-            _ if rev > metadata.highest => Ok(metadata.weight),
-            _ => self.table.weight_before(key_of(rev), ReadMode::Blocking),
+        let weight_before = |rev: Revision| -> io::Result<i64> {
+            if rev <= metadata.lowest {
+                Ok(0)
+            } else if rev > metadata.highest {
+                Ok(metadata.weight)
+            } else {
+                self.table.weight_before(key_of(rev), ReadMode::Blocking)
+            }
         };
-        Ok(before(self.end)?
-            .wrapping_sub(before(start)?)
-            .clamp(0, metadata.weight.max(0))
-            .cast_unsigned())
+        let bytes = weight_before(self.end)?.wrapping_sub(weight_before(start)?);
+        Ok(bytes.clamp(0, metadata.weight.max(0)).cast_unsigned())
     }
 }
 
-/// Reads the entries of a list of value-log files in order. After an error, it must not be used.
+/// Reads the entries of consecutive value-log files in revision order. It must not be used after an
+/// error.
 #[derive(Debug)]
 pub(super) struct ValueLogCursor {
-    /// The value-log files that are not passed yet, the next one last.
+    /// The remaining files in reverse order, so the current file is the last element.
     log_files: Vec<ValueLogFile>,
+    /// The position in the current file, once that file has been entered.
     cursor: Option<Cursor>,
-    /// End of the last value-log file that was passed.
+    /// Start of the current file's span, which is the end of the previous file's span.
     start: Revision,
     mode: ReadMode,
 }
@@ -105,7 +124,8 @@ impl ValueLogCursor {
         Self { log_files, cursor: None, start: Revision::default(), mode }
     }
 
-    /// Returns the first entry from a revision on, with its value-log file. The revision must not be below an earlier one.
+    /// Returns the first entry at or after `rev`, together with its file. `rev` must not decrease
+    /// from one call to the next.
     pub(super) fn seek(&mut self, rev: Revision) -> io::Result<Option<(&ValueLogFile, Entry<'_>)>> {
         while let Some(log_file) = self.log_files.last() {
             let key = key_of(rev.max(self.start));
@@ -119,6 +139,7 @@ impl ValueLogCursor {
                     break;
                 }
             }
+            // This file's span has no entry at or after `rev`, so continue with the next file.
             self.start = log_file.end;
             self.cursor = None;
             self.log_files.pop();

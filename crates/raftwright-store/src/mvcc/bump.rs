@@ -1,34 +1,50 @@
-//! The revision at which a restored map continues.
+//! Chooses the revision at which a store continues after it was restored from a backup.
 //!
-//! Clients may have seen revisions that the backup lacks, and keep them in watches, caches and fencing
-//! tokens. So the map continues far above them, without its history.
+//! Clients may have seen revisions that are newer than the backup, and may still use them in
+//! watches, caches and fencing tokens. Reusing those revisions for different changes would go
+//! unnoticed. The restored store therefore jumps to a much higher revision and drops its history.
+//!
+//! For example, a backup ends at revision 7, and a client has seen revision 9. The backup is
+//! restored 1,800,000,000 seconds after 1970, so the store continues at revision
+//! 1,800,000,000,000,000. When the client resumes its watch after revision 9, it gets a "compacted"
+//! error and has to list the keys again.
 
 use super::MvccMap;
 
-/// Smallest distance between the revision in a backup and the first one after its restore. It must exceed
-/// the number of lost changes.
+/// Minimum distance between the revision of a backup and the first revision after its restore. It
+/// must exceed the number of revisions that were lost.
 pub(super) const BUMP_MIN: u64 = 1_000_000_000;
 
-/// First date that counts as an error of the clock, in microseconds since 1970: the year 2112. It leaves half
-/// of the numbers below 2^53, which JavaScript and other readers of JSON represent exactly.
+/// Dates from this one on (microseconds since 1970, in the year 2112) are treated as a broken clock
+/// and ignored.
+///
+/// JavaScript and other JSON readers represent integers exactly only up to 2^53. This limit leaves
+/// half of that range for later revisions.
 const DATE_END: u64 = 1 << 52;
 
 impl MvccMap {
-    /// Continues at a much higher revision, and compacts all earlier ones. The keys keep their revisions.
+    /// Jumps to a much higher revision and compacts all earlier revisions. Existing keys keep their
+    /// `create_revision` and `mod_revision`.
     pub(crate) fn bump_revision(&mut self, date_ms: u64) {
         self.history_bytes = 0;
         self.revision = bumped(self.revision, date_ms);
-        // The new revision has no changes. Clients may watch from it, as from every revision in a header.
+        // The new revision has no changes, but it is not marked as compacted, because clients may
+        // start a watch at any revision that they see in a response header.
         self.oldest = self.revision - 1;
         self.released_through = self.oldest;
     }
 }
 
-/// Returns the revision that follows a restored one. It is at least [`BUMP_MIN`] higher, whatever the date is.
+/// Returns the revision at which to continue after restoring `revision`. The result is at least
+/// [`BUMP_MIN`] higher, whatever the date.
 ///
-/// A backup may be restored twice, and knows nothing of its first restore. So the result also grows with the
-/// date, faster than a cluster makes revisions. Usually it is the date in microseconds. If the backup is of a
-/// cluster that was itself restored minutes ago, the minimum is above that, and grows at half the speed.
+/// The same backup may be restored twice, and it has no record of the first restore. To keep the
+/// second restore above the revisions that were written after the first, the result grows with the
+/// date, faster than a cluster can create revisions.
+///
+/// Usually the result is simply the date in microseconds. If the backup comes from a cluster that
+/// was itself restored only minutes ago, the date is not far enough above `revision`. The second
+/// term then applies, which grows at half the speed of the date.
 fn bumped(revision: u64, date_ms: u64) -> u64 {
     let date = date_ms.checked_mul(1000).filter(|date| *date < DATE_END).unwrap_or(0);
     date.max(revision + BUMP_MIN + date.saturating_sub(revision) / 2)

@@ -1,7 +1,13 @@
-//! The map in a checkpoint, which lists the files that have its records.
+//! Writes and reads the key-value store's part of a checkpoint.
 //!
-//! `revision u64 | oldest u64 | sequence u64 | bytes of the keys u64 | bytes of the history u64 | leases`. The leases are
-//! as in a snapshot without files.
+//! A checkpoint is a snapshot that lists the files containing the records, instead of including the
+//! records themselves. Besides that list, it only needs a few numbers and the leases:
+//!
+//! ```text
+//! revision u64 | oldest u64 | sequence u64 | key bytes u64 | history bytes u64 | leases
+//! ```
+//!
+//! The leases are encoded as in a snapshot without files (see `restore.rs`).
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -19,6 +25,7 @@ use super::restore::REVISION_MAX;
 use super::{MapView, MvccMap};
 
 impl MapView {
+    /// Writes the revisions, the sizes and the leases. The records are in `files`.
     pub(crate) fn write_checkpoint(
         &self,
         files: &CheckpointFiles,
@@ -32,7 +39,8 @@ impl MapView {
 }
 
 impl MvccMap {
-    /// Opens the map of a checkpoint. A small one is loaded into memory.
+    /// Opens the store from a checkpoint and its files. A store that is small enough is loaded into
+    /// memory.
     pub(crate) fn read_checkpoint(
         from: &mut SnapshotReader<impl Read>,
         files: Vec<ListedFile>,
@@ -41,11 +49,14 @@ impl MvccMap {
         let mut map = Self::read_revisions(from)?;
         let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
         if bytes.max(history_bytes) > REVISION_MAX {
-            return Err(damage_error("the map's size cannot be"));
+            return Err(damage_error(&format!(
+                "invalid sizes: {bytes} bytes of keys, {history_bytes} bytes of history"
+            )));
         }
         map.read_leases(from)?;
 
-        // Whatever the writer's GC watermark was, these files may have lost all that is dead at `oldest`.
+        // Assume that the files have lost every record that is dead at `oldest`. The checkpoint
+        // does not record the GC watermark of its writer, which can be as high as that.
         let end = Revision::after(map.revision);
         let point =
             FlushPoint { end, gc_watermark: map.oldest, needed_bytes: bytes + history_bytes };
@@ -59,9 +70,11 @@ impl MvccMap {
         if memory_bytes <= storage.options.in_memory_bytes {
             map.load(&on_disk, storage)?;
             if [map.bytes, map.history_bytes] != [bytes, history_bytes] {
-                return Err(damage_error(
-                    "the files have other records than the checkpoint counts",
-                ));
+                return Err(damage_error(&format!(
+                    "the files contain {} bytes of keys and {} bytes of history, but the \
+                     checkpoint expects {bytes} and {history_bytes}",
+                    map.bytes, map.history_bytes
+                )));
             }
         } else {
             map = Self { layers: on_disk, bytes, history_bytes, ..map };
@@ -70,7 +83,7 @@ impl MvccMap {
         Ok(Self { end, flusher: Some(flusher), ..map })
     }
 
-    /// Fills the memtable with all keys and their history.
+    /// Loads all keys and their history from the files into the active memtable.
     fn load(&mut self, from: &Layers, storage: &Storage) -> io::Result<()> {
         for record in from.all_records(self.oldest, self.revision, storage.options.revs_max()) {
             let record = record?;
@@ -80,23 +93,25 @@ impl MvccMap {
         Ok(())
     }
 
+    /// Attaches keys to their leases, by scanning the index of leased keys.
     fn find_keys_of_leases(&mut self) -> io::Result<()> {
         let mut versions =
             self.layers.file_set().versions(IndexKind::Leased, b"", NEWEST, ReadMode::Streaming)?;
         while versions.key().is_some() {
-            let Some(entry) = versions.pass_key(NEWEST)?.filter(|entry| !entry.is_tombstone())
+            let Some(entry) = versions.consume_key(NEWEST)?.filter(|entry| !entry.is_tombstone())
             else {
                 continue;
             };
             if self.leases.get(entry.meta.lease).is_none() {
-                return Err(damage_error("a lease is missing"));
+                return Err(damage_error("a key refers to a lease that does not exist"));
             }
-            self.leases.move_key(versions.passed_key(), NO_LEASE, entry.meta.lease);
+            self.leases.move_key(versions.consumed_key(), NO_LEASE, entry.meta.lease);
         }
         Ok(())
     }
 
-    /// Continues with files whose index was replaced, and that have `bytes` of keys and no history.
+    /// Switches to `set`, a file set whose index was rebuilt by a rewind. It holds `bytes` of
+    /// current records and no history.
     pub(super) fn continue_with(&mut self, set: Arc<FileSet>, bytes: u64) -> io::Result<()> {
         self.layers = Layers {
             active: Memtable::starting_at(self.end),

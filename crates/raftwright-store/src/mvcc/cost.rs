@@ -1,8 +1,14 @@
-//! The keys that a transaction scans. Its time grows with them, not with its bytes, and all members spend that time.
+//! Estimates how much work a transaction causes, so that the leader can throttle or reject it.
 //!
-//! This runs before a command is appended, so it reads no disk, and estimates what is not in memory.
+//! A small transaction can be slow to apply, because its cost depends on the number of keys that it
+//! scans rather than on its size. Every member pays that cost. For example, 128 comparisons over a
+//! range of 100,000 keys take only a few kilobytes, but scan 12.8 million keys.
 //!
-//! Deletes do not count: each key is deleted only once, so their total work is bounded by that of the puts.
+//! The estimate is made before the command is appended to the log. It never reads the disk, and
+//! approximates whatever is not in memory.
+//!
+//! Deletions are not counted. A key can be deleted only once after each put, so the total work of
+//! deletions is bounded by the work of puts.
 
 use std::ops::Add;
 
@@ -19,32 +25,38 @@ use crate::lsm::ReadMode;
 use super::MvccMap;
 use super::layers::NEWEST;
 
-/// Maximum number of keys that a transaction scans besides its largest range. They take about 20 ms.
+/// Maximum number of keys that a transaction may scan, not counting its largest range. Scanning
+/// this many keys takes about 20 ms.
 const SCANNED_KEYS_MAX: u64 = 500_000;
 
-/// The same if each command that is not applied yet puts as many keys as it can into each range.
+/// Limit on the additional keys that a transaction could scan in the worst case, in which the
+/// commands that are not applied yet put as many keys as they can into each of its ranges.
 const POSSIBLE_KEYS_MAX: u64 = 16 * SCANNED_KEYS_MAX;
 
-/// Bytes that a command needs at least for each of many new keys.
+/// Minimum number of command bytes per key, for a command that puts many new keys.
 const PUT_BYTES_MIN: u64 = 12;
 
-/// Scanned keys that take as long as a small request.
+/// Number of scanned keys that count as one unit of work, which is the cost of a small request.
 const KEYS_PER_UNIT: u64 = 512;
 
-/// Bytes of a compared value that take as long as a scanned key.
+/// Comparing this many bytes of a value takes about as long as scanning one key.
 const VALUE_BYTES_PER_KEY: u64 = 256;
 
-/// Bytes of an answer from which on its client can have no other command in progress.
+/// Response size in bytes at which the estimate stops counting. A command this expensive already
+/// prevents its client from having any other command in progress.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
-/// Bytes that a small record in an answer counts.
+/// Minimum number of bytes that each record of a range counts for, however small the record is.
 const RECORD_BYTES_MIN: u64 = 256;
 
-/// The scans of a transaction: their number, the keys of all, and those of the largest.
+/// Summary of the range scans in a transaction.
 #[derive(Clone, Copy, Default)]
 struct Scans {
+    /// Number of scans.
     count: u64,
+    /// Number of keys in all scans together.
     keys: u64,
+    /// Number of keys in the largest scan.
     largest: u64,
 }
 
@@ -64,7 +76,8 @@ impl Add for Scans {
     }
 }
 
-/// Returns the transaction in a command, unless that is a single put.
+/// Decodes the transaction in a command. Returns `None` for a single put and for other kinds of
+/// commands.
 pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
     if command.first() != Some(&TXN_FORMAT) || parse_single_put(command).is_some() {
         return None;
@@ -73,7 +86,8 @@ pub(crate) fn txn_in(command: &Bytes) -> Option<Txn> {
     Some(txn)
 }
 
-/// Returns the transaction in a command, if it compares or reads a range, or reads an older revision.
+/// Decodes the transaction in a command if it scans keys, which means that it compares a range,
+/// reads a range, or reads at a specific revision.
 pub(crate) fn scanning_txn(command: &Bytes) -> Option<Txn> {
     txn_in(command).filter(has_scan)
 }
@@ -93,7 +107,8 @@ const fn is_scan(range: &Range) -> bool {
 }
 
 impl MvccMap {
-    /// Returns the units of work for the scans of a transaction, and for the records in its answer.
+    /// Returns the cost of a transaction in units of work, based on the keys that it scans and the
+    /// size of its response.
     pub(crate) fn work_units(&self, txn: &Txn) -> u32 {
         let mut bytes = 0;
         self.add_read_bytes(txn, &mut bytes);
@@ -101,13 +116,18 @@ impl MvccMap {
             .unwrap_or(u32::MAX)
     }
 
-    /// Adds the bytes that the reads of both branches would find now, up to about [`READ_BYTES_MAX`].
+    /// Adds to `bytes` the size of the records that the reads in both branches would return right
+    /// now. Range reads stop counting at about [`READ_BYTES_MAX`].
     fn add_read_bytes(&self, txn: &Txn, bytes: &mut u64) {
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Get(Range { keys: Keys::One(key), .. }) => {
-                    let version = self.layers.get(key, NEWEST, ReadMode::Fast);
-                    *bytes += version.map_or(UNIT_BYTES as u64, |it| it.map_or(0, |it| it.size()));
+                    *bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
+                        Ok(Some(version)) => version.size(),
+                        Ok(None) => 0,
+                        // The size is not in memory, so assume one unit.
+                        Err(_) => UNIT_BYTES as u64,
+                    };
                 }
                 Op::Get(Range { keys, limit, only: Only::All | Only::Keys, .. }) => {
                     let limit = if *limit == 0 { u64::MAX } else { *limit };
@@ -122,7 +142,8 @@ impl MvccMap {
         }
     }
 
-    /// Adds the bytes of the first records of a range. Fails if their sizes are not in memory.
+    /// Adds to `bytes` the size of the first `limit` records in a range. Fails if that would
+    /// require reading the disk.
     fn add_range_bytes(&self, keys: &Keys, limit: u64, bytes: &mut u64) -> std::io::Result<()> {
         let mut records = 0;
         let mut scan = self.layers.scan(keys, NEWEST, ReadMode::Fast)?;
@@ -137,27 +158,31 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Checks that a transaction scans few enough keys, also after `ahead` bytes of other commands.
+    /// Checks that a transaction does not scan too many keys.
+    ///
+    /// `ahead` is the size in bytes of the commands that will be applied before this transaction,
+    /// and that could add keys to its ranges.
     pub(crate) fn check_scans(&self, txn: &Txn, ahead: u64) -> Result<(), NotAdmitted> {
         let Scans { count, keys, largest } = self.scans(txn);
         let others = keys - largest;
         if others > SCANNED_KEYS_MAX {
             return Err(NotAdmitted::Invalid(format!(
-                "the transaction is too large: its compares and reads scan {others} keys besides \
-                 their largest range, and at most {SCANNED_KEYS_MAX} are allowed; use fewer or \
-                 smaller ranges"
+                "the transaction is too large: its compares and reads scan {others} keys in \
+                 addition to their largest range, and at most {SCANNED_KEYS_MAX} are allowed; use \
+                 fewer or smaller ranges"
             )));
         }
 
         let possible_keys = count.saturating_sub(1).saturating_mul(ahead / PUT_BYTES_MIN);
         if possible_keys > POSSIBLE_KEYS_MAX {
-            let what = "the transaction has many ranges, which the writes before it may fill";
-            return Err(NotAdmitted::Undecided(what.into()));
+            return Err(NotAdmitted::Undecided(format!(
+                "the transaction scans {count} ranges, and pending writes could make them too large"
+            )));
         }
         Ok(())
     }
 
-    /// Returns the scans of the conditions and of the more expensive branch.
+    /// Returns the scans of a transaction's conditions plus those of its more expensive branch.
     fn scans(&self, txn: &Txn) -> Scans {
         let success = self.branch_scans(&txn.success);
         let failure = self.branch_scans(&txn.failure);
@@ -176,14 +201,15 @@ impl MvccMap {
         ops.iter().map(of_op).fold(Scans::default(), Add::add)
     }
 
-    /// Returns the keys that a condition scans, if it is one for a range.
+    /// Returns the cost of a condition in scanned keys, or `None` if it tests only a single key.
     fn compared_keys(&self, compare: &Compare) -> Option<u64> {
         let Test::Range { test, .. } = &compare.test else { return None };
         let bytes = if let Test::Value(_, value) = &**test { value.len() as u64 } else { 0 };
         Some(self.layers.estimate_count(&compare.keys()) * (1 + bytes / VALUE_BYTES_PER_KEY))
     }
 
-    /// Returns the keys that a read scans. At an older revision, each change since then counts as a key too.
+    /// Returns the cost of a read in scanned keys. For a read at an older revision, each change
+    /// that may have to be undone also counts as a key.
     fn read_keys(&self, range: &Range) -> u64 {
         let present = self.layers.estimate_count(&range.keys);
         match range {
@@ -195,6 +221,7 @@ impl MvccMap {
                 let histories = || self.layers.memtables().map(|memtable| &memtable.history);
                 let keys = present
                     + histories().map(|it| it.deleted.count(&range.keys) as u64).sum::<u64>();
+                // A key changes at most once per revision, which bounds the changes to undo.
                 let changes = keys.saturating_mul(self.revision - revision);
                 keys + changes.min(histories().map(|it| it.count_after(revision)).sum())
             }

@@ -1,7 +1,19 @@
-//! Decides when the changes of the map go to its files, and when its memtables can be dropped.
+//! Decides when changes are flushed from memory to the LSM tree, and when memtables can be dropped.
 //!
-//! A flush is queued by a checkpoint, or by apply if too many changes wait. Flushes run in their order, on the thread that
-//! needs one first. So the files of a checkpoint end exactly at its entry, even if apply has flushed later changes since.
+//! A flush is queued for each checkpoint (a snapshot that lists the store's files). The thread that
+//! applies commands also queues a flush if too many changes accumulate in memory. Flushes always
+//! run in queue order, on whichever thread needs the result first, and each flush remembers the
+//! file set that it produced. A checkpoint therefore lists exactly the changes up to its own log
+//! entry, even if later changes have been flushed in the meantime.
+//!
+//! # Example
+//!
+//! 1. A checkpoint at revision 100 queues flush A. Another thread will write the checkpoint, but
+//!    has not started yet.
+//! 2. Commands continue up to revision 180, until too many changes are waiting in memory. The
+//!    applying thread queues flush B, and runs A and then B itself.
+//! 3. The checkpoint thread finds that A is already done, and lists the files from A's result. They
+//!    end at revision 100 and do not include the files of B.
 
 use std::io;
 use std::mem;
@@ -15,48 +27,56 @@ use super::MvccMap;
 use super::history::ChangeHistory;
 use super::memtable::Memtable;
 
-/// Memory that a record takes in a memtable besides its bytes.
+/// Memory overhead of each record in a memtable, in bytes.
 pub(super) const RECORD_OVERHEAD: u64 = 128;
 
-/// Sequence of a map that began empty. An import has sequence 0, and the copy of a standby has a higher one.
+/// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
+/// uses 0, and a standby's copy of its source uses a higher number.
 const FIRST_SEQUENCE: u64 = 1;
 
-/// Number of full memtables that may wait for their flush before apply does it.
+/// The applying thread flushes by itself once this many memtables' worth of changes are waiting for
+/// a flush.
 const WAITING_MAX: u64 = 4;
 
-/// The state of a map that has files.
+/// The flush state of a store that has files.
 #[derive(Debug)]
 pub(super) struct Flusher {
     pub(super) tree: Arc<LsmTree>,
-    /// Tells the revisions of this map from those of a map that it has replaced.
+    /// Identifies the history that the revisions belong to. When an import replaces the store's
+    /// contents, the same revision numbers refer to other changes, so the sequence changes too.
     pub(super) sequence: u64,
-    /// Flushes that are not known to be done, the oldest first.
+    /// Flushes that are not yet known to be complete, oldest first.
     queued: Vec<Arc<Flush>>,
-    /// End of the last flush that was queued.
+    /// The end of the most recently queued flush, where the next flush will start.
     queued_end: Revision,
-    /// Memory of the changes since the last flush was queued, and since the last checkpoint.
+    /// Memory used by the changes since the last flush was queued, in bytes.
     new_bytes: u64,
+    /// Memory used by the changes since the last checkpoint, in bytes.
     bytes_since_checkpoint: u64,
+    /// The GC watermark of the last checkpoint.
     checkpoint_gc_watermark: u64,
 }
 
-/// The changes between two revisions, on their way to the files.
+/// A queued flush of the changes from `start` up to, but not including, `point.end`.
 #[derive(Debug)]
 struct Flush {
     tree: Arc<LsmTree>,
-    /// The changes of a memtable, and its first revision.
+    /// A copy of the memtable history that contains the changes.
     history: ChangeHistory,
+    /// The first position of that memtable, from which sub revisions are counted.
     memtable_start: Revision,
     start: Revision,
     point: FlushPoint,
+    /// Memory used by the changes, in bytes.
     bytes: u64,
     writing: Writing,
+    /// Held while the flush runs, so that only one thread writes the files.
     running: Mutex<()>,
-    /// The files that end at `point`.
+    /// The file set that ends at `point`, once the flush is complete.
     result: OnceLock<Arc<FileSet>>,
 }
 
-/// The files of a checkpoint, which may still have to be written.
+/// The files of a checkpoint, some of which may not have been written yet.
 #[derive(Debug)]
 pub(crate) struct CheckpointFiles {
     pub(super) sequence: u64,
@@ -64,7 +84,7 @@ pub(crate) struct CheckpointFiles {
 }
 
 impl Flusher {
-    /// Creates the state of a map whose changes before `set.point` are in these files.
+    /// Creates the flush state for a store whose changes up to `set.point` are already in `set`.
     pub(super) fn new(storage: &Arc<Storage>, set: FileSet, sequence: u64) -> Self {
         let FlushPoint { end, gc_watermark, .. } = set.point;
         Self {
@@ -83,7 +103,8 @@ impl Flusher {
         self.bytes_since_checkpoint += record_bytes + RECORD_OVERHEAD;
     }
 
-    /// Returns the revision up to which no flush needs the changes in the map's memtable any more.
+    /// Returns the revision up to which all changes have been queued for a flush. Queued flushes
+    /// have their own copy of the history, so the memtable may free those changes.
     pub(super) const fn queued_through(&self) -> u64 {
         self.queued_end.main.saturating_sub(1)
     }
@@ -92,7 +113,7 @@ impl Flusher {
         self.tree.storage.fitted_options().memtable_bytes
     }
 
-    /// Returns the memory of the changes that are in no file yet.
+    /// Returns the memory used by the changes that have not been written to a file yet, in bytes.
     fn waiting_bytes(&self) -> u64 {
         let queued = self.queued.iter().filter(|flush| flush.result.get().is_none());
         self.new_bytes + queued.map(|flush| flush.bytes).sum::<u64>()
@@ -100,7 +121,8 @@ impl Flusher {
 }
 
 impl Flush {
-    /// Writes the files unless another thread has done that, or waits for that thread.
+    /// Writes the files and returns the resulting file set. If another thread has already started
+    /// this flush, waits for that thread's result instead.
     fn run(&self, dir: &StateFiles) -> io::Result<&Arc<FileSet>> {
         let _running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(result) = self.result.get() {
@@ -112,13 +134,18 @@ impl Flush {
     }
 }
 
-/// Runs flushes in their order. Returns the files after the last one.
+/// Runs `flushes` in order. Returns the file set after the last one, or `None` if the list is
+/// empty.
 fn run_all(flushes: &[Arc<Flush>], dir: &StateFiles) -> io::Result<Option<Arc<FileSet>>> {
-    flushes.iter().try_fold(None, |_, flush| Ok(Some(Arc::clone(flush.run(dir)?))))
+    let mut newest = None;
+    for flush in flushes {
+        newest = Some(Arc::clone(flush.run(dir)?));
+    }
+    Ok(newest)
 }
 
 impl CheckpointFiles {
-    /// Writes the files that are missing, and returns the list of all.
+    /// Runs the outstanding flushes and returns the complete file list for the checkpoint.
     pub(crate) fn write(&self, dir: &StateFiles) -> io::Result<Vec<ListedFile>> {
         let set = run_all(&self.flushes, dir)?;
         Ok(set.map(|set| set.list(self.sequence)).unwrap_or_default())
@@ -126,7 +153,10 @@ impl CheckpointFiles {
 }
 
 impl MvccMap {
-    /// Sets the directory for new files. An empty map begins to use files. A map that was filled without them stays in memory.
+    /// Sets the directory for new files.
+    ///
+    /// An empty store starts using files from now on. A store that was already filled without files
+    /// stays in memory.
     pub(crate) fn use_files(&mut self, dir: StateFiles, storage: &Arc<Storage>) {
         if self.flusher.is_none() && self.revision == 1 && self.bytes == 0 {
             self.end = Revision::after(self.revision);
@@ -138,43 +168,51 @@ impl MvccMap {
         }
     }
 
-    /// Returns `true` if the map uses files. That is the same on all members.
+    /// Returns `true` if the store uses files. The result is the same on all members.
     pub(crate) const fn has_files(&self) -> bool {
         self.flusher.is_some()
     }
 
-    /// Returns the directory for new files, if the map has one.
+    /// Returns the directory for new files, if the store has one.
     pub(crate) fn dir(&self) -> Option<StateFiles> {
         self.flusher.as_ref()?.tree.dir()
     }
 
-    /// Returns the bytes of history for which the disk has room. A quota above the disk must not let the history fill it.
+    /// Returns how many bytes of history the disk has room for. This limit keeps the history from
+    /// filling the disk if the quota is larger than the disk.
     pub(crate) fn history_room_on_disk(&self) -> u64 {
         let Some(Flusher { tree, .. }) = &self.flusher else { return u64::MAX };
         let budget = tree.storage.disk_budget(tree.status().reserved_bytes(&tree.storage));
         budget.keys_and_history.saturating_sub(self.bytes).max(budget.history_min)
     }
 
-    /// Returns the memory of the changes that wait for a flush.
+    /// Returns the memory used by the changes that are waiting for a flush, in bytes.
     pub(super) fn unflushed_bytes(&self) -> u64 {
         self.flusher.as_ref().map_or(0, Flusher::waiting_bytes)
     }
 
-    /// Returns the memory of a map that has everything in one memtable.
+    /// Returns the store's memory usage in bytes, assuming that everything is in the active
+    /// memtable.
     fn memory_bytes(&self) -> u64 {
         let Memtable { current, history, .. } = &self.layers.active;
         let records = current.len() as u64 + history.count_after(self.oldest);
         self.bytes + self.history_bytes + records * RECORD_OVERHEAD
     }
 
-    /// Queues a flush of all new changes. Seals the active memtable, unless the whole map stays in memory.
+    /// Queues a flush of all changes since the previous flush.
+    ///
+    /// Unless the whole store stays in memory, the active memtable is also sealed (made read-only),
+    /// and a new one is started.
     fn queue_flush(&mut self) {
         let memory_bytes = self.memory_bytes();
         let Some(flusher) = &mut self.flusher else { return };
         let active = &self.layers.active;
         let stays_in_memory = self.layers.is_in_memory()
             && memory_bytes <= flusher.tree.storage.options.in_memory_bytes;
+        // Seal the memtable if the store has just outgrown memory, or if the memtable has any
+        // changes.
         let seals = !stays_in_memory && (self.layers.is_in_memory() || active.start < self.end);
+
         let needed_bytes = self.bytes + self.history_bytes;
         let flush = Flush {
             tree: Arc::clone(&flusher.tree),
@@ -183,7 +221,8 @@ impl MvccMap {
             start: mem::replace(&mut flusher.queued_end, self.end),
             point: FlushPoint { end: self.end, gc_watermark: self.released_through, needed_bytes },
             bytes: mem::take(&mut flusher.new_bytes),
-            // Recent records are the most likely to be read, unless no read uses the files.
+            // Recent records are the most likely to be read, so keep them in the page cache, unless
+            // reads do not use the files at all.
             writing: if stays_in_memory { Writing::Uncached } else { Writing::Cached },
             running: Mutex::default(),
             result: OnceLock::new(),
@@ -196,7 +235,8 @@ impl MvccMap {
         }
     }
 
-    /// Returns the files for a checkpoint of the present state; `None` if the map uses none.
+    /// Queues a flush and returns the files for a checkpoint of the current state. Returns `None`
+    /// if the store uses no files.
     pub(crate) fn checkpoint(&mut self) -> Option<CheckpointFiles> {
         self.queue_flush();
         let flusher = self.flusher.as_mut()?;
@@ -206,41 +246,54 @@ impl MvccMap {
         Some(CheckpointFiles { sequence: flusher.sequence, flushes: flusher.queued.clone() })
     }
 
-    /// Flushes on this thread if too many changes wait. That slows down the writes to the speed of the disk. Returns `true`
-    /// if it did. On a full disk they stay in memory: the log is then full, too, and brings few more.
+    /// Flushes on the calling thread if too many changes are waiting in memory. Returns `true` if
+    /// it flushed.
+    ///
+    /// This is backpressure: it slows writes down to the speed of the disk. If the disk is full,
+    /// the changes stay in memory. They cannot grow much further, because the Raft log is then out
+    /// of space too.
     pub(super) fn limit_memory(&mut self) -> io::Result<bool> {
-        let is_due = self.flusher.as_ref().is_some_and(|it| {
-            it.new_bytes >= it.memtable_bytes()
-                && it.waiting_bytes() >= WAITING_MAX * it.memtable_bytes()
-        });
-        let Some(dir) = is_due.then(|| self.dir()).flatten() else { return Ok(false) };
+        let Some(flusher) = &self.flusher else { return Ok(false) };
+        let is_due = flusher.new_bytes >= flusher.memtable_bytes()
+            && flusher.waiting_bytes() >= WAITING_MAX * flusher.memtable_bytes();
+        if !is_due {
+            return Ok(false);
+        }
+
+        let Some(dir) = self.dir() else { return Ok(false) };
         match self.flush_now(&dir) {
+            Ok(()) => Ok(true),
             Err(error) if is_full(&error) => Ok(false),
-            flushed => flushed.map(|()| true),
+            Err(error) => Err(error),
         }
     }
 
-    /// Writes all changes to the files, on this thread.
+    /// Writes all changes to files on the calling thread.
     pub(super) fn flush_now(&mut self, dir: &StateFiles) -> io::Result<()> {
         self.queue_flush();
-        run_all(self.flusher.as_ref().map_or(&[], |flusher| &flusher.queued), dir)?;
+        if let Some(flusher) = &self.flusher {
+            run_all(&flusher.queued, dir)?;
+        }
         self.adopt_files();
         Ok(())
     }
 
-    /// Does all background work that is due and has room on the disk, for a map that no server runs.
+    /// Runs background work until none is due or the disk is full. This is for a store that is not
+    /// run by a server, and so has no background thread.
     pub(super) fn work_until_idle(&mut self) -> io::Result<()> {
         while let Some(work) = self.file_needs().work {
             match work.step() {
+                Ok(()) => {}
                 Err(error) if is_full(&error) => break,
-                stepped => stepped?,
+                Err(error) => return Err(error),
             }
         }
         self.adopt_files();
         Ok(())
     }
 
-    /// Lets the reads use the newest files. Returns the memtables that those replace.
+    /// Switches reads over to the newest file set. Removes and returns the sealed memtables whose
+    /// changes are now in those files.
     pub(super) fn adopt_files(&mut self) -> Vec<Arc<Memtable>> {
         let Some(flusher) = &mut self.flusher else { return Vec::new() };
         let done = flusher.queued.iter().take_while(|flush| flush.result.get().is_some()).count();
@@ -251,7 +304,8 @@ impl MvccMap {
         }
 
         let set = flusher.tree.newest();
-        // A memtable ends where the next one starts.
+        // A memtable ends where the next one starts, so it is flushed once the files reach the
+        // start of the next one.
         let flushed =
             layers.memtables().skip(1).take_while(|next| next.start <= set.point.end).count();
         if flushed > 0 || layers.files.is_some() {
@@ -260,7 +314,8 @@ impl MvccMap {
         layers.sealed.drain(..flushed).collect()
     }
 
-    /// Like [`Self::adopt_files`], and leaves the freeing of the memtables to the background work.
+    /// Calls [`Self::adopt_files`], but leaves freeing the memtables to the background thread. Also
+    /// measures the disk usage.
     pub(super) fn adopt_files_quickly(&mut self) {
         let replaced = self.adopt_files();
         let Some(flusher) = &self.flusher else { return };
@@ -270,11 +325,14 @@ impl MvccMap {
         }
     }
 
+    /// Tells the server whether the store wants a checkpoint, how much disk space must stay free,
+    /// and whether background work is due.
     pub(crate) fn file_needs(&self) -> FileNeeds {
         let Some(flusher) = &self.flusher else { return FileNeeds::default() };
         let storage = &*flusher.tree.storage;
         let status = flusher.tree.status();
-        // The value-log GC learns of a compaction only from a flush.
+        // Value-log GC only learns of a history compaction through a flush. Ask for a checkpoint if
+        // its flush would make a GC due.
         let has_garbage = flusher.checkpoint_gc_watermark < self.released_through
             && status.would_need_gc(self.bytes + self.history_bytes, storage);
         FileNeeds {

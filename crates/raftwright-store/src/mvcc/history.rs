@@ -1,12 +1,34 @@
-//! Changes of the recent revisions, each with the record that it replaced.
+//! The in-memory history: the recent changes in revision order, each with the record that it
+//! replaced.
 //!
-//! Each change names the previous one of its key, and the map's tree the last one. So the record that a key
-//! had at an older revision is found by going back through the key's own changes. Keys that were deleted are
-//! not in the tree any more: a second tree has them until their deletion is removed from the history.
+//! The history serves watches, which read it in order, and reads at older revisions, which use it
+//! as an undo log. Each change links to the previous change of the same key, and the memtable's
+//! tree links to the latest one. A deleted key is no longer in that tree, so a second tree holds
+//! its tombstone until the deletion is removed from the history.
 //!
-//! Changes are kept in chunks that copies share. A copy of the history costs a pointer for each
-//! chunk, and the first change after it a copy of the last chunk. A compaction frees nothing by itself:
-//! its chunks are freed later, a few at a time.
+//! # Example
+//!
+//! ```text
+//! ID   revision   change         replaced record   previous change
+//! 1    2          put a=red      none              none
+//! 2    3          put b=blue     none              none
+//! 3    4          put a=green    a=red             1
+//! 4    4          delete b       b=blue            2
+//! ```
+//!
+//! To read `a` at revision 3:
+//!
+//! 1. Find the first change after revision 3, which is change 3. This and all later changes must be
+//!    undone.
+//! 2. Look up `a` in the memtable's tree, which yields `a=green` and change 3.
+//! 3. Undo change 3, which yields `a=red`. The previous change is 1, which need not be undone, so
+//!    `a=red` is the result.
+//!
+//! # Memory
+//!
+//! Changes are stored in chunks that are shared between copies of the history. A copy costs one
+//! pointer per chunk, and the first change after a copy duplicates the last chunk. History
+//! compaction frees nothing by itself. The compacted chunks are freed later, a few at a time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,23 +40,26 @@ use crate::lsm::{Change, Revision};
 use super::record::{NO_LEASE, Record};
 use super::tree::{LeafRecord, Tree};
 
-/// Number of changes, and bytes of records, at which a chunk is full.
+/// A chunk is full when it has `CHUNK_CHANGES` changes or adds `CHUNK_BYTES` bytes to the history.
 const CHUNK_CHANGES: usize = 256;
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// Number of chunks that are freed at once, in addition to as many as were added. They take about a millisecond.
+/// Number of chunks that one call frees, on top of the number added since the previous call.
+/// Freeing this many takes about a millisecond.
 const FREED_AT_ONCE: usize = 16;
 
-/// A put or deletion of a key: the new record, and the one that it replaces.
+/// A put or a deletion of a key: the new record and the record that it replaced.
 #[derive(Clone, Debug)]
 pub struct KeyChange {
-    /// New record of the key; after a deletion, a record that marks it.
+    /// The new record of the key. For a deletion, this is a tombstone.
     pub record: Record,
-    /// Replaced record, if the key existed, unless the change [lacks](Self::lacks_before) it.
+    /// The replaced record. `None` if the key did not exist, or if the record [was not
+    /// loaded](Self::lacks_before).
     pub before: Option<Record>,
 }
 
-/// What a change needs to know of the record that it replaces, which may be in a file.
+/// The metadata of the record that a change replaces. It is available even if the record itself is
+/// in a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Replaced {
     pub(super) created: u64,
@@ -43,87 +68,97 @@ pub(super) struct Replaced {
     pub(super) size: u64,
 }
 
-/// What a memtable knows of a key at some revision.
+/// The result of looking up a key in one memtable at some revision.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Lookup<'a> {
+    /// The key had this record.
     Found(&'a Record),
+    /// The key had been deleted.
     Deleted,
-    /// It has no change of the key up to then, so the layers below decide.
+    /// The memtable has no change of the key up to that revision, so the lookup continues in the
+    /// layers below: the older memtables and the files.
     Below,
 }
 
-/// The fields of a change that searches need. Reading them from the record would usually miss the CPU cache.
+/// The fields of a change that searches need. They are duplicated here because reading them from
+/// the record would usually miss the CPU cache.
 #[derive(Clone, Copy, Debug)]
 struct ChangeSummary {
     revision: u64,
-    /// Previous change of the key.
+    /// The previous change of the same key.
     previous: ChangeId,
     /// Hash of the key.
     hash: u16,
-    /// Bytes of the records that exist only for this change: the replaced one, and its own if it is a deletion.
+    /// Number of bytes that the change adds to the history. See [`history_bytes`].
     bytes: u32,
-    /// Before this change, the key existed; and it had a lease.
+    /// Whether the key existed before this change.
     existed: bool,
+    /// Whether the key had a lease before this change.
     had_lease: bool,
 }
 
-/// Identifies a change in the history. Ids start at 1. The default, 0, stands for any change that is older than
-/// the history.
+/// Identifies a change in the history. IDs start at 1. The default value, 0, stands for any change
+/// that is older than the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChangeId(pub(super) u64);
 
+/// Consecutive changes that are shared and freed as a unit.
 #[derive(Clone, Debug, Default)]
 struct HistoryChunk {
-    /// Id of the first change.
+    /// ID of the first change.
     first: u64,
     summaries: Vec<ChangeSummary>,
     /// The changes, one for each summary.
     changes: Vec<KeyChange>,
-    /// Bytes that all earlier chunks have kept, and those that this one keeps.
+    /// Number of bytes that all earlier chunks have added to the history.
     bytes_before: u64,
+    /// Number of bytes that this chunk adds to the history.
     bytes: u64,
 }
 
-/// Changes in order of their revision.
+/// Changes in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeHistory {
     chunks: VecDeque<Arc<HistoryChunk>>,
-    /// Number of all changes that were ever added, and the bytes of the records that only they have kept: replaced
-    /// ones and deletions.
+    /// Number of changes ever added, including those that have been freed.
     count: u64,
+    /// Total size in bytes of the replaced records and tombstones of all changes ever added.
     bytes: u64,
-    /// Number of chunks that were added since some were last freed.
+    /// Number of chunks added since the last call of [`Self::free_slice`].
     new_chunks: usize,
-    /// Keys that do not exist any more, with their deletions.
+    /// The tombstones of the keys that are currently deleted.
     pub(super) deleted: Tree,
 }
 
 impl ChangeHistory {
-    /// Returns the bytes of the records that only the changes after a revision keep. Those must not be freed.
+    /// Returns the number of bytes that the changes after `revision` add to the history. Those
+    /// changes must not have been freed.
     pub(crate) fn bytes_after(&self, revision: u64) -> u64 {
         let Some(chunk) = self.chunks.get(self.chunk_after(revision)) else { return 0 };
         let earlier = chunk.running_bytes().take_while(|(at, _)| *at <= revision);
         self.bytes - earlier.last().map_or(chunk.bytes_before, |(_, bytes)| bytes)
     }
 
-    /// Returns a copy that has at least the changes after a revision.
+    /// Returns a copy that contains at least the changes after `revision`.
     pub(crate) fn copy_after(&self, revision: u64) -> Self {
         let chunks = self.chunks.range(self.chunk_after(revision)..).cloned().collect();
         Self { chunks, deleted: self.deleted.clone(), ..*self }
     }
 
-    /// Returns the revision of the last change; 0 if there is none.
+    /// Returns the revision of the last change, or 0 if there is none.
     pub(crate) fn newest_revision(&self) -> u64 {
         self.chunks.back().map_or(0, |chunk| chunk.last_revision())
     }
 
-    /// Returns the id of the next change.
+    /// Returns the ID that the next change will get.
     pub(crate) const fn next_id(&self) -> ChangeId {
         ChangeId(self.count + 1)
     }
 
-    /// Adds a change, which must follow all others in order. `before` is what the tree had for the key; `replaced`
-    /// describes that record, or the one in a lower layer.
+    /// Appends a change, which must not be older than the last one.
+    ///
+    /// `before` is the key's previous entry in the memtable's tree, if it had one. `replaced`
+    /// describes the replaced record, whether that is in this memtable or in a lower layer.
     pub(super) fn push(
         &mut self,
         record: Record,
@@ -148,7 +183,8 @@ impl ChangeHistory {
         );
     }
 
-    /// Creates a history from its changes, each with the previous one of its key, and from its deleted keys.
+    /// Builds a history from its changes and from the tombstones of the deleted keys. Each change
+    /// is paired with the ID of the previous change of its key.
     pub(super) fn of_changes<E>(
         changes: impl Iterator<Item = Result<(KeyChange, ChangeId), E>>,
         deleted: Tree,
@@ -163,10 +199,11 @@ impl ChangeHistory {
     }
 
     fn append(&mut self, change: KeyChange, previous: ChangeId, replaced: Option<Replaced>) {
-        // All searches rely on this order. Snapshots and imports are checked for it before they get here.
+        // All searches rely on this order. Snapshots and imports are validated before they get
+        // here.
         assert!(
             change.record.mod_revision() >= self.newest_revision(),
-            "a change is older than the one before it"
+            "changes must be appended in revision order"
         );
 
         self.count += 1;
@@ -176,12 +213,12 @@ impl ChangeHistory {
             self.chunks.push_back(Arc::new(chunk));
             self.new_chunks += 1;
         }
-        let chunk = self.chunks.back_mut().expect("there is a chunk with room");
+        let chunk = self.chunks.back_mut().expect("a chunk was added above if none had room");
         self.bytes += Arc::make_mut(chunk).push(change, previous, replaced);
     }
 
-    /// Returns the lowest revision up to which a compaction leaves at most `bytes_max` bytes of history. The
-    /// history must currently be larger than `bytes_max`.
+    /// Returns the lowest revision such that compacting up to it leaves at most `bytes_max` bytes
+    /// of history. The history must currently be larger than `bytes_max`.
     pub(crate) fn compaction_to_fit(&self, bytes_max: u64) -> Option<u64> {
         let excess = self.bytes.saturating_sub(bytes_max);
         let chunk = self.chunks.partition_point(|chunk| chunk.bytes_before + chunk.bytes < excess);
@@ -189,9 +226,10 @@ impl ChangeHistory {
         last.map(|(revision, _)| revision)
     }
 
-    /// Frees some of the chunks that have no change after a revision.
+    /// Frees a bounded number of the chunks whose changes are all at or before `revision`.
     pub(crate) fn free_slice(&mut self, revision: u64) {
-        // Free more chunks than were added since the last call, so that freeing keeps up with any write rate.
+        // Free more chunks than were added since the last call, so that freeing keeps up with any
+        // write rate.
         let slice = FREED_AT_ONCE + self.new_chunks;
         self.new_chunks = 0;
 
@@ -206,29 +244,35 @@ impl ChangeHistory {
         }
     }
 
-    /// Removes a key from the deleted ones, unless it was deleted again later: reads still need that change.
+    /// Removes the tombstone that the change `id` created. If the key was deleted again later, the
+    /// newer tombstone stays, because reads still need it.
     fn forget_deletion(&mut self, key: &[u8], id: ChangeId) {
         if self.deleted.get_leaf_record(key).is_some_and(|entry| entry.change == id) {
             self.deleted.remove(key);
         }
     }
 
-    /// Returns the number of chunks that have no change after a revision, and so the position of the first that has.
+    /// Returns the position of the first chunk that has a change after `revision`, or the number of
+    /// chunks if there is no such chunk.
     pub(crate) fn chunk_after(&self, revision: u64) -> usize {
-        // Most reads are of the newest revision.
+        // Most reads are at the newest revision.
         if self.newest_revision() <= revision {
             return self.chunks.len();
         }
         self.chunks.partition_point(|chunk| chunk.last_revision() <= revision)
     }
 
-    /// Returns the changes from `from` on, each with its [`Revision`]. The oldest change of the history is at `start` or later.
+    /// Returns the changes at or after `from` in the form that a flush needs, each with its full
+    /// [`Revision`].
+    ///
+    /// `start` is the first position of the memtable that owns this history.
     pub(super) fn flushed_changes(
         &self,
         start: Revision,
         from: Revision,
     ) -> impl Iterator<Item = Change<'_>> {
-        // A sub revision is counted from the first change of its main revision.
+        // Sub revisions are not stored. They are counted from the first change of each main
+        // revision, so start early enough to see that change.
         let chunks = self.chunks.range(self.chunk_after(from.main.saturating_sub(1))..);
         let changes =
             chunks.flat_map(|chunk| chunk.iter()).scan(start, |free, (summary, change)| {
@@ -240,9 +284,11 @@ impl ChangeHistory {
         changes.skip_while(move |change| change.rev < from)
     }
 
-    /// Returns the changes of some keys after a revision, which must be within the history, up to another one. Takes
-    /// time for all changes between them. For a single key, their hashes are compared first;
-    /// otherwise every key is checked.
+    /// Returns the changes to `keys` in the revisions `after + 1..=until`. The changes after
+    /// `after` must not have been freed.
+    ///
+    /// This visits every change in those revisions, whatever its key. For a single key, comparing
+    /// hashes avoids reading most of the records.
     pub(crate) fn changes_between<'a>(
         &'a self,
         keys: &'a Keys,
@@ -260,7 +306,8 @@ impl ChangeHistory {
             .filter(|change| keys.contains(change.record.key()))
     }
 
-    /// Returns the id of the first change after a revision, which must be within the history.
+    /// Returns the ID of the first change after `revision`, or the next ID if there is none. The
+    /// changes after `revision` must not have been freed.
     pub(crate) fn first_after(&self, revision: u64) -> ChangeId {
         let Some(chunk) = self.chunks.get(self.chunk_after(revision)) else {
             return self.next_id();
@@ -271,13 +318,16 @@ impl ChangeHistory {
         )
     }
 
-    /// Returns the number of changes after a revision, which must be within the history.
+    /// Returns the number of changes after `revision`. Those changes must not have been freed.
     pub(crate) fn count_after(&self, revision: u64) -> u64 {
         self.next_id().0.saturating_sub(self.first_after(revision).0)
     }
 
-    /// Returns the record that a key had before `since`, the first change after some revision. `newest` is
-    /// the last record of the key. Takes time for the changes of this key since then.
+    /// Returns the state of a key just before the change `since`, by undoing the key's changes from
+    /// newest to oldest.
+    ///
+    /// `newest` is the key's latest record or tombstone. The cost is proportional to the number of
+    /// changes undone.
     pub(super) fn record_before<'a>(
         &'a self,
         since: ChangeId,
@@ -287,7 +337,7 @@ impl ChangeHistory {
             if newest.version > 0 { Lookup::Found(&newest.record) } else { Lookup::Deleted };
         let mut id = newest.change;
         while id >= since {
-            let (summary, change) = self.get(id).expect("a change that can be read is not freed");
+            let (summary, change) = self.get(id).expect("readable changes are never freed");
             id = summary.previous;
             lookup = match &change.before {
                 Some(before) => Lookup::Found(before),
@@ -299,8 +349,8 @@ impl ChangeHistory {
     }
 
     fn get(&self, ChangeId(id): ChangeId) -> Option<(&ChangeSummary, &KeyChange)> {
-        let behind = self.chunks.partition_point(|chunk| chunk.first <= id);
-        let chunk = self.chunks.get(behind.checked_sub(1)?)?;
+        let next_chunk = self.chunks.partition_point(|chunk| chunk.first <= id);
+        let chunk = self.chunks.get(next_chunk.checked_sub(1)?)?;
         let position = (id - chunk.first) as usize;
         Some((chunk.summaries.get(position)?, chunk.changes.get(position)?))
     }
@@ -316,7 +366,7 @@ impl HistoryChunk {
         self.summaries.last().map_or(0, |summary| summary.revision)
     }
 
-    /// Adds a change. Returns the bytes of records that it keeps.
+    /// Appends a change. Returns the number of bytes that it adds to the history.
     fn push(&mut self, change: KeyChange, previous: ChangeId, replaced: Option<Replaced>) -> u64 {
         let record = &change.record;
         let bytes = history_bytes(record, replaced);
@@ -337,7 +387,8 @@ impl HistoryChunk {
         self.summaries.iter().zip(&self.changes)
     }
 
-    /// Returns the revision of each change, with the bytes that it and all earlier ones have kept.
+    /// Returns the revision of each change, together with the cumulative history size up to and
+    /// including that change.
     fn running_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.summaries.iter().scan(self.bytes_before, |bytes, summary| {
             *bytes += u64::from(summary.bytes);
@@ -347,7 +398,8 @@ impl HistoryChunk {
 }
 
 impl KeyChange {
-    /// Returns `true` if the key existed, and `before` is `None` all the same, because that record would have to be read.
+    /// Returns `true` if the change replaced a record, but `before` is `None` because that record
+    /// was not loaded. Loading it may require a disk read.
     #[must_use]
     pub fn lacks_before(&self) -> bool {
         self.before.is_none() && self.record.version() != 1
@@ -374,13 +426,15 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Returns the bytes of the records that exist only for a change.
+/// Returns the number of bytes that a change adds to the history: the size of the replaced record,
+/// plus the size of the change's own record if that is a tombstone.
 pub(super) fn history_bytes(record: &Record, replaced: Option<Replaced>) -> u64 {
     let deletion = if record.is_deleted() { record.size() } else { 0 };
     deletion + replaced.map_or(0, |replaced| replaced.size)
 }
 
-/// Returns a hash of the key, with which a search in the history skips changes of other keys.
+/// Returns a short hash of a key, which lets a search of the history skip the changes of other
+/// keys.
 fn hash_key(key: &[u8]) -> u16 {
     let mut hash = key.len() as u64;
     for piece in key.chunks(8) {
@@ -388,7 +442,7 @@ fn hash_key(key: &[u8]) -> u16 {
         for (to, from) in bytes.iter_mut().zip(piece) {
             *to = *from;
         }
-        // An odd number without a pattern, derived from the golden ratio.
+        // The multiplier is the usual odd constant derived from the golden ratio.
         hash =
             (hash.rotate_left(23) ^ u64::from_le_bytes(bytes)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }

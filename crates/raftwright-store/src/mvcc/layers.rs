@@ -1,4 +1,21 @@
-//! The memtables and the files of the map, read as one. The newest layer that knows a key decides.
+//! Reads across the layers of the key-value store: the active memtable, the sealed memtables, and
+//! the files.
+//!
+//! Each layer holds the changes of one range of revisions. A lookup goes through the layers from
+//! newest to oldest, and stops at the first layer that has a record or a tombstone for the key.
+//!
+//! # Example
+//!
+//! ```text
+//! layer             revisions   a          b            c
+//! active memtable   8 and up    a=green
+//! sealed memtable   5 to 7                 tombstone
+//! files             up to 4     a=red      b=blue       c=pink
+//! ```
+//!
+//! A scan at the newest revision returns `a=green` and `c=pink`. It skips `b`, because the
+//! tombstone hides the record in the files. A scan at revision 4 finds no change that old in either
+//! memtable, and returns all three records from the files.
 
 use std::borrow::Cow;
 use std::io;
@@ -12,35 +29,42 @@ use super::history::{KeyChange, Lookup, Replaced};
 use super::memtable::{Memtable, MemtableScan};
 use super::record::{Record, RecordMeta};
 
-/// Revision for a read of all changes, also those of a command that is being applied.
+/// A revision that selects the newest state, including the changes of a command that is still being
+/// applied.
 pub(super) const NEWEST: u64 = u64::MAX;
 
-/// All records of a map.
+/// All records of the store, in memory and on disk.
 #[derive(Debug, Default)]
 pub(super) struct Layers {
-    /// The memtable that takes new changes.
+    /// The memtable that receives new changes.
     pub(super) active: Memtable,
-    /// Memtables that wait for their flush, the oldest first.
+    /// Read-only memtables that are waiting to be flushed, oldest first.
     pub(super) sealed: Vec<Arc<Memtable>>,
-    /// All changes before those of the memtables. `None` if the oldest memtable has all keys.
+    /// The files with all changes that are older than the memtables. `None` if the oldest memtable
+    /// contains all keys.
     pub(super) files: Option<Arc<FileSet>>,
 }
 
-/// A version of a key that a read has found. Its value may still have to be read.
+/// A version of a key that a read has found.
 #[derive(Clone, Debug)]
 pub(super) enum Version<'a> {
+    /// The whole record is in a memtable.
     InMemory(&'a Record),
+    /// The key and its index entry. The value has not been read from the value log yet.
     InFile(Cow<'a, [u8]>, IndexEntry),
 }
 
-/// The keys in a range at a revision, in order. `None` stands for a key that did not exist then, so that the caller can
-/// pause after any number of steps. After an error, it must not be used.
+/// An iterator over the keys in a range at one revision, in key order. It must not be used after an
+/// error.
+///
+/// A key that did not exist at that revision is yielded as `Ok(None)` rather than skipped. This
+/// bounds the work of each step, so the caller can pause even in a long stretch of deleted keys.
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
     keys: &'a Keys,
     revision: u64,
     active: MemtableScan<'a>,
-    /// The newest first.
+    /// Scans of the sealed memtables, newest first.
     sealed: Vec<MemtableScan<'a>>,
     runs: Option<MergeIterator>,
 }
@@ -60,7 +84,7 @@ impl Version<'_> {
         }
     }
 
-    /// Returns the bytes of the record.
+    /// Returns the size of the record in bytes.
     pub(super) fn size(&self) -> u64 {
         match self {
             Self::InMemory(record) => record.size(),
@@ -87,12 +111,13 @@ impl Version<'_> {
 }
 
 impl Layers {
-    /// Returns `true` if one memtable has all keys.
+    /// Returns `true` if the active memtable contains all keys, so that reads need no other layer.
     pub(super) const fn is_in_memory(&self) -> bool {
         self.sealed.is_empty() && self.files.is_none()
     }
 
-    /// Returns a copy that can be read from a revision on, while the map goes on.
+    /// Returns a copy that can be read at `revision` or later, and is not affected by further
+    /// writes.
     pub(super) fn copy_after(&self, revision: u64) -> Self {
         Self {
             active: self.active.copy_after(revision),
@@ -101,12 +126,12 @@ impl Layers {
         }
     }
 
-    /// Returns the memtables, the oldest first.
+    /// Returns the memtables, oldest first.
     pub(super) fn memtables(&self) -> impl DoubleEndedIterator<Item = &Memtable> {
         self.sealed.iter().map(Arc::as_ref).chain(iter::once(&self.active))
     }
 
-    /// Returns the version that a key had at a revision, if it existed.
+    /// Returns the version of `key` at `revision`, or `None` if the key did not exist then.
     pub(super) fn get<'a>(
         &'a self,
         key: &'a [u8],
@@ -138,29 +163,28 @@ impl Layers {
         Ok(entry.map(|entry| Version::InFile(key.into(), entry)))
     }
 
-    /// Returns what a change of a key replaces, unless the active memtable knows that itself.
+    /// Looks up the record that a change of `key` would replace in the layers below the active
+    /// memtable. Returns `None` if the key does not exist there, or if the active memtable has a
+    /// newer record or tombstone for it.
     pub(super) fn replaced_below_active(&self, key: &[u8]) -> io::Result<Option<Replaced>> {
         if self.is_in_memory() || self.active.newest(key).is_some() {
             return Ok(None);
         }
-        Ok(self
-            .get_below_active(key, NEWEST, ReadMode::Blocking)?
-            .as_ref()
-            .map(Version::as_replaced))
+        let version = self.get_below_active(key, NEWEST, ReadMode::Blocking)?;
+        Ok(version.as_ref().map(Version::as_replaced))
     }
 
-    /// Returns the numbers of the last change of a key, even if that is a deletion.
+    /// Returns the metadata of the last change of `key`, even if that change is a deletion.
     pub(super) fn last_change(&self, key: &[u8]) -> io::Result<Option<RecordMeta>> {
-        let in_memory = self.memtables().rev().find_map(|memtable| memtable.newest(key));
-        match (in_memory, &self.files) {
-            (None, Some(files)) => {
-                Ok(files.get(key, NEWEST, ReadMode::Blocking)?.map(|entry| entry.meta))
-            }
-            _ => Ok(in_memory.map(|newest| newest.record.meta())),
+        if let Some(newest) = self.memtables().rev().find_map(|memtable| memtable.newest(key)) {
+            return Ok(Some(newest.record.meta()));
         }
+        let Some(files) = &self.files else { return Ok(None) };
+        Ok(files.get(key, NEWEST, ReadMode::Blocking)?.map(|entry| entry.meta))
     }
 
-    /// Returns the whole record of a version that these layers have returned.
+    /// Returns the whole record of `version`, reading it from the value log if necessary. `version`
+    /// must come from these layers.
     pub(super) fn record(&self, version: &Version<'_>, mode: ReadMode) -> io::Result<Record> {
         match version {
             Version::InMemory(record) => Ok(Record::clone(record)),
@@ -168,34 +192,43 @@ impl Layers {
         }
     }
 
+    /// Returns the files. Panics if there are none, which cannot happen after a read has returned a
+    /// [`Version::InFile`].
     pub(super) fn file_set(&self) -> &FileSet {
-        self.files.as_ref().expect("a version in a file comes from the files")
+        self.files.as_ref().expect("only layers that have files read from them")
     }
 
-    /// Returns the record that a key had at a revision, if it existed.
+    /// Returns the record of `key` at `revision`, or `None` if the key did not exist then.
     pub(super) fn get_record(
         &self,
         key: &[u8],
         revision: u64,
         mode: ReadMode,
     ) -> io::Result<Option<Record>> {
-        self.get(key, revision, mode)?.map(|version| self.record(&version, mode)).transpose()
+        let Some(version) = self.get(key, revision, mode)? else { return Ok(None) };
+        self.record(&version, mode).map(Some)
     }
 
-    /// Returns the number of some keys at a revision. At the newest one, it visits none of them.
+    /// Counts the keys in `keys` that exist at `revision`. At the newest revision, this uses
+    /// precomputed sums and does not visit the keys.
     pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<u64> {
         if let Keys::One(key) = keys {
             return Ok(self.get(key, revision, mode)?.is_some().into());
         }
-        let mut count =
-            self.files.as_ref().map_or(Ok(0), |files| files.count(keys, revision, mode))?;
+
+        // Each layer reports the net number of keys that its changes have added.
+        let mut count = match &self.files {
+            Some(files) => files.count(keys, revision, mode)?,
+            None => 0,
+        };
         for memtable in self.memtables() {
             count = count.wrapping_add(memtable.count(keys, revision, mode)?);
         }
         Ok(count.max(0).cast_unsigned())
     }
 
-    /// Returns about the number of some keys at the newest revision, without reading the disk.
+    /// Estimates how many of the keys in `keys` exist at the newest revision, without reading the
+    /// disk.
     pub(super) fn estimate_count(&self, keys: &Keys) -> u64 {
         let in_files = self.files.as_ref().map_or(0, |files| files.estimate_count(keys));
         let count =
@@ -203,8 +236,11 @@ impl Layers {
         count.max(0).cast_unsigned()
     }
 
-    /// Returns the `count` keys of a range that exist at a revision. It ends at the last of them, because any number of deleted
-    /// keys may follow.
+    /// Returns the keys in a range that exist at `revision`. `count` is their number, from
+    /// [`Self::count`].
+    ///
+    /// Knowing the count lets the scan stop at the last existing key, instead of going through any
+    /// number of tombstones that may follow.
     pub(super) fn existing<'a>(
         &'a self,
         keys: &'a Keys,
@@ -216,20 +252,21 @@ impl Layers {
         Ok(self.scan(keys, revision, mode)?.existing().take(count))
     }
 
+    /// Starts a scan of `keys` at `revision` across all layers.
     pub(super) fn scan<'a>(
         &'a self,
         keys: &'a Keys,
         revision: u64,
         mode: ReadMode,
     ) -> io::Result<Scan<'a>> {
-        let runs = self
-            .files
-            .as_ref()
-            .map(|files| files.versions(IndexKind::Keys, keys.first(), revision, mode));
-        Ok(Scan { runs: runs.transpose()?, ..self.scan_memtables(keys, revision) })
+        let runs = match &self.files {
+            Some(files) => Some(files.versions(IndexKind::Keys, keys.first(), revision, mode)?),
+            None => None,
+        };
+        Ok(Scan { runs, ..self.scan_memtables(keys, revision) })
     }
 
-    /// Like [`Self::scan`], as if the files were empty.
+    /// Starts a scan like [`Self::scan`], but ignores the files.
     pub(super) fn scan_memtables<'a>(&'a self, keys: &'a Keys, revision: u64) -> Scan<'a> {
         Scan {
             keys,
@@ -240,8 +277,10 @@ impl Layers {
         }
     }
 
-    /// Returns the changes of some keys after a revision, up to another one. One that replaces a record of a lower layer
-    /// [lacks](KeyChange::lacks_before) it.
+    /// Returns the changes to `keys` in the revisions `after + 1..=until`, in revision order.
+    ///
+    /// A change [lacks the replaced record](KeyChange::lacks_before) unless both are in the same
+    /// memtable.
     pub(super) fn changes<'a>(
         &'a self,
         keys: &'a Keys,
@@ -257,7 +296,7 @@ impl Layers {
         in_files.chain(in_memory.cloned().map(Ok))
     }
 
-    /// Adds the replaced record to a change that lacks it.
+    /// Loads the replaced record of a change, if the change lacks it.
     pub(super) fn complete(&self, change: KeyChange, mode: ReadMode) -> io::Result<KeyChange> {
         if !change.lacks_before() {
             return Ok(change);
@@ -267,21 +306,23 @@ impl Layers {
         Ok(KeyChange { before, ..change })
     }
 
-    /// Calls `visit` for each change after a revision, in no particular order, with the bytes that it adds to the history.
-    /// It reads no value-log file.
+    /// Calls `visit` for each change after the revision `after`, in no particular order. The second
+    /// argument is the number of bytes that the change adds to the history.
+    ///
+    /// On disk, only the index is read, and not the value log.
     pub(super) fn visit_changes(
         &self,
         after: u64,
         mut visit: impl FnMut(Version<'_>, u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        if let Some(files) =
-            self.files.as_ref().filter(|files| Revision::after(after) < files.point.end)
+        if let Some(files) = &self.files
+            && Revision::after(after) < files.point.end
         {
             let mut versions = files.versions(IndexKind::Keys, b"", NEWEST, ReadMode::Streaming)?;
             while let Some((entry, replaced_bytes)) = versions.next_change()? {
                 if entry.rev.main > after {
                     let own_bytes = if entry.is_tombstone() { entry.size } else { 0 };
-                    let version = Version::InFile(versions.passed_key().into(), entry);
+                    let version = Version::InFile(versions.consumed_key().into(), entry);
                     visit(version, u64::from(own_bytes) + u64::from(replaced_bytes))?;
                 }
             }
@@ -294,15 +335,17 @@ impl Layers {
         Ok(())
     }
 
-    /// Returns the bytes that the changes after a revision add to the history.
+    /// Returns the number of bytes that the changes after `revision` add to the history.
     pub(super) fn history_bytes_after(&self, revision: u64) -> io::Result<u64> {
-        let in_files =
-            self.files.as_ref().map_or(Ok(0), |files| files.history_bytes_after(revision))?;
+        let in_files = match &self.files {
+            Some(files) => files.history_bytes_after(revision)?,
+            None => 0,
+        };
         Ok(in_files + self.memtables().map(|it| it.history.bytes_after(revision)).sum::<u64>())
     }
 
-    /// Returns a revision up to which a compaction leaves at most `bytes_max` bytes of history, without reading the disk.
-    /// The history must currently be larger than that.
+    /// Returns a revision such that compacting up to it leaves at most `bytes_max` bytes of
+    /// history. The history must currently be larger than `bytes_max`. Does not read the disk.
     pub(super) fn compaction_to_fit(&self, mut bytes_max: u64) -> Option<u64> {
         for memtable in self.memtables().rev() {
             match bytes_max.checked_sub(memtable.history.bytes_after(0)) {
@@ -315,16 +358,22 @@ impl Layers {
 }
 
 impl<'a> Scan<'a> {
-    /// Returns the lowest key of the memtables, and `true` if the files have a lower one.
+    /// Returns the lowest remaining key in the memtables, and whether the next key in the files
+    /// comes before it.
     fn front(&mut self) -> (Option<&'a [u8]>, bool) {
         let memtables = iter::once(&mut self.active).chain(&mut self.sealed);
         let in_memory = memtables.filter_map(MemtableScan::key).min();
         let in_files =
             self.runs.as_ref().and_then(MergeIterator::key).filter(|key| !self.keys.is_before(key));
-        (in_memory, in_files.is_some_and(|key| in_memory.is_none_or(|other| key < other)))
+        let files_come_first = match (in_files, in_memory) {
+            (Some(file_key), Some(memory_key)) => file_key < memory_key,
+            (Some(_), None) => true,
+            (None, _) => false,
+        };
+        (in_memory, files_come_first)
     }
 
-    /// Returns the key of the next step; `None` at the end.
+    /// Returns the key that the next step will visit, or `None` at the end of the range.
     pub(super) fn next_key(&mut self) -> Option<&[u8]> {
         match self.front() {
             (_, true) => self.runs.as_ref()?.key(),
@@ -332,15 +381,17 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Passes the next key of the files.
-    fn pass_in_files(&mut self) -> io::Result<Option<Version<'a>>> {
+    /// Consumes the next key in the files, and returns its version if the key existed at the
+    /// revision.
+    fn consume_in_files(&mut self) -> io::Result<Option<Version<'a>>> {
         let Some(runs) = &mut self.runs else { return Ok(None) };
-        let entry = runs.pass_key(self.revision)?.filter(|entry| !entry.is_tombstone());
-        Ok(entry.map(|entry| Version::InFile(runs.passed_key().to_vec().into(), entry)))
+        let entry = runs.consume_key(self.revision)?.filter(|entry| !entry.is_tombstone());
+        Ok(entry.map(|entry| Version::InFile(runs.consumed_key().to_vec().into(), entry)))
     }
 
-    /// Passes a key of the memtables in all layers.
-    fn pass_everywhere(&mut self, key: &[u8]) -> io::Result<Option<Version<'a>>> {
+    /// Consumes `key` in every layer that has it, and returns its version if the key existed at the
+    /// revision. The newest layer with a result wins.
+    fn consume_in_all_layers(&mut self, key: &[u8]) -> io::Result<Option<Version<'a>>> {
         let mut decided = Lookup::Below;
         for memtable in iter::once(&mut self.active).chain(&mut self.sealed) {
             if memtable.key() == Some(key)
@@ -351,7 +402,7 @@ impl<'a> Scan<'a> {
             }
         }
         let is_in_files = self.runs.as_ref().and_then(MergeIterator::key) == Some(key);
-        let in_files = if is_in_files { self.pass_in_files()? } else { None };
+        let in_files = if is_in_files { self.consume_in_files()? } else { None };
         Ok(match decided {
             Lookup::Found(record) => Some(Version::InMemory(record)),
             Lookup::Deleted => None,
@@ -359,7 +410,7 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Leaves out the keys that did not exist.
+    /// Returns only the keys that existed at the revision.
     pub(super) fn existing(self) -> impl Iterator<Item = io::Result<Version<'a>>> {
         self.filter_map(Result::transpose)
     }
@@ -371,12 +422,12 @@ impl<'a> Iterator for Scan<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.sealed.is_empty() && self.runs.is_none() {
-            // One layer needs no comparison of keys, which would miss the processor's cache.
+            // With a single layer, skip the key comparisons, which would miss the CPU cache.
             return self.active.next().map(|lookup| Ok(lookup.record().map(Version::InMemory)));
         }
         match self.front() {
-            (_, true) => Some(self.pass_in_files()),
-            (in_memory, false) => Some(self.pass_everywhere(in_memory?)),
+            (_, true) => Some(self.consume_in_files()),
+            (in_memory, false) => Some(self.consume_in_all_layers(in_memory?)),
         }
     }
 }

@@ -1,31 +1,50 @@
-//! Sorted items of a tree node, and the search for a key among them.
+//! The sorted items of one B-tree node, with a cache-friendly search by key.
 //!
-//! Reading an item's key usually misses the CPU cache. So the list itself stores what distinguishes the
-//! keys: their common prefix, and the next seven bytes of each. Mostly that covers the whole key,
-//! and the search reads no item.
+//! Each item's key is in a separate allocation, so reading it usually misses the CPU cache. The
+//! list therefore keeps its own copy of the bytes that distinguish the keys: their common prefix,
+//! and a *head* for each key. A head is a `u64` that holds the seven bytes after the prefix and a
+//! length. Most searches only compare heads and never read an item.
+//!
+//! # Example
+//!
+//! These keys have the common prefix `/pods/`. Dots are zero bytes, and a length of 8 means "more
+//! than seven bytes".
+//!
+//! ```text
+//! key                    head: bytes   length
+//! /pods/api              api....       3
+//! /pods/web-backend-1    web-bac       8
+//! /pods/web-backend-2    web-bac       8
+//! ```
+//!
+//! A search for `/pods/api` matches a head that contains the whole rest of the key, so it reads no
+//! item. A search for `/pods/web-backend-2` matches two truncated heads, and compares the full keys
+//! of only those two items.
 
 use std::cmp::Ordering;
 
 /// Maximum number of items in a list.
 pub(super) const LIST_MAX: usize = 64;
 
-/// Number of items by which a list grows. Doubling would leave up to half of its memory unused.
+/// Number of items by which a list's capacity grows. Doubling would leave up to half of the memory
+/// unused.
 const GROWTH: usize = 4;
 
 /// An item with a key.
 pub(super) trait Keyed {
-    /// Number of items at the beginning of a list whose keys are ignored: they precede all others.
+    /// Number of items at the start of a list whose keys are ignored. These items are treated as
+    /// sorting before every key.
     const SKIP: usize;
 
     fn key(&self) -> &[u8];
 }
 
-/// Sorted items of a tree node, with the bytes that distinguish their keys, for a fast search.
+/// The sorted items of a B-tree node, with their common prefix and heads for fast searching.
 #[derive(Clone, Debug)]
 pub(super) struct SortedList<T> {
-    /// Head of each item's key, followed by [`u64::MAX`] in unused places.
+    /// The head of each item's key. Unused slots hold [`u64::MAX`].
     heads: [u64; LIST_MAX],
-    /// Common prefix of all keys.
+    /// The prefix that all keys have in common.
     shared: Box<[u8]>,
     items: Vec<T>,
 }
@@ -45,7 +64,7 @@ impl<T> SortedList<T> {
         self.items.len()
     }
 
-    /// Returns an item, for changes that leave its key as it is.
+    /// Returns an item for modification. The caller must not change its key.
     pub(super) fn get_mut(&mut self, at: usize) -> Option<&mut T> {
         self.items.get_mut(at)
     }
@@ -64,28 +83,30 @@ impl<T> SortedList<T> {
 }
 
 impl<T: Keyed> SortedList<T> {
+    /// Creates a list from items that are already sorted.
     pub(super) fn of(items: Vec<T>) -> Self {
-        assert!(items.len() <= LIST_MAX, "a list has more items than heads");
+        assert!(items.len() <= LIST_MAX, "a list has more than {LIST_MAX} items");
         let mut list = Self { items, ..Self::default() };
         list.compute_heads();
         list
     }
 
-    /// Computes the common prefix of all keys in the list, and the next bytes of each.
+    /// Recomputes the common prefix and the head of every key.
     fn compute_heads(&mut self) {
-        // The items are sorted: the common prefix of the first and the last is that of all.
+        // The items are sorted, so a prefix shared by the first and the last key is shared by all
+        // keys.
         let shared = match self.items.get(T::SKIP..) {
             Some([first, .., last]) => common_prefix(first.key(), last.key()),
             _ => &[],
         };
         self.shared = shared.into();
         self.heads.fill(u64::MAX);
-        for (place, (to, item)) in self.heads.iter_mut().zip(&self.items).enumerate() {
-            *to = if place < T::SKIP { 0 } else { key_head(item.key(), self.shared.len()) };
+        for (at, (head, item)) in self.heads.iter_mut().zip(&self.items).enumerate() {
+            *head = if at < T::SKIP { 0 } else { key_head(item.key(), self.shared.len()) };
         }
     }
 
-    /// Returns the position of a key or, as an error, the position at which to insert it.
+    /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         match key.get(..self.shared.len()).unwrap_or(key).cmp(&self.shared) {
             Ordering::Less => return Err(T::SKIP),
@@ -94,7 +115,7 @@ impl<T: Keyed> SortedList<T> {
         }
 
         let target_head = key_head(key, self.shared.len());
-        // Compares all heads instead of a binary search, so that the cache misses overlap.
+        // Compare all heads instead of doing a binary search, so that the cache misses overlap.
         let less = self.heads.iter().filter(|head| **head < target_head).count();
         let from = less.max(T::SKIP);
         let heads = self.heads.get(from..).unwrap_or_default();
@@ -106,15 +127,16 @@ impl<T: Keyed> SortedList<T> {
             return Ok(from);
         }
 
-        // Only long keys with equal heads have to be read.
+        // The matching heads are truncated, so compare the full keys of those items.
         let tied = self.items.get(from..from + tied).unwrap_or_default();
         let found = tied.binary_search_by(|item| item.key().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
     }
 
-    /// Inserts an item. If the list is full, it is split and the second part returned. When the new
-    /// item belongs at the end, the list stays full and a new one begins, because keys often arrive
-    /// in order.
+    /// Inserts an item at position `at`. If the list is full, splits it and returns the right part.
+    ///
+    /// If the item belongs at the end of a full list, the right part contains only the new item.
+    /// Keys often arrive in ascending order, and this keeps their lists full.
     pub(super) fn insert(&mut self, at: usize, item: T) -> Option<Self> {
         if self.items.len() < LIST_MAX {
             self.insert_without_split(at, item);
@@ -126,7 +148,8 @@ impl<T: Keyed> SortedList<T> {
 
         let split = self.split_position();
         let mut right = Self::of(self.items.split_off(split));
-        // A new allocation: the allocator would keep the whole old one, and this part may never grow.
+        // Move the left part to a smaller allocation. It may never grow again, and the allocator
+        // would otherwise keep all of the old allocation.
         let mut left = Vec::with_capacity(split);
         left.append(&mut self.items);
         *self = Self::of(left);
@@ -138,8 +161,11 @@ impl<T: Keyed> SortedList<T> {
         Some(right)
     }
 
-    /// Returns the position nearest to the middle of a full list at which the head changes. Keys with equal heads,
-    /// such as those of one directory, so get a list of their own, in which their heads differ.
+    /// Returns the position at which to split a full list: the boundary between two different heads
+    /// that is nearest to the middle.
+    ///
+    /// Keys with equal heads, such as the keys of one directory, then tend to end up in their own
+    /// list. That list has a longer common prefix, so their heads differ again.
     fn split_position(&self) -> usize {
         const MIDDLE: usize = LIST_MAX / 2;
         let changes = (T::SKIP + 1..LIST_MAX).filter(|at| self.heads[at - 1] != self.heads[*at]);
@@ -149,9 +175,9 @@ impl<T: Keyed> SortedList<T> {
     /// Inserts an item into a list that is not full.
     fn insert_without_split(&mut self, at: usize, item: T) {
         let key = item.key();
-        let begins_alike = self.items.len() > T::SKIP + 1 && key.starts_with(&self.shared);
-        if begins_alike {
-            // The common prefix stays, and so do the other heads.
+        let keeps_prefix = self.items.len() > T::SKIP + 1 && key.starts_with(&self.shared);
+        if keeps_prefix {
+            // The common prefix does not change, so the other heads stay valid.
             let heads = &mut self.heads[at..=self.items.len()];
             heads.rotate_right(1);
             heads[0] = key_head(key, self.shared.len());
@@ -160,12 +186,13 @@ impl<T: Keyed> SortedList<T> {
             self.items.reserve_exact(GROWTH.min(LIST_MAX - self.items.len()));
         }
         self.items.insert(at, item);
-        if !begins_alike {
+        if !keeps_prefix {
             self.compute_heads();
         }
     }
 
-    /// Appends all items of another list, whose keys are higher.
+    /// Moves all items of `other` to the end of this list. The keys in `other` must be greater than
+    /// the keys in this list.
     pub(super) fn append(&mut self, other: &mut Self) {
         let mut items = std::mem::take(&mut self.items);
         items.append(&mut other.items);
@@ -173,17 +200,20 @@ impl<T: Keyed> SortedList<T> {
     }
 }
 
-/// Returns the bytes with which both keys begin.
+/// Returns the longest common prefix of two keys.
 fn common_prefix<'a>(left: &'a [u8], right: &[u8]) -> &'a [u8] {
     let length = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     left.get(..length).unwrap_or_default()
 }
 
-/// Bytes of a key that its head contains.
+/// Number of key bytes in a head.
 const HEAD_BYTES: usize = 7;
 
-/// Returns the bytes of a key after the first `skip` as a number that sorts like the key: seven
-/// bytes, then the number of them that belong to the key, or eight if the key is longer.
+/// Returns the head of `key`, ignoring its first `skip` bytes. Heads sort in the same order as
+/// their keys.
+///
+/// The head consists of the next seven bytes, padded with zeros, and a length byte. The length is
+/// the number of remaining key bytes, or 8 if more than seven remain.
 fn key_head(key: &[u8], skip: usize) -> u64 {
     let rest = key.get(skip..).unwrap_or_default();
     let mut head = [0; HEAD_BYTES + 1];
@@ -194,7 +224,7 @@ fn key_head(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(head)
 }
 
-/// Returns `true` if the head contains all of the key after the common prefix.
+/// Returns `true` if the head contains the whole rest of the key after the common prefix.
 const fn contains_rest(head: u64) -> bool {
     head as u8 as usize <= HEAD_BYTES
 }

@@ -1,6 +1,21 @@
-//! A memtable: the changes since some point, and the newest record of each key that they concern.
+//! A memtable: the changes since some revision, kept in memory, and the newest record of each
+//! changed key.
 //!
-//! Older memtables and the files lie below it. The memtable of a small map has nothing below it, and so has all keys.
+//! Keys that a memtable has not changed are found in the layers below it, which are the older
+//! memtables and the files. A small store has a single memtable with all keys and no layers below.
+//!
+//! # Counting keys
+//!
+//! To count a range without visiting its keys, each layer reports the net number of keys that it
+//! has added. For example, suppose the layers below contain `a` and `b`, and the memtable receives
+//! `put a`, `put c` and `delete b`:
+//!
+//! ```text
+//! current    a, c    keys that exist in this memtable
+//! shadowed   a, b    changed keys that the layers below also count
+//! ```
+//!
+//! The memtable contributes 2 - 2 = 0 keys, so the total is still 2: `a` and `c`.
 
 use std::iter::{Peekable, Take};
 
@@ -11,28 +26,30 @@ use super::history::{ChangeHistory, ChangeId, Lookup, Replaced};
 use super::record::Record;
 use super::tree::{Iter, LeafRecord, Tree};
 
-/// Number of keys that a fast count visits at most.
+/// Maximum number of keys that a count may visit in [`ReadMode::Fast`].
 const FAST_KEYS_MAX: usize = 8192;
 
-/// The changes since some point.
+/// The changes since `start`, indexed by key and by revision.
 #[derive(Debug, Default)]
 pub(super) struct Memtable {
-    /// Records of the keys that exist after these changes.
+    /// The newest record of each key, except for deleted keys.
     pub(super) current: Tree,
     pub(super) history: ChangeHistory,
-    /// The changed keys that exist below this memtable. Only their number matters, and not their records.
+    /// The changed keys that also exist in the layers below. This tree is only used for counting,
+    /// so its records are irrelevant.
     shadowed: Tree,
-    /// Lowest revision that a change can have.
+    /// The lowest position that a change in this memtable can have.
     pub(super) start: Revision,
 }
 
-/// The keys of a memtable within a range, in order, as they were at a revision.
+/// An iterator over a range of a memtable's keys, in key order, that yields each key's state at one
+/// revision.
 #[derive(Debug)]
 pub(super) struct MemtableScan<'a> {
     present: Peekable<Take<Iter<'a>>>,
     deleted: Peekable<Take<Iter<'a>>>,
     history: &'a ChangeHistory,
-    /// First change after the revision.
+    /// The first change after that revision. This change and all later ones are undone.
     since: ChangeId,
 }
 
@@ -41,7 +58,8 @@ impl Memtable {
         Self { start, ..Self::default() }
     }
 
-    /// Returns a copy that can be read from a revision on. It shares all records.
+    /// Returns a copy that can be read at `revision` or later. The copy shares all records with the
+    /// original.
     pub(super) fn copy_after(&self, revision: u64) -> Self {
         let history = self.history.copy_after(revision);
         Self {
@@ -52,19 +70,23 @@ impl Memtable {
         }
     }
 
-    /// Returns the newest record of a key, which may be a tombstone; `None` if only the layers below know the key.
+    /// Returns the newest record of `key`, which may be a tombstone. Returns `None` if this
+    /// memtable has no entry for the key.
     pub(super) fn newest(&self, key: &[u8]) -> Option<&LeafRecord> {
         self.current.get_leaf_record(key).or_else(|| self.history.deleted.get_leaf_record(key))
     }
 
+    /// Returns the state of `key` at `revision`.
     pub(super) fn get(&self, key: &[u8], revision: u64) -> Lookup<'_> {
-        let lookup =
-            |newest| self.history.record_before(self.history.first_after(revision), newest);
-        self.newest(key).map_or(Lookup::Below, lookup)
+        let Some(newest) = self.newest(key) else { return Lookup::Below };
+        self.history.record_before(self.history.first_after(revision), newest)
     }
 
-    /// Returns the keys in a range. Without `has_layers_below`, those that are deleted at the newest revision are left
-    /// out of a scan of that revision.
+    /// Starts a scan of `keys` at `revision`.
+    ///
+    /// Deleted keys are included only if they matter: either their tombstones hide records in lower
+    /// layers (`has_layers_below`), or the scan is at an older revision, when they may still have
+    /// existed.
     pub(super) fn scan(
         &self,
         keys: &Keys,
@@ -72,19 +94,23 @@ impl Memtable {
         has_layers_below: bool,
     ) -> MemtableScan<'_> {
         let since = self.history.first_after(revision);
-        let deleted = match has_layers_below || since < self.history.next_id() {
-            true => self.history.deleted.select(keys),
-            false => Iter::default().take(0),
+        let deleted = if has_layers_below || since < self.history.next_id() {
+            self.history.deleted.select(keys)
+        } else {
+            Iter::default().take(0)
         };
         let present = self.current.select(keys).peekable();
         MemtableScan { present, deleted: deleted.peekable(), history: &self.history, since }
     }
 
-    /// Returns by how many the changes up to a revision have increased the number of some keys.
+    /// Returns the net number of keys in `keys` that this memtable's changes up to `revision` have
+    /// added. The result is negative if they deleted more keys than they created.
     pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> std::io::Result<i64> {
         if self.history.first_after(revision) == self.history.next_id() {
             return Ok(self.count_newest(keys));
         }
+
+        // The trees only have counts for the newest revision, so each key must be visited.
         if self.current.count(keys) + self.history.deleted.count(keys) > FAST_KEYS_MAX {
             mode.allow_waiting()?;
         }
@@ -100,14 +126,19 @@ impl Memtable {
         Ok(count)
     }
 
+    /// Returns the result of [`Self::count`] at the newest revision, without visiting the keys.
     pub(super) fn count_newest(&self, keys: &Keys) -> i64 {
         self.current.count(keys) as i64 - self.shadowed.count(keys) as i64
     }
 
-    /// Puts the record that `make` returns. That gets the `create_revision` and the version of the key, if it exists.
-    /// `below` is the key's record in the layers below, unless this memtable knows the key.
+    /// Stores the record that `make` builds. Returns that record and the metadata of the record
+    /// that it replaced.
     ///
-    /// Returns the new record, and the replaced one. A change that `is_history` is added to the history.
+    /// - `below` describes the key's record in the lower layers. It must be `None` if this memtable
+    ///   already has a record or a tombstone for the key.
+    /// - `is_history` tells whether to add the change to the history too.
+    /// - `make` receives the key's current `create_revision` and version, or `None` if the key does
+    ///   not exist.
     pub(super) fn put(
         &mut self,
         key: &[u8],
@@ -118,18 +149,21 @@ impl Memtable {
         let change = if is_history { self.history.next_id() } else { ChangeId::default() };
         let mut new_record = None;
         let before = self.current.put(key, |old| {
-            // The old record is probably not in the processor's cache, so these numbers are beside it.
+            // Use the copies in the leaf, because the old record is probably not in the CPU cache.
             let numbers = old.map(|old| (old.created, old.version));
             let record = make(numbers.or(below.map(|below| (below.created, below.version))));
             new_record = Some(record.clone());
             LeafRecord::new(record, change)
         });
-        let record = new_record.expect("the tree stores each put");
+        let record = new_record.expect("`Tree::put` always calls its closure");
         let replaced = self.add_change(record.clone(), before, below, is_history);
         (record, replaced)
     }
 
-    /// Like [`Self::put`], for the record of a deletion. `below` is ignored if this memtable has the key.
+    /// Deletes a key, given its tombstone. Returns the metadata of the deleted record.
+    ///
+    /// The other arguments are as for [`Self::put`], except that `below` is ignored if the key
+    /// exists in this memtable.
     pub(super) fn delete(
         &mut self,
         deletion: Record,
@@ -140,6 +174,8 @@ impl Memtable {
         self.add_change(deletion, before, below, is_history)
     }
 
+    /// Updates `shadowed` and the history after a put or a deletion. `before` is the key's previous
+    /// entry in `current`.
     fn add_change(
         &mut self,
         record: Record,
@@ -160,7 +196,7 @@ impl Memtable {
 }
 
 impl<'a> MemtableScan<'a> {
-    /// Returns `true` if the next key is one of the deleted ones.
+    /// Returns `true` if the next key in order comes from `deleted` rather than from `present`.
     fn is_deleted_next(&mut self) -> bool {
         match (self.present.peek(), self.deleted.peek()) {
             (Some(present), Some(deleted)) => deleted.record.key() < present.record.key(),
@@ -168,12 +204,13 @@ impl<'a> MemtableScan<'a> {
         }
     }
 
-    /// Returns the next key.
+    /// Returns the next key without consuming it.
     pub(super) fn key(&mut self) -> Option<&'a [u8]> {
         let next = if self.is_deleted_next() { self.deleted.peek() } else { self.present.peek() };
         next.copied().map(|newest| newest.record.key())
     }
 
+    /// Consumes the next key. Returns its newest record and its state at the revision of the scan.
     fn next_with_newest(&mut self) -> Option<(&'a LeafRecord, Lookup<'a>)> {
         let newest =
             if self.is_deleted_next() { self.deleted.next() } else { self.present.next() }?;

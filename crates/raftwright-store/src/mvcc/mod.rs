@@ -1,34 +1,87 @@
-//! The key-value store with multi-version concurrency control (MVCC), modelled after etcd.
+//! The key-value store with multi-version concurrency control (MVCC), modeled after etcd.
 //!
-//! Clients need more than the newest value of a key. A long list is read in pages, which must all show the same state while
-//! writes go on, and a watcher that reconnects asks for every change that it has missed. So a write does not overwrite: each
-//! transaction that changes something creates the next *revision*, and older versions stay readable until they are compacted.
+//! Clients need more than the newest value of each key. A long list is read in pages, which must
+//! all show the same state while writes continue. A watcher that reconnects asks for every change
+//! that it has missed. A write therefore never overwrites a value. It adds a new version, and the
+//! older versions stay readable until the history is compacted.
 //!
 //! # Example
 //!
-//! An empty map is at revision 1. Four transactions follow:
+//! ## Revisions
+//!
+//! The store has one counter for all keys, the *revision*. An empty store is at revision 1, and
+//! each transaction that changes at least one key increments the revision. Each change produces a
+//! [`Record`], whose position in the history is written `main.sub`: the revision of the
+//! transaction, and the number of the change within that transaction.
+//!
+//! Four transactions produce five records:
 //!
 //! ```text
-//! revision   transaction          a    b
-//!    2       put a=1              1    -
-//!    3       put b=2              1    2
-//!    4       put a=3, delete b    3    -      two changes: 4.0 and 4.1
-//!    5       put b=4              3    4
+//! transaction              position   record         create_revision   version
+//! put a=red                2.0        a=red          2                 1
+//! put b=blue               3.0        b=blue         3                 1
+//! put a=green, delete b    4.0        a=green        2                 2
+//!                          4.1        b tombstone    0                 0
+//! put b=pink               5.0        b=pink         5                 1
 //! ```
 //!
-//! - `get a` returns 3, and `get a` at revision 3 returns 1.
-//! - A watch after revision 3 delivers `put a=3`, `delete b` and `put b=4`.
-//! - A compaction up to revision 4 frees `a=1`, `b=2` and the tombstone of `b`. A read at revision 3 is then refused.
+//! ## Tombstones
 //!
-//! # Where the versions are
+//! `delete b` does not remove `b=blue`, because a read at revision 3 still needs that record. It
+//! adds a *tombstone* instead: a record with version 0 and no value, which says that the key does
+//! not exist from revision 4 on. The last put creates `b` again, so its `create_revision` is 5 and
+//! its version restarts at 1.
 //!
-//! A memtable (`memtable.rs`) has the newest record of each key, in a tree that shares its nodes with its copies. It also
-//! has the recent changes, each with the record that it replaced. A put takes one search in the tree and one push. A read at
-//! an older revision goes back through the changes of the keys that it reads. `flusher.rs` moves older changes into the
-//! [LSM tree](crate::lsm), and `layers.rs` reads the memtables and the LSM tree as one.
+//! ## Reads at a revision
 //!
-//! Only a command compacts the history, so the history is the same on every member. Each member frees the memory later, in
-//! slices, and not before its watchers have received the changes.
+//! For each key, a read at revision R returns the newest record at or before R. If that record is a
+//! tombstone, or if there is no such record, the key does not exist at R.
+//!
+//! ```text
+//! read at revision   a        b
+//! 2                  red      not found (not created yet)
+//! 3                  red      blue
+//! 4                  green    not found (tombstone)
+//! 5 (the newest)     green    pink
+//! 6                  error: future revision
+//! ```
+//!
+//! A watch reads the same records in revision order. A watcher that has seen revision 3 receives
+//! `put a=green`, `delete b` and `put b=pink`.
+//!
+//! ## Compaction
+//!
+//! History compaction discards old versions, which would otherwise accumulate forever. Compacting
+//! up to revision 4 keeps the state as of revision 4 and all later changes:
+//!
+//! ```text
+//! 2.0   a=red         dropped: replaced at revision 4
+//! 3.0   b=blue        dropped: deleted at revision 4
+//! 4.0   a=green       kept: still the current value of a
+//! 4.1   b tombstone   dropped: no older record of b is left to hide
+//! 5.0   b=pink        kept: newer than the compaction
+//! ```
+//!
+//! The store is still at revision 5, and reads at revision 5 return what they did before. A read at
+//! revision 4 or earlier now fails with [`Refusal::Compacted`], and so does a watch that needs the
+//! changes of those revisions.
+//!
+//! etcd's API identifies a compaction by the first revision that stays readable, so it calls this a
+//! compaction at revision 5. Accordingly, [`MvccMap::oldest`] is now 4, and [`MvccMap::compacted`]
+//! returns 5.
+//!
+//! Compaction is a replicated command, so all members agree on which revisions are readable. The
+//! command itself frees nothing. Each member frees the records later, in small slices, and only
+//! after its own watchers have received them.
+//!
+//! # Where the versions are stored
+//!
+//! - A *memtable* (`memtable.rs`) holds the newest record of each key in a copy-on-write B-tree
+//!   (`tree.rs`). It also holds the recent changes, each with the record that it replaced
+//!   (`history.rs`). A put costs one search in the tree and one append to the history. A read at an
+//!   older revision walks back through the changes of the keys that it reads.
+//! - `flusher.rs` moves older changes from the memtables to the [LSM tree](crate::lsm) on disk.
+//! - `layers.rs` combines the memtables and the LSM tree for reads.
 
 mod bump;
 mod checkpoint;
@@ -71,29 +124,35 @@ pub(crate) use transfer::Rejection;
 pub use view::{BATCH_BYTES, BATCH_KEYS, Batch, ReadError, ReadView};
 pub use whole::{MapView, SizeOf};
 
-/// The map with its recent changes, so that it can also be read as it was at an earlier revision.
+/// The key-value store: keys, leases, and the history that makes earlier revisions readable.
 #[derive(Debug)]
 pub(crate) struct MvccMap {
-    /// Newest revision.
+    /// The newest revision.
     pub(crate) revision: u64,
-    /// Revision after which the history has all changes.
+    /// The revision up to which the history is compacted. All changes after it are available.
     pub(crate) oldest: u64,
-    /// Highest revision of a compaction that removed nothing, because the first change has revision 2.
+    /// The revision of the last compaction through etcd's API at revision 1 or 2, or 0 if there was
+    /// none. Such a compaction removes nothing, because the first change has revision 2, but it
+    /// must still be reported.
     pub(crate) marked_compacted: u64,
-    /// Revision up to which the changes may be freed. It follows `oldest`, but not beyond `held_after`.
+    /// The revision up to which this member may free changes. It follows `oldest`, but does not
+    /// advance beyond `held_after`.
     released_through: u64,
-    /// Revision after which the watchers of this member still need the changes.
+    /// This member's watchers still need the changes after this revision. `u64::MAX` if nothing is
+    /// held.
     pub(crate) held_after: AtomicU64,
     layers: Layers,
-    /// Lowest position after all changes.
+    /// The first unused position in the history.
     end: Revision,
-    /// Bytes of the records of the keys that exist, and of those that only the history after `oldest` keeps.
+    /// Total size in bytes of the current records of all keys.
     pub(crate) bytes: u64,
+    /// Total size in bytes of the records that are kept only for the history after `oldest`:
+    /// replaced records and tombstones.
     pub(crate) history_bytes: u64,
     pub(crate) leases: Leases,
-    /// `None` until the map may use files.
+    /// `None` while the store has no files.
     flusher: Option<Flusher>,
-    /// Buffer for building records.
+    /// Reusable buffer for building records.
     scratch: Vec<u8>,
 }
 
@@ -117,31 +176,37 @@ impl Default for MvccMap {
 }
 
 impl MvccMap {
-    /// Returns the first revision whose changes were not compacted; 0 before the first compaction.
+    /// Returns the compacted revision as etcd reports it: the first revision whose changes are
+    /// still available, or 0 before the first compaction.
     pub(crate) const fn compacted(&self) -> u64 {
         if self.oldest == 1 { self.marked_compacted } else { self.oldest + 1 }
     }
 
-    /// Returns the oldest revision that can be read. As in etcd, a compacted one cannot, unless it is the newest.
+    /// Returns the oldest revision that can be read. As in etcd, a revision whose changes were
+    /// compacted cannot be read, unless it is the newest revision.
     fn oldest_readable(&self) -> u64 {
         self.compacted().clamp(1, self.revision)
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        // This estimate is exact: the metadata of each sorted run has its total.
+        // The estimate is exact for the range of all keys, because the metadata of each sorted run
+        // stores its total.
         self.layers.estimate_count(&whole::ALL)
     }
 
-    /// Turns the changes of a command into a new revision of the map, if there are any.
+    /// Finishes a command. Increments the revision if the command changed any key, and flushes if
+    /// too many changes have accumulated in memory.
     fn commit_changes(&mut self) -> io::Result<()> {
         if self.end > Revision::after(self.revision) {
             self.revision += 1;
-            assert_eq!(self.end.main, self.revision, "a change skips a revision");
+            assert_eq!(self.end.main, self.revision, "a change skipped a revision");
         }
-        self.limit_memory().map(drop)
+        self.limit_memory()?;
+        Ok(())
     }
 
-    /// Accounts for a change that the active memtable has taken.
+    /// Updates the leases and the size counters for a change that was just added to the active
+    /// memtable. `is_history` tells whether the change was also added to the memtable's history.
     fn count_change(&mut self, record: &Record, replaced: Option<Replaced>, is_history: bool) {
         if !self.leases.is_empty() {
             self.leases.move_key(
@@ -151,18 +216,21 @@ impl MvccMap {
             );
         }
         let added = if record.is_deleted() { 0 } else { record.size() };
-        // The sizes in a saved checkpoint come from outside, so they may be too small.
+        // `self.bytes` may have been read from a checkpoint, which is external input, so it could
+        // be too small.
         self.bytes = (self.bytes + added).saturating_sub(replaced.map_or(0, |old| old.size));
         if is_history {
             self.end = self.end.claim(record.mod_revision()).next();
-            self.flusher.iter_mut().for_each(|flusher| flusher.count_change(record.size()));
+            if let Some(flusher) = &mut self.flusher {
+                flusher.count_change(record.size());
+            }
         }
         if is_history && record.mod_revision() > self.oldest {
             self.history_bytes += history_bytes(record, replaced);
         }
     }
 
-    /// Creates a lease at this cluster time.
+    /// Creates a lease that expires `ttl_ms` after the cluster time `now`.
     pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> Answer {
         match self.leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
             Ok(()) => Answer::Changed { revision: self.revision },
@@ -170,12 +238,14 @@ impl MvccMap {
         }
     }
 
+    /// Renews leases at the cluster time `now`. The response has the TTL of each lease, or 0 if the
+    /// lease does not exist.
     pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> Answer {
         let ttls_ms = ids.iter().map(|id| self.leases.renew(*id, now)).collect();
         Answer::Renewed { revision: self.revision, ttls_ms }
     }
 
-    /// Ends a lease, and deletes its keys at one revision.
+    /// Revokes a lease and deletes all of its keys in a single revision.
     pub(crate) fn revoke_lease(&mut self, id: u64) -> io::Result<Answer> {
         let Some(lease) = self.leases.remove(id) else {
             return Ok(Answer::Refused(Refusal::LeaseNotFound));
@@ -187,7 +257,7 @@ impl MvccMap {
         Ok(Answer::Changed { revision: self.revision })
     }
 
-    /// Ends all leases whose time has passed.
+    /// Revokes all leases that have expired by the cluster time `now`.
     pub(crate) fn end_leases(&mut self, now: u64) -> io::Result<()> {
         while let Some(id) = self.leases.ended(now) {
             self.revoke_lease(id)?;
@@ -195,7 +265,8 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Removes the history up to a revision.
+    /// Compacts the history up to and including `revision`. The memory is freed later, by
+    /// [`Self::free_slice`].
     pub(crate) fn compact(&mut self, revision: u64) -> io::Result<Answer> {
         if revision > self.revision {
             return Ok(Answer::Refused(Refusal::Future { revision: self.revision }));
@@ -208,25 +279,38 @@ impl MvccMap {
         Ok(Answer::Changed { revision: self.revision })
     }
 
-    /// Returns a revision up to which a compaction leaves at most `bytes_max` bytes of history, which is now larger.
+    /// Returns a revision such that compacting up to it leaves at most `bytes_max` bytes of
+    /// history. The history must currently be larger than `bytes_max`.
     pub(crate) fn compaction_to_fit(&self, bytes_max: u64) -> u64 {
-        self.layers.compaction_to_fit(bytes_max).map_or(self.revision, |it| it.min(self.revision))
+        match self.layers.compaction_to_fit(bytes_max) {
+            Some(revision) => revision.min(self.revision),
+            None => self.revision,
+        }
     }
 
-    /// Frees the memtables that are flushed, or a slice of the compacted changes. Returns `true` if some are left.
+    /// Does a bounded amount of cleanup: releases the memtables that have been flushed, or frees a
+    /// slice of the compacted changes. Returns `true` if more is left to do.
     pub(crate) fn free_slice(&mut self) -> bool {
         let unneeded = self.oldest.min(*self.held_after.get_mut());
-        // A watcher may ask to hold changes that are freed already, so this revision never decreases.
+        // A watcher may ask to hold changes that are already freed, so never let this revision
+        // decrease.
         self.released_through = self.released_through.max(unneeded);
         self.adopt_files_quickly();
         if !self.layers.is_in_memory() {
-            // Such a memtable is freed whole. The files lose their dead records once the watchers have let go.
+            // Here a memtable is freed as a whole after its flush. What remains is to wait until
+            // the watchers release the compacted changes, so that they can be dropped from the
+            // files.
             return self.released_through < self.oldest;
         }
+
+        // The whole store is in one memtable. Free its compacted changes, except those that still
+        // have to be queued for a flush.
         let flushed = self.flusher.as_ref().map_or(u64::MAX, Flusher::queued_through);
         let history = &mut self.layers.active.history;
         history.free_slice(self.released_through.min(flushed));
-        history.chunk_after(self.oldest.min(flushed)) > 0
-            || self.flusher.is_some() && self.released_through < self.oldest
+
+        let has_compacted_chunks = history.chunk_after(self.oldest.min(flushed)) > 0;
+        let waits_for_watchers = self.flusher.is_some() && self.released_through < self.oldest;
+        has_compacted_chunks || waits_for_watchers
     }
 }

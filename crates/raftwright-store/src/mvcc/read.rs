@@ -1,4 +1,4 @@
-//! Reads of the map: at the present revision, at an older one, and the changes since a revision.
+//! Range reads at the newest or an older revision, and queries for the changes since a revision.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -17,22 +17,28 @@ use super::layers::{Layers, NEWEST, Version};
 use super::whole::ALL;
 use super::{KeyChange, MvccMap, RECORD_BYTES, ReadError, Record};
 
-/// Maximum bytes of events in an answer, with the length of each. Only the puts of a large transaction may not fit.
+/// Maximum size in bytes of the events in one response, including their length prefixes. The puts
+/// of one transaction always fit, unless it is a [large](Txn::is_large) transaction.
 const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * NESTED_OPS_MAX) as u64;
 
-/// Maximum bytes of records in the answer to a large transaction. The result of an operation takes up to 14 besides.
+/// Maximum size in bytes of the records in the response to a [large](Txn::is_large) transaction. It
+/// leaves room for the result of each operation, which takes up to 14 more bytes.
 const LARGE_ANSWER_BYTES_MAX: u64 = ANSWER_BYTES_MAX - 16 * LARGE_OPS_MAX as u64;
 
-/// Maximum number of revisions that one search for changes visits.
+/// Maximum number of revisions that one search for changes covers.
 const SEARCHED_MAX: u64 = 4096;
 
-/// Maximum bytes of the changes of one revision that are read from files, with the records that they replace. Only the
-/// deletion of a large range has more. Its watchers must list the keys again, as after a compaction.
+/// Maximum memory in bytes for the changes of a single revision, including the replaced records, if
+/// the store reads from files.
+///
+/// Only the deletion of a large range exceeds this limit. Its watchers then have to list the keys
+/// again, as they would after a compaction.
 const REVISION_BYTES_MAX: usize = 256 << 20;
 
-/// Number of bytes that may still be added to an answer.
+/// The number of bytes that may still be added to a response.
 pub(crate) struct Budget {
     bytes: u64,
+    /// While this is `true`, the next record is accepted even if it exceeds `bytes`.
     is_unused: bool,
 }
 
@@ -41,15 +47,17 @@ impl Budget {
         Self { bytes, is_unused: true }
     }
 
-    /// Returns the budget for the reads of a transaction.
+    /// Returns the budget that all reads in a transaction share.
     pub(crate) fn of_txn(txn: &Txn) -> Self {
-        // The results of so many operations need a part of the frame, and no first record may take that.
+        // A large transaction needs the rest of the response frame for its operation results, so
+        // even its first record must not exceed the budget.
         let large = Self { bytes: LARGE_ANSWER_BYTES_MAX, is_unused: false };
         if txn.is_large() { large } else { Self::new(ANSWER_BYTES_MAX) }
     }
 
-    /// Takes the bytes of a record and of its length from the budget if they fit. The first record always fits, so
-    /// that every query makes progress.
+    /// Deducts a record and its length prefix from the budget. Returns `false` if they do not fit.
+    ///
+    /// The first record is normally accepted whatever its size, so that every query makes progress.
     fn try_spend(&mut self, record_bytes: u64) -> bool {
         let bytes = record_bytes + 4;
         let fits = bytes <= self.bytes || self.is_unused;
@@ -62,7 +70,7 @@ impl Budget {
 }
 
 impl MvccMap {
-    /// Reads a range at the revision that it names.
+    /// Reads a range at the revision that `range` specifies.
     pub(crate) fn range(&self, range: Range) -> Answering<Answer> {
         if let Err(refusal) = self.check_revision(range.revision) {
             return Answering::Done(Answer::Refused(refusal));
@@ -75,7 +83,10 @@ impl MvccMap {
         })
     }
 
-    /// Answers from memory, or else returns the work that reads a view for the revisions from `oldest` on.
+    /// Runs `read` immediately if it needs only memory.
+    ///
+    /// Otherwise, returns a job that repeats the read on a thread that may block. The job reads a
+    /// copy of the layers that covers the revisions from `oldest` on.
     fn answer(
         &self,
         oldest: u64,
@@ -93,7 +104,7 @@ impl MvccMap {
         }
     }
 
-    /// Checks that a revision can be read; 0 stands for the newest.
+    /// Checks that `revision` is neither compacted nor in the future. 0 means the newest revision.
     pub(super) fn check_revision(&self, revision: u64) -> Result<(), Refusal> {
         match revision {
             0 => Ok(()),
@@ -105,8 +116,10 @@ impl MvccMap {
         }
     }
 
-    /// Returns `true` if some of the keys changed after both revisions, if the history no longer
-    /// covers the changes after the first one, or if there are too many to search.
+    /// Returns `true` if any of `keys` may have changed after both `after` and `oldest`.
+    ///
+    /// The result is also `true` if the changes after `after` have been compacted, or if the search
+    /// would be expensive because it covers too many revisions or needs the files.
     pub(crate) fn has_events(&self, keys: &Keys, after: u64, oldest: u64) -> bool {
         let since = after.max(oldest);
         let is_in_files =
@@ -117,7 +130,8 @@ impl MvccMap {
             || self.layers.changes(keys, since, NEWEST, ReadMode::Fast).next().is_some()
     }
 
-    /// Answers a query for the changes of some keys after a revision, without the first `skip` of them.
+    /// Answers a query for the changes to `keys` after the revision `after`, omitting the first
+    /// `skip` changes.
     pub(crate) fn events(&self, keys: Keys, after: u64, skip: u64) -> Answering<Answer> {
         if after < self.oldest {
             return Answering::Done(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
@@ -142,8 +156,10 @@ impl MvccMap {
 }
 
 impl Layers {
-    /// Reads a range at a revision that was checked. At an older one, this takes time for the keys in the range,
-    /// and for their changes since then.
+    /// Reads a range. The caller must have checked that its revision is readable.
+    ///
+    /// At an older revision, the cost grows with the number of keys in the range and with their
+    /// changes since that revision.
     pub(super) fn read_range(
         &self,
         range: &Range,
@@ -159,10 +175,13 @@ impl Layers {
             }
             return Ok(found);
         }
-        found.count = match revision == NEWEST && range.keys == ALL {
-            // This estimate is exact, so the keys of a damaged store can still be counted.
-            true => self.estimate_count(&ALL),
-            false => self.count(&range.keys, revision, mode)?,
+
+        found.count = if revision == NEWEST && range.keys == ALL {
+            // The estimate is exact for all keys. It reads no file, so it works even if a file is
+            // corrupt.
+            self.estimate_count(&ALL)
+        } else {
+            self.count(&range.keys, revision, mode)?
         };
         if range.only == Only::Count {
             return Ok(found);
@@ -175,7 +194,8 @@ impl Layers {
         Ok(found)
     }
 
-    /// Adds a record within the limits of a query. Returns `false` if no more records are wanted or fit.
+    /// Adds a record to `found`, unless that would exceed the range's limit or the budget. Returns
+    /// `false` if the read should stop.
     fn try_push(
         &self,
         found: &mut Found,
@@ -192,18 +212,22 @@ impl Layers {
         let is_full = range.limit != 0 && found.records.len() as u64 >= range.limit;
         found.more = is_full || !budget.try_spend(bytes);
         if !found.more {
-            let whole = range.only == Only::All;
-            found.records.push(if whole {
+            let record = if range.only == Only::All {
                 self.record(version, mode)?
             } else {
                 version.without_value()
-            });
+            };
+            found.records.push(record);
         }
         Ok(!found.more)
     }
 
-    /// Returns the changes of some keys after the first of these revisions: only whole revisions, as many as fit into
-    /// `bytes_max` and one search. Returns the revision up to which they are complete, too.
+    /// Returns the first changes to `keys` after `revisions.start()`, up to `revisions.end()`. Also
+    /// returns the revision up to which the result is complete.
+    ///
+    /// The result contains only whole revisions: as many as fit into `bytes_max`, within a window
+    /// of [`SEARCHED_MAX`] revisions. If `wants_before` is set, each change includes the record
+    /// that it replaced.
     pub(super) fn first_changes(
         &self,
         keys: &Keys,
@@ -216,19 +240,20 @@ impl Layers {
         let mut budget = Budget::new(bytes_max);
         let until = newest.min(after.saturating_add(SEARCHED_MAX));
         let mut changes: Vec<KeyChange> = Vec::new();
-        // Number of changes that belong to complete revisions, and the memory of all.
+        // `whole` counts the changes that belong to complete revisions, and `memory` is the size of
+        // all changes read so far.
         let mut whole = 0;
         let mut memory = 0;
         let revision_of = |change: &KeyChange| change.record.mod_revision();
         for change in self.changes(keys, after, until, mode) {
             let mut change = change?;
-            let read_bytes = match wants_before && change.lacks_before() {
-                true => {
-                    change = self.complete(change, mode)?;
-                    change.before.as_ref().map_or(0, Record::size)
-                }
-                false => 0,
+            let read_bytes = if wants_before && change.lacks_before() {
+                change = self.complete(change, mode)?;
+                change.before.as_ref().map_or(0, Record::size)
+            } else {
+                0
             };
+
             if changes.last().is_some_and(|last| revision_of(last) < revision_of(&change)) {
                 whole = changes.len();
             }
@@ -236,6 +261,7 @@ impl Layers {
             let is_too_large = self.files.is_some() && memory > REVISION_BYTES_MAX;
             if !budget.try_spend(change.record.size() + read_bytes) || is_too_large {
                 if whole > 0 {
+                    // Drop the incomplete revision. The caller's next request starts with it.
                     changes.truncate(whole);
                     let through = changes.last().map_or(after, revision_of);
                     return Ok((changes, through));
@@ -243,7 +269,8 @@ impl Layers {
                 if is_too_large {
                     return Err(Refusal::Compacted { oldest: revision_of(&change) }.into());
                 }
-                // The first revision is returned whole, although it does not fit.
+                // The first revision is returned whole even though it exceeds the budget. An empty
+                // budget ends the search at the next revision.
                 budget = Budget { bytes: 0, is_unused: false };
             }
             changes.push(change);

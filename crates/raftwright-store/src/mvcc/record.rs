@@ -1,46 +1,52 @@
-//! A key with its value and revisions: the same bytes in memory, in answers and in snapshots.
+//! A record is one version of a key: the key, its value and its metadata. The same encoding is used
+//! in memory, in responses and in snapshots.
 
 use std::fmt;
 
 use triomphe::ThinArc;
 
-/// Bytes of a record before key and value: `create_revision u64 | mod_revision u64 | version u64 |
-/// lease u64 | length of the key u32`, little-endian.
+/// Size in bytes of the header that precedes a record's key and value. Its fields are
+/// little-endian:
+///
+/// ```text
+/// create_revision u64 | mod_revision u64 | version u64 | lease u64 | key length u32
+/// ```
 pub const RECORD_BYTES: usize = 36;
 
-/// Lease id of a key that has no lease.
+/// The lease ID of a key that has no lease.
 pub(crate) const NO_LEASE: u64 = 0;
 
-/// Capacity in bytes that the scratch buffer keeps. For a larger record, additional memory is
-/// requested from the system and returned afterwards, page by page.
+/// Capacity in bytes that the scratch buffer keeps between records. The extra memory for a larger
+/// record is requested from the operating system and returned afterwards, page by page.
 const SCRATCH_BYTES: usize = 256 * 1024;
 
-/// A state of one key. A deleted key has version 0, `create_revision` 0, and no value.
-// Tree and history hold three pointers for each put, so thin ones save 24 bytes.
+/// One version of a key. The record of a deletion is a tombstone: its version and `create_revision`
+/// are 0, and its value is empty.
+// The tree and the history hold three pointers per put, so thin pointers save 24 bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(ThinArc<(), u8>);
 
 /// The revisions, version and lease of a [`Record`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordMeta {
-    /// Revision that created the key; 0 for a deletion.
+    /// Revision that created the key, or 0 for a tombstone.
     pub create_revision: u64,
     /// Revision that last changed the key.
     pub mod_revision: u64,
-    /// Number of puts since the key was created; 0 for a deletion.
+    /// Number of puts since the key was created, or 0 for a tombstone.
     pub version: u64,
-    /// Id of the key's lease; 0 for none.
+    /// ID of the key's lease, or 0 if it has none.
     pub lease: u64,
 }
 
 impl RecordMeta {
-    /// Returns the metadata of a key that this revision creates, without a lease.
+    /// Returns the metadata of a key that is created at `revision`, without a lease.
     #[must_use]
     pub const fn created_at(revision: u64) -> Self {
         Self { create_revision: revision, mod_revision: revision, version: 1, lease: NO_LEASE }
     }
 
-    /// Returns the metadata of a key that this revision deletes.
+    /// Returns the metadata of the tombstone for a key that is deleted at `revision`.
     #[must_use]
     pub const fn deleted_at(revision: u64) -> Self {
         Self { create_revision: 0, mod_revision: revision, version: 0, lease: NO_LEASE }
@@ -52,9 +58,10 @@ impl Record {
         Self(ThinArc::from_header_and_slice((), bytes))
     }
 
-    /// Builds a record in `scratch`, which must be empty, so that memory is allocated only once.
+    /// Creates a record. It is assembled in `scratch`, which must be empty, so that only one
+    /// allocation is needed.
     pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], meta: RecordMeta) -> Self {
-        assert!(scratch.is_empty(), "the buffer has bytes of another record");
+        assert!(scratch.is_empty(), "the scratch buffer still holds another record");
         for number in [meta.create_revision, meta.mod_revision, meta.version, meta.lease] {
             scratch.extend_from_slice(&number.to_le_bytes());
         }
@@ -63,19 +70,20 @@ impl Record {
         scratch.extend_from_slice(value);
         let record = Self::copy_of(scratch);
         scratch.clear();
-        // Large records are rare.
+        // Large records are rare, so do not hold on to their memory.
         scratch.shrink_to(SCRATCH_BYTES);
         record
     }
 
-    /// Creates a record. Returns `None` if the key is empty, or if no puts and deletions can lead to `meta`.
+    /// Creates a record. Returns `None` if the key is empty, or if no sequence of puts and
+    /// deletions could produce `meta`.
     #[must_use]
     pub fn checked(key: &[u8], value: &[u8], meta: RecordMeta) -> Option<Self> {
         let scratch = &mut Vec::with_capacity(RECORD_BYTES + key.len() + value.len());
         Some(Self::new(scratch, key, value, meta)).filter(Self::is_plausible)
     }
 
-    /// Creates the record of a deletion.
+    /// Creates the tombstone for a key that is deleted at the revision `modified`.
     pub(crate) fn deleted(key: &[u8], modified: u64) -> Self {
         Self::without_value(key, RecordMeta::deleted_at(modified))
     }
@@ -85,12 +93,13 @@ impl Record {
         Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", meta)
     }
 
-    /// Creates the record that stands for a key that did not exist: all numbers are zero.
+    /// Creates the placeholder that a snapshot stores for a key that did not exist. All of its
+    /// metadata is zero.
     pub(crate) fn missing_key(key: &[u8]) -> Self {
         Self::deleted(key, 0)
     }
 
-    /// Decodes a record. Returns `None` if the bytes are not a valid one.
+    /// Decodes a record. Returns `None` if the bytes are not a valid record.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let length = bytes.get(32..RECORD_BYTES)?;
@@ -101,22 +110,31 @@ impl Record {
         Some(Self::copy_of(bytes)).filter(Self::is_plausible)
     }
 
+    /// Returns `true` if the key is not empty and some sequence of puts and deletions could have
+    /// produced this record.
     pub(crate) fn is_plausible(&self) -> bool {
+        if self.key().is_empty() {
+            return false;
+        }
         let created = self.create_revision();
         let modified = self.mod_revision();
         match self.version() {
-            _ if self.key().is_empty() => false,
             0 => created == 0 && self.lease() == NO_LEASE && self.value().is_empty(),
-            // Each put after the first takes a revision.
+            // Each put after the first needs a revision of its own.
             version => (1..=modified).contains(&created) && version - 1 <= modified - created,
         }
     }
 
-    /// Returns `true` if a put or a deletion can have replaced `before` by this record.
+    /// Returns `true` if a single put or deletion could have replaced `before` with this record.
+    /// `before` is `None` if the key did not exist.
     pub(crate) fn follows(&self, before: Option<RecordMeta>) -> bool {
-        let first = (self.mod_revision(), 1);
-        let next = before.map_or(first, |old| (old.create_revision, old.version + 1));
-        (self.create_revision(), self.version()) == next || self.is_deleted() && before.is_some()
+        let after_put = match before {
+            Some(old) => (old.create_revision, old.version + 1),
+            None => (self.mod_revision(), 1),
+        };
+        let is_put = (self.create_revision(), self.version()) == after_put;
+        let is_deletion = self.is_deleted() && before.is_some();
+        is_put || is_deletion
     }
 
     /// Returns the encoded record.
@@ -148,7 +166,7 @@ impl Record {
         }
     }
 
-    /// Returns the revision that created the key; 0 for a deletion.
+    /// Returns the revision that created the key, or 0 for a tombstone.
     #[must_use]
     pub fn create_revision(&self) -> u64 {
         self.u64_at(0)
@@ -160,25 +178,25 @@ impl Record {
         self.u64_at(8)
     }
 
-    /// Returns the number of puts since the key was created; 0 for a deletion.
+    /// Returns the number of puts since the key was created, or 0 for a tombstone.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.u64_at(16)
     }
 
-    /// Returns the lease of a key; 0 for none.
+    /// Returns the ID of the key's lease, or 0 if it has none.
     #[must_use]
     pub fn lease(&self) -> u64 {
         self.u64_at(24)
     }
 
-    /// Returns `true` if the record is a deletion.
+    /// Returns `true` if the record is a tombstone.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.version() == 0
     }
 
-    /// Returns the size in bytes that counts towards limits.
+    /// Returns the encoded size in bytes, which is what quotas and limits count.
     pub(crate) fn size(&self) -> u64 {
         self.as_bytes().len() as u64
     }

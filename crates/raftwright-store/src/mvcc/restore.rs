@@ -1,13 +1,34 @@
-//! Encoding and decoding of the whole map as a part of a snapshot that lists no files.
+//! Encodes and decodes the whole key-value store for a self-contained snapshot, which refers to no
+//! files.
 //!
-//! `revision u64 | oldest u64 | number of records u64 | records | number of changes u64 | changes`.
-//! Records are in the order of their keys, and changes in the order of their revisions. A change is
-//! `revision u64 | record`, with the record that it replaced, or the key with zeros if there was none. Each
-//! record is preceded by its length, u32. The number of leases follows, u64, and for each of
-//! them id, duration and end, u64.
+//! ```text
+//! store:    revision u64 | oldest u64 |
+//!           number of records u64 | current records, in key order |
+//!           number of changes u64 | changes, in revision order |
+//!           number of leases u64  | leases
+//! record:   length u32 | encoded record
+//! change:   revision u64 | replaced record
+//! lease:    ID u64 | TTL u64 | expiry time u64
+//! ```
 //!
-//! The new record of a change is not written: it is the one that the key's next change replaced, or
-//! the present one. So a change gets the present one when it is read, and the next change of its key corrects that.
+//! If a change created its key, its replaced record is a placeholder: the key with all metadata set
+//! to zero.
+//!
+//! A change does not store its new record, because that record is already in the snapshot. It is
+//! either the replaced record of the key's next change, or the key's current record.
+//!
+//! # Example
+//!
+//! After `put a=red` at revision 2 and `put a=green` at revision 3, the snapshot contains:
+//!
+//! ```text
+//! current records:   a=green
+//! changes:           revision 2, replaced the placeholder for a
+//!                    revision 3, replaced a=red
+//! ```
+//!
+//! The reader first assumes that the change at revision 2 wrote the current record, `a=green`. The
+//! next change of `a` replaced `a=red`, so the reader corrects the first change to `a=red`.
 
 use std::io::{self, Read, Write};
 
@@ -23,10 +44,11 @@ use super::tree::{LeafRecord, Tree};
 use super::whole::ALL;
 use super::{MapView, MvccMap, Record};
 
-/// Upper limit of revisions, which no real map reaches.
+/// Upper limit for the revisions in a snapshot. No real store reaches it.
 pub(super) const REVISION_MAX: u64 = 1 << 62;
 
 impl MapView {
+    /// Writes the whole store, including its history and leases.
     pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self.revision.to_le_bytes())?;
         to.write_all(&self.oldest.to_le_bytes())?;
@@ -36,6 +58,7 @@ impl MapView {
             write_piece(to, record?.as_bytes())?;
         }
 
+        // The count precedes the changes, so they are visited twice.
         let mut changes = 0_u64;
         self.layers.visit_changes(self.oldest, |_, _| {
             changes += 1;
@@ -63,14 +86,17 @@ impl MapView {
     }
 }
 
-/// A change that was read, with its revision and the previous change of its key.
+/// A decoded change that has not been validated yet.
 struct ReadChange {
     revision: u64,
     change: KeyChange,
+    /// The previous change of the same key.
     previous: ChangeId,
 }
 
 impl MvccMap {
+    /// Reads and validates what [`MapView::write`] wrote. The resulting store is entirely in
+    /// memory.
     pub(crate) fn read(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
         let mut map = Self::read_revisions(from)?;
         map.read_current(from)?;
@@ -81,26 +107,28 @@ impl MvccMap {
         Ok(map)
     }
 
-    /// Returns a map without keys, at the revisions with which a snapshot begins.
+    /// Reads the two revisions at the start of a snapshot, and returns an empty store at those
+    /// revisions.
     pub(super) fn read_revisions(from: &mut SnapshotReader<impl Read>) -> io::Result<Self> {
         let mut map = Self::default();
         map.revision = from.u64()?;
         map.oldest = from.u64()?;
         map.released_through = map.oldest;
         if !(1..=map.revision).contains(&map.oldest) || map.revision > REVISION_MAX {
-            return Err(damage_error("the map's revisions cannot be"));
+            let what = format!("invalid revisions: oldest {}, newest {}", map.oldest, map.revision);
+            return Err(damage_error(&what));
         }
         map.end = Revision::after(map.revision);
         Ok(map)
     }
 
-    /// Reads the records of the present keys.
+    /// Reads the current record of each key.
     fn read_current(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         let mut last: Option<Record> = None;
         for _ in 0..from.u64()? {
             let record = self.read_record(from)?;
             if record.is_deleted() || last.is_some_and(|last| last.key() >= record.key()) {
-                return Err(damage_error("the map's keys are not in order"));
+                return Err(damage_error("the keys are out of order or include a tombstone"));
             }
             self.bytes += record.size();
             self.layers
@@ -112,14 +140,14 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Reads the leases, without their keys.
+    /// Reads the leases. Their keys are attached later.
     pub(super) fn read_leases(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         for _ in 0..from.u64()? {
             let id = from.u64()?;
             let ttl_ms = from.u64()?;
             let ends_at = from.u64()?;
             let added = self.leases.grant(id, ttl_ms, ends_at);
-            added.map_err(|_| damage_error("a lease is there twice"))?;
+            added.map_err(|_| damage_error(&format!("duplicate lease ID {id}")))?;
         }
         Ok(())
     }
@@ -128,7 +156,7 @@ impl MvccMap {
         let records = self.layers.active.current.from(b"").map(|entry| &entry.record);
         for record in records.filter(|record| record.lease() != NO_LEASE) {
             if self.leases.get(record.lease()).is_none() {
-                return Err(damage_error("a lease is missing"));
+                return Err(damage_error("a key refers to a lease that does not exist"));
             }
             self.leases.move_key(record.key(), NO_LEASE, record.lease());
         }
@@ -139,39 +167,50 @@ impl MvccMap {
         Record::from_bytes(from.piece()?)
             .filter(|record| record.mod_revision() <= self.revision)
             .filter(|record| record.key().len() <= KEY_BYTES_MAX)
-            .ok_or_else(|| damage_error("a record of the map is none"))
+            .ok_or_else(|| damage_error("invalid key-value record"))
     }
 
+    /// Reads the changes and checks that they lead to the current records, which must have been
+    /// read already.
     fn read_history(&mut self, from: &mut SnapshotReader<impl Read>) -> io::Result<()> {
         let mut changes = Vec::<ReadChange>::new();
         let mut deleted = Tree::default();
         let mut newest = self.oldest;
-        // Every revision has changes, except the one at which a restored map continues.
+        // Every revision has at least one change, except for the revision that a restore from a
+        // backup jumps to (see `bump.rs`).
         let may_be_empty = if self.oldest >= BUMP_MIN { self.oldest + 1 } else { 0 };
         for _ in 0..from.u64()? {
             let revision = from.u64()?;
             let before = self.read_record(from)?;
             if before.is_deleted() && before != Record::missing_key(before.key()) {
-                return Err(damage_error("a record of the map is none"));
+                let what = format!("invalid key-value record in a change of revision {revision}");
+                return Err(damage_error(&what));
             }
             let in_order = match changes.last() {
                 Some(last) if last.revision == revision => last.change.record.key() != before.key(),
                 _ => newest < revision,
             };
             if !in_order {
-                return Err(damage_error("the map's history is not in order"));
+                let what = format!("the history is out of order at revision {revision}");
+                return Err(damage_error(&what));
             }
             if revision > newest.max(may_be_empty) + 1 {
-                return Err(damage_error("a revision of the map is missing"));
+                return Err(damage_error(&format!(
+                    "a revision is missing: the history jumps from {newest} to {revision}"
+                )));
             }
             newest = revision;
             self.link_change(revision, before, &mut changes, &mut deleted);
         }
         if !(newest..=newest.max(may_be_empty)).contains(&self.revision) {
-            return Err(damage_error("a revision of the map is missing"));
+            return Err(damage_error(&format!(
+                "a revision is missing: the history ends at {newest}, but the store is at {}",
+                self.revision
+            )));
         }
 
-        // Each change is checked and added in one pass, because a second pass would miss the CPU cache again.
+        // Validate and add each change in the same pass, because a second pass would miss the CPU
+        // cache again.
         let checked = changes.into_iter().map(|change| self.check_change(change));
         self.layers.active.history = ChangeHistory::of_changes(checked, deleted)?;
 
@@ -183,12 +222,15 @@ impl MvccMap {
             .from(b"")
             .filter(|entry| entry.change == ChangeId::default());
         if unchanged.any(|entry| entry.record.mod_revision() > self.oldest) {
-            return Err(damage_error("a change of the map is missing"));
+            return Err(damage_error("a change is missing from the history"));
         }
         Ok(())
     }
 
-    /// Adds a change as the last one of its key. The record that it replaced is the new one of the previous change.
+    /// Appends a change as the latest change of its key.
+    ///
+    /// The change provisionally gets the key's current record as its new record. The key's previous
+    /// change is corrected: its new record is `before`, the record that this change replaced.
     fn link_change(
         &mut self,
         revision: u64,
@@ -208,7 +250,7 @@ impl MvccMap {
         };
         let before = (!before.is_deleted()).then_some(before);
 
-        // Ids are counted from 1.
+        // IDs start at 1, and 0 means that there is no previous change.
         if let Some(position) = (previous.0 as usize).checked_sub(1)
             && let Some(earlier) = changes.get_mut(position)
         {
@@ -220,19 +262,22 @@ impl MvccMap {
         changes.push(ReadChange { revision, change: KeyChange { record, before }, previous });
     }
 
-    /// Checks that a change is a step from a state at the oldest revision to the present one.
+    /// Checks that a change is a valid step on the way from the state at `oldest` to the current
+    /// state.
     fn check_change(
         &self,
         ReadChange { revision, change, previous }: ReadChange,
     ) -> io::Result<(KeyChange, ChangeId)> {
         let KeyChange { record, before } = &change;
         if record.mod_revision() != revision || !record.follows(before.as_ref().map(Record::meta)) {
-            return Err(damage_error("a change of the map cannot be"));
+            return Err(damage_error(&format!(
+                "a change does not follow from its key's previous version at revision {revision}"
+            )));
         }
-        // The first change of a key replaces a record from before the history.
+        // The first change of a key must replace a record that is older than the history.
         let is_first = previous == ChangeId::default();
         if is_first && before.as_ref().is_some_and(|record| record.mod_revision() > self.oldest) {
-            return Err(damage_error("a change of the map is missing"));
+            return Err(damage_error("a change is missing from the history"));
         }
         Ok((change, previous))
     }

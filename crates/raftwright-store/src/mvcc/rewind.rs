@@ -1,4 +1,5 @@
-//! The keys as they were at an older revision, for a new cluster.
+//! Rewinds all keys to an older revision. This is used for point-in-time recovery, when a backup is
+//! restored into a new cluster.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -14,28 +15,36 @@ use super::whole::ALL;
 use super::{MvccMap, ReadError};
 
 impl Store {
-    /// Returns the revisions that [`Self::rewind`] accepts: those that can be read.
+    /// Returns the revisions that [`Self::rewind`] accepts, which are all revisions that can be
+    /// read.
     #[must_use]
     pub fn restorable_revisions(&self) -> RangeInclusive<u64> {
         self.map.oldest_readable()..=self.map.revision
     }
 
-    /// Gives all keys the records that they had at a revision, and drops the history. A key is left out if no lease
-    /// with the id of its record exists any more, because its owner has lost it. Returns the number of those.
+    /// Resets every key to its state at `revision`, and drops the history.
     ///
-    /// The store keeps its newest revision, so that the bump of a restore leads above all that clients have seen.
-    /// It must serve nobody before that bump. Leases and messages stay as they are. A standby is promoted.
+    /// A key is dropped if the lease that it had at `revision` no longer exists, because its owner
+    /// has lost that lease since. Returns the number of keys dropped for this reason. Leases and
+    /// messages are not changed. A standby is promoted.
+    ///
+    /// The store's revision does not go back, so that the revision bump that follows a restore ends
+    /// up above every revision that clients have seen. The store must not serve clients before that
+    /// bump.
     ///
     /// # Errors
-    /// The revision is compacted, or in the future; nothing was changed then. A file cannot be read or written.
+    /// Fails without changing anything if `revision` is compacted or in the future. Also fails if a
+    /// file cannot be read or written.
     pub fn rewind(&mut self, revision: u64) -> Result<u64, ReadError> {
         if revision == 0 {
             return Err(Refusal::Compacted { oldest: self.map.oldest }.into());
         }
         self.map.check_revision(revision)?;
-        let left_out = match self.map.layers.is_in_memory() {
-            true => self.map.rewind_in_memory(revision)?,
-            false => self.map.rewind_files(revision)?,
+
+        let left_out = if self.map.layers.is_in_memory() {
+            self.map.rewind_in_memory(revision)?
+        } else {
+            self.map.rewind_files(revision)?
         };
         self.map.oldest = self.map.revision;
         self.map.released_through = self.map.revision;
@@ -50,11 +59,13 @@ impl Store {
 }
 
 impl MvccMap {
-    fn has_lost(&self, lease: u64) -> bool {
+    /// Returns `true` if `lease` is the ID of a lease that has expired or been revoked.
+    fn is_lease_gone(&self, lease: u64) -> bool {
         lease != NO_LEASE && self.leases.get(lease).is_none()
     }
 
-    /// Replaces the map by one without files.
+    /// Rewinds a store that is entirely in memory, by building a new one without files. Returns the
+    /// number of dropped keys.
     fn rewind_in_memory(&mut self, revision: u64) -> io::Result<u64> {
         let mut map =
             Self { revision: self.revision, leases: self.leases.clone(), ..Self::default() };
@@ -62,29 +73,39 @@ impl MvccMap {
         let mut left_out = 0;
         for version in self.layers.scan(&ALL, revision, ReadMode::Streaming)?.existing() {
             let record = self.layers.record(&version?, ReadMode::Streaming)?;
-            match self.has_lost(record.lease()) {
-                true => left_out += 1,
-                false => map.copy_change(record, false)?,
+            if self.is_lease_gone(record.lease()) {
+                left_out += 1;
+            } else {
+                map.copy_change(record, false)?;
             }
         }
         *self = map;
         Ok(left_out)
     }
 
-    /// Replaces the index. The records of later revisions are then dead, and go with the next value-log GC.
+    /// Rewinds a store that is on disk, by rebuilding its index. Returns the number of dropped
+    /// keys.
+    ///
+    /// The records of later revisions are no longer referenced, so the next value-log GC can remove
+    /// them.
     fn rewind_files(&mut self, revision: u64) -> io::Result<u64> {
-        let tree = self.flusher.as_ref().map(|flusher| Arc::clone(&flusher.tree));
-        let (tree, dir) = tree
-            .zip(self.dir())
-            .ok_or_else(|| io::Error::other("there is no directory for a new index"))?;
+        let (Some(flusher), Some(dir)) = (&self.flusher, self.dir()) else {
+            return Err(io::Error::other(
+                "cannot rewind: the store has no directory for new files",
+            ));
+        };
+        let tree = Arc::clone(&flusher.tree);
         self.flush_now(&dir)?;
+
         let mut left_out = 0;
         let mut bytes = 0;
         let set = tree.rewind(&dir, revision, |entry| {
-            let is_lost = self.has_lost(entry.meta.lease);
-            left_out += u64::from(is_lost);
-            bytes += if is_lost { 0 } else { entry.size.into() };
-            !is_lost
+            if self.is_lease_gone(entry.meta.lease) {
+                left_out += 1;
+                return false;
+            }
+            bytes += u64::from(entry.size);
+            true
         })?;
         self.continue_with(set, bytes)?;
         Ok(left_out)

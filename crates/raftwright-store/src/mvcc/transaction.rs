@@ -1,4 +1,17 @@
-//! Transactions on the map: conditions, checks, and operations.
+//! Applies transactions to the key-value store.
+//!
+//! As in etcd, a transaction has a list of conditions and two branches of operations: one for
+//! success and one for failure. It must be atomic, but there is no rollback, so it is applied in
+//! three phases:
+//!
+//! 1. *Plan.* Evaluate all conditions, including those of nested transactions, and select the
+//!    branches.
+//! 2. *Check.* Verify that every selected operation can succeed. Otherwise, reject the transaction
+//!    before anything has changed.
+//! 3. *Run.* Execute the operations in order. All changes get the same new revision.
+//!
+//! For example, take "if `a` exists, then put `b`, and put `c` with lease 7". If `a` exists but
+//! lease 7 does not, the check rejects the transaction, and `b` is not written either.
 
 use std::io;
 
@@ -16,25 +29,29 @@ use super::read::Budget;
 use super::record::NO_LEASE;
 use super::{MvccMap, RECORD_BYTES, Record, RecordMeta};
 
-/// Number of keys that a deletion visits before the memtable may be flushed.
+/// Number of keys that a range deletion visits before it checks whether the memtable must be
+/// flushed.
 const DELETED_AT_ONCE: usize = 1024;
 
-/// A refusal, within the error of a file that cannot be read.
+/// The result of a check. The outer error is a failure to read a file, and the inner error rejects
+/// the transaction.
 type Checked<T> = io::Result<Result<T, Refusal>>;
 
-/// A transaction whose conditions were evaluated.
+/// A transaction whose conditions have been evaluated.
 struct TxnPlan<'a> {
     succeeded: bool,
+    /// The operations of the selected branch.
     ops: &'a [Op],
-    /// Plans of the transactions among the operations.
+    /// The plans of the nested transactions in `ops`, in order.
     inner: Vec<Self>,
 }
 
 impl MvccMap {
-    /// Applies a transaction that was already checked. After an error of the files, a part of it may be applied.
+    /// Applies a transaction that has already been validated against the command limits. If a file
+    /// operation fails, the transaction may be partly applied.
     pub(crate) fn apply(&mut self, txn: &Txn) -> io::Result<Answer> {
         let plan = self.plan(txn)?;
-        // Nothing undoes an operation, so all are checked before the first one runs.
+        // Operations cannot be undone, so check all of them before running the first.
         if let Err(refusal) = self.check_plan(&plan, &mut 0)? {
             return Ok(Answer::Refused(refusal));
         }
@@ -43,31 +60,34 @@ impl MvccMap {
         Ok(Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
     }
 
-    /// Evaluates the conditions, also of inner transactions, before anything changes.
+    /// Evaluates the conditions, including those of nested transactions, against the state before
+    /// the transaction.
     fn plan<'a>(&self, txn: &'a Txn) -> io::Result<TxnPlan<'a>> {
         let mut succeeded = true;
         for compare in &txn.compares {
             succeeded = succeeded && self.condition_holds(compare)?;
         }
         let ops = if succeeded { &txn.success } else { &txn.failure };
-        let inner = |op: &'a Op| match op {
-            Op::Txn(txn) => Some(self.plan(txn)),
-            _ => None,
-        };
-        Ok(TxnPlan {
-            succeeded,
-            ops,
-            inner: ops.iter().filter_map(inner).collect::<io::Result<_>>()?,
-        })
+        let mut inner = Vec::new();
+        for op in ops {
+            if let Op::Txn(nested) = op {
+                inner.push(self.plan(nested)?);
+            }
+        }
+        Ok(TxnPlan { succeeded, ops, inner })
     }
 
     /// Returns `true` if a transaction's condition holds in the current state.
     fn condition_holds(&self, compare: &Compare) -> io::Result<bool> {
         let Test::Range { test, .. } = &compare.test else {
-            let version = self.layers.get(&compare.key, NEWEST, ReadMode::Blocking)?;
-            return version
-                .map_or(Ok(compare.test.holds(None)), |it| self.holds_for(&compare.test, &it));
+            return match self.layers.get(&compare.key, NEWEST, ReadMode::Blocking)? {
+                Some(version) => self.holds_for(&compare.test, &version),
+                None => Ok(compare.test.holds(None)),
+            };
         };
+
+        // A range condition must hold for every key in the range. For an empty range, it is
+        // evaluated as for a missing key.
         let keys = compare.keys();
         let mut holds = test.holds(None);
         let count = self.layers.count(&keys, NEWEST, ReadMode::Blocking)?;
@@ -80,6 +100,7 @@ impl MvccMap {
         Ok(holds)
     }
 
+    /// Evaluates `test` for an existing key. The value is read from disk only if the test needs it.
     fn holds_for(&self, test: &Test, version: &Version<'_>) -> io::Result<bool> {
         Ok(match version {
             Version::InMemory(record) => test.holds(Some(record)),
@@ -90,7 +111,8 @@ impl MvccMap {
         })
     }
 
-    /// Checks that all operations are possible, and adds the bytes that they put, which are limited.
+    /// Checks that every operation in `plan` can succeed. Adds the size of the records that they
+    /// write to `bytes`, which must not exceed [`CHANGE_BYTES_MAX`].
     fn check_plan(&self, plan: &TxnPlan<'_>, bytes: &mut usize) -> Checked<()> {
         for op in plan.ops {
             let added = match op {
@@ -103,7 +125,8 @@ impl MvccMap {
             };
             match added {
                 Ok(added) if *bytes + added <= CHANGE_BYTES_MAX => *bytes += added,
-                refused => return Ok(refused.and(Err(Refusal::TooLarge))),
+                Ok(_) => return Ok(Err(Refusal::TooLarge)),
+                Err(refusal) => return Ok(Err(refusal)),
             }
         }
         for inner in &plan.inner {
@@ -114,7 +137,8 @@ impl MvccMap {
         Ok(Ok(()))
     }
 
-    /// Checks that an [`Op::Update`] is possible. Returns the size of its record.
+    /// Checks that an [`Op::Update`] can succeed. Returns the size of the record that it will
+    /// write.
     fn check_update(
         &self,
         key: &[u8],
@@ -134,6 +158,7 @@ impl MvccMap {
         Ok(Ok(value.map_or(old_size, |value| RECORD_BYTES + key.len() + value.len())))
     }
 
+    /// Executes the operations of a checked plan and returns their results.
     fn run(&mut self, plan: &TxnPlan<'_>, budget: &mut Budget) -> io::Result<Vec<Done>> {
         let mut inner = plan.inner.iter();
         let mut done = Vec::with_capacity(plan.ops.len());
@@ -152,7 +177,7 @@ impl MvccMap {
                     Done::Got(self.layers.read_range(range, budget, ReadMode::Blocking)?)
                 }
                 Op::Txn(_) => {
-                    let plan = inner.next().expect("each inner transaction has a plan");
+                    let plan = inner.next().expect("each nested transaction has a plan");
                     Done::Txn { succeeded: plan.succeeded, done: self.run(plan, budget)? }
                 }
             });
@@ -160,14 +185,15 @@ impl MvccMap {
         Ok(done)
     }
 
-    /// Applies a transaction that is a single put within the limits. Returns the new revision.
+    /// Applies a transaction that consists of a single put, which must be within the size limits.
+    /// Returns the new revision.
     pub(crate) fn apply_put(&mut self, key: &[u8], value: &[u8]) -> io::Result<u64> {
         self.put(key, value, NO_LEASE)?;
         self.commit_changes()?;
         Ok(self.revision)
     }
 
-    /// Sets the value and the lease of a key. `None` keeps the present one.
+    /// Sets the value and the lease of a key. Passing `None` for either keeps the current one.
     fn update(&mut self, key: &[u8], value: Option<&[u8]>, lease: Option<u64>) -> io::Result<()> {
         let old = match (value, lease) {
             (Some(_), Some(_)) => None,
@@ -184,8 +210,10 @@ impl MvccMap {
         let revision = self.revision + 1;
         let below = self.layers.replaced_below_active(key)?;
         let (record, replaced) = self.layers.active.put(key, below, true, |old| {
-            let (created, version) =
-                old.map_or((revision, 1), |(created, version)| (created, version + 1));
+            let (created, version) = match old {
+                Some((created, version)) => (created, version + 1),
+                None => (revision, 1),
+            };
             let meta =
                 RecordMeta { create_revision: created, mod_revision: revision, version, lease };
             Record::new(&mut self.scratch, key, value, meta)
@@ -194,7 +222,8 @@ impl MvccMap {
         Ok(())
     }
 
-    /// Deletes keys. Returns their number. However many they are, they take bounded memory.
+    /// Deletes `keys` and returns how many of them existed. A range is deleted in batches, so
+    /// memory usage is bounded however large the range is.
     pub(super) fn delete(&mut self, keys: &Keys) -> io::Result<u64> {
         let revision = self.revision + 1;
         let deletion = |version: Version<'_>| {
@@ -203,6 +232,7 @@ impl MvccMap {
         let mut count = 0;
         let mut rest = Some(keys.clone());
         while let Some(keys) = rest.take() {
+            // Collect a batch first, because the layers cannot be changed during a scan.
             let mut deletions = Vec::new();
             if let Keys::One(key) = &keys {
                 deletions.extend(self.layers.get(key, NEWEST, ReadMode::Blocking)?.map(deletion));
@@ -226,13 +256,14 @@ impl MvccMap {
 }
 
 impl Test {
-    /// Returns `true` if the test reads the value of a record.
+    /// Returns `true` if evaluating the test requires the record's value.
     #[must_use]
     pub const fn needs_value(&self) -> bool {
         matches!(self, Self::Value(..))
     }
 
-    /// Returns `true` if the test holds for a key with this record.
+    /// Returns `true` if the test holds for a key with this record. `None` stands for a key that
+    /// does not exist.
     #[must_use]
     pub fn holds(&self, record: Option<&Record>) -> bool {
         let number = |of: fn(&Record) -> u64| record.map_or(0, of);

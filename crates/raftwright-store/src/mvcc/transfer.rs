@@ -1,4 +1,10 @@
-//! The map as etcd stores it: a list of records in the order of their revisions. A standby copies such records, too.
+//! Builds or extends the key-value store from records in revision order, which is how etcd stores
+//! its data.
+//!
+//! [`MapImport`] builds a new store, for example from an etcd database. A standby (a cluster that
+//! replicates a running etcd) also uses this module to append each revision that it receives. In
+//! both cases the records are external input, so each one is checked against the previous version
+//! of its key.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -16,32 +22,43 @@ use super::record::NO_LEASE;
 use super::whole::ALL;
 use super::{MvccMap, Record, RecordMeta};
 
-/// Highest revision from which a map continues. It leaves room for changes and restores.
+/// Highest revision at which an import may start. It leaves room for later changes and for the
+/// revision bumps of restores.
 const REVISION_MAX: u64 = 1 << 60;
 
-/// Bytes of a key that an error shows.
+/// Maximum number of key bytes in an error message.
 const SHOWN_BYTES: usize = 200;
 
-/// Memory in bytes that an import fills while its disk is full, before it fails.
+/// If the disk is full, an import fails once this many bytes of changes have accumulated in memory.
 const UNFLUSHED_BYTES_MAX: u64 = 256 << 20;
 
-/// Builds a store from leases, and then changes in the order of their revisions. It checks them, so that the store
-/// is one that commands could have made. The cluster time is 0.
+/// Builds a store from external data: first add the leases, then the changes in revision order.
 ///
-/// Errors have the kind `InvalidData` for damage, `QuotaExceeded`, or `InvalidInput` for a key above a limit. Any other
-/// is of the files.
+/// The input is validated, so the result is a state that ordinary commands could have produced. The
+/// cluster time of the new store is 0.
+///
+/// Invalid input causes an error of one of these kinds. Any other error comes from the store's
+/// files.
+///
+/// - `InvalidData`: the input is corrupt or inconsistent.
+/// - `QuotaExceeded`: the data does not fit into the quota.
+/// - `InvalidInput`: a key or a record exceeds its size limit.
 #[derive(Debug)]
 pub struct MapImport {
     store: Store,
-    /// Changes up to this revision may be missing.
+    /// The source was compacted up to this revision, so changes up to it may be missing.
     compacted: u64,
-    /// The history begins after this revision.
+    /// The new store's history starts after this revision. `u64::MAX` if no history is kept.
     oldest: u64,
     quota: u64,
 }
 
-/// The content of an error that lies in the records themselves, so that all members meet it. Any other error is of one
-/// member's files, and must not change the replicated state.
+/// The payload of an error that is caused by the records themselves, so that every member gets the
+/// same error. Any other error comes from one member's files, and must not affect the replicated
+/// state.
+///
+/// A standby stores the message in its replicated state, which is hashed. All members must
+/// therefore produce exactly the same text.
 #[derive(Debug, derive_more::Display)]
 pub(crate) struct Rejection(String);
 
@@ -52,7 +69,8 @@ impl Rejection {
         io::Error::new(kind, Self(why.into()))
     }
 
-    /// Moves a rejection into the inner result.
+    /// Separates rejections from other errors: a rejection becomes the inner `Err` with its
+    /// message, and any other error remains the outer `Err`.
     pub(crate) fn separate<T>(result: io::Result<T>) -> io::Result<Result<T, String>> {
         match result {
             Ok(value) => Ok(Ok(value)),
@@ -67,10 +85,13 @@ fn key_error(kind: ErrorKind, record: &Record, what: &str) -> io::Error {
 }
 
 impl MapImport {
-    /// Begins a map whose changes are complete after the revision `compacted`, and that may take `quota` bytes.
+    /// Starts an import from a source that has all changes after the revision `compacted`.
+    ///
+    /// The new store may take up to `quota` bytes. Unless `keeps_history` is set, only the newest
+    /// version of each key is kept.
     ///
     /// # Errors
-    /// The revision is too high.
+    /// `compacted` is greater than 2^60.
     pub fn new(compacted: u64, keeps_history: bool, quota: u64) -> io::Result<Self> {
         if compacted > REVISION_MAX {
             return Err(Rejection::error(ErrorKind::InvalidData, "its revision is too high"));
@@ -83,15 +104,19 @@ impl MapImport {
         Ok(Self { store, compacted, oldest, quota })
     }
 
-    /// Lets the map grow beyond memory, into files in this directory. Call it before the first change. All changes must then
-    /// be in the order of their revisions, also the compacted ones.
+    /// Lets the store write files to `dir`, so that it can grow larger than memory.
+    ///
+    /// Call this before adding the first change. All changes must then be added in revision order,
+    /// including those up to the compacted revision.
     #[must_use]
     pub fn with_files(self, dir: StateFiles, storage: &Arc<Storage>) -> Self {
-        // All members that import this data give its changes the same sub revisions, and no other map has sequence 0.
+        // All members that import the same data assign the same sub revisions, so they can share a
+        // sequence number. No other store uses sequence 0.
         self.with_sequence(Some(dir), storage, 0)
     }
 
-    /// Like [`Self::with_files`], with this number for the revisions. Without a directory, the changes wait in memory.
+    /// Does the same as [`Self::with_files`], but with the given sequence number, which identifies
+    /// the history that the revisions belong to. If `dir` is `None`, the changes wait in memory.
     pub(crate) fn with_sequence(
         mut self,
         dir: Option<StateFiles>,
@@ -107,27 +132,29 @@ impl MapImport {
         self
     }
 
-    /// Adds a lease, which has `left_ms` until its end.
+    /// Adds a lease with a time to live of `ttl_ms`, of which `left_ms` remain.
     ///
     /// # Errors
-    /// The id is 0 or is in use.
+    /// The ID is 0 or already in use.
     pub fn add_lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) -> io::Result<()> {
         if id == 0 || self.store.map.leases.grant(id, ttl_ms, left_ms).is_err() {
-            return Err(Rejection::error(ErrorKind::InvalidData, "a lease has a wrong id"));
+            let why = format!("lease ID {id} is zero or already in use");
+            return Err(Rejection::error(ErrorKind::InvalidData, why));
         }
         Ok(())
     }
 
-    /// Adds a put, or a [deletion](RecordMeta::deleted_at).
+    /// Adds a put or a [deletion](RecordMeta::deleted_at).
     ///
     /// # Errors
-    /// The change cannot follow those before it, or is above a limit.
+    /// The change is inconsistent with the earlier changes, or exceeds a size limit or the quota.
     pub fn add_change(&mut self, key: &[u8], value: &[u8], meta: RecordMeta) -> io::Result<()> {
         let record = Record::new(&mut self.store.map.scratch, key, value, meta);
         self.add_record(record)
     }
 
-    /// Adds a change for a standby, which learns the time of its lease later.
+    /// Adds a change for a standby. If its lease is unknown, the lease is created without a TTL,
+    /// which the standby learns later.
     pub(crate) fn add_copy(&mut self, record: Record) -> io::Result<()> {
         self.store.map.ensure_lease(record.lease());
         self.add_record(record)
@@ -148,18 +175,22 @@ impl MapImport {
         }
 
         if last.is_some_and(|last| last.mod_revision == revision) {
-            // Nested transactions of etcd can change a key twice. The history cannot represent that.
+            // Nested transactions in etcd can change a key twice in one revision. The history
+            // cannot represent that, so it must start after this revision.
             self.oldest = self.oldest.max(revision);
         }
-        // Files get their records from the history, so it also takes the compacted changes then.
+        // Flushes take their records from the history. If the store has files, even the compacted
+        // changes must therefore be added to the history.
         map.copy_change(record, has_files || revision > self.oldest)?;
         if map.limit_memory()? {
             map.work_until_idle()?;
         } else if !map.layers.sealed.is_empty() && map.unflushed_bytes() > UNFLUSHED_BYTES_MAX {
-            // The flush has found no room, and nothing else would stop the memory from growing.
+            // The flush failed because the disk is full, and nothing else would stop memory usage
+            // from growing.
             return Err(ErrorKind::StorageFull.into());
         }
 
+        // History that `finish` will drop does not count toward the quota.
         let dropped_bytes = if self.oldest == u64::MAX { map.history_bytes } else { 0 };
         if self.store.map_bytes() - dropped_bytes > self.quota {
             let what = format!("its keys take more than the quota of {} bytes", self.quota);
@@ -168,10 +199,10 @@ impl MapImport {
         Ok(())
     }
 
-    /// Returns the store.
+    /// Finishes the import and returns the store.
     ///
     /// # Errors
-    /// The lease of a key is missing.
+    /// A key refers to a lease that was not added.
     pub fn finish(mut self) -> io::Result<Store> {
         let map = &mut self.store.map;
         for version in map.layers.scan(&ALL, NEWEST, ReadMode::Streaming)?.existing() {
@@ -185,15 +216,17 @@ impl MapImport {
                 ));
             }
         }
-        // This is refused if there is nothing to compact.
+        // If there is nothing to compact, this returns a refusal, which can be ignored.
         map.compact(self.oldest.min(map.revision))?;
         map.released_through = map.oldest;
         Ok(self.store)
     }
 }
 
-/// Checks that a change can follow the record `before` in a map at the revision `newest`. Changes up to the revision
-/// `compacted` may be missing.
+/// Checks that `record` is a valid next change for a store at the revision `newest`.
+///
+/// `before` describes the key's current record, if the key exists. Changes up to the revision
+/// `compacted` are not checked against `before`, because their predecessors may be missing.
 fn check_change(
     record: &Record,
     before: Option<RecordMeta>,
@@ -216,7 +249,7 @@ fn check_change(
 }
 
 impl MvccMap {
-    /// Adds all changes of the next revision, or none if one of them causes a [`Rejection`].
+    /// Adds all changes of the next revision. If any of them causes a [`Rejection`], none is added.
     pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
         let mut changed = BTreeMap::new();
         for record in records {
@@ -237,34 +270,39 @@ impl MvccMap {
             self.copy_change(record.clone(), true)?;
         }
         if changed.len() < records.len() {
-            // As in an import, the history cannot represent a key that changes twice.
+            // As in an import, the history cannot represent a key that changes twice in one
+            // revision.
             self.compact(self.revision)?;
         }
-        self.limit_memory().map(drop)
+        self.limit_memory()?;
+        Ok(())
     }
 
-    /// Adds a change that was checked.
+    /// Adds a change that has already been validated. `is_history` tells whether to add it to the
+    /// history too.
     pub(super) fn copy_change(&mut self, record: Record, is_history: bool) -> io::Result<()> {
         let below = self.layers.replaced_below_active(record.key())?;
         let active = &mut self.layers.active;
-        let replaced = match record.is_deleted() {
-            true => active.delete(record.clone(), below, is_history),
-            false => active.put(record.key(), below, is_history, |_| record.clone()).1,
+        let replaced = if record.is_deleted() {
+            active.delete(record.clone(), below, is_history)
+        } else {
+            active.put(record.key(), below, is_history, |_| record.clone()).1
         };
         self.count_change(&record, replaced, is_history);
-        // An import and a rewind also add records that are older than the map.
+        // Imports and rewinds also add records that are older than the store's revision.
         self.revision = self.revision.max(record.mod_revision());
         Ok(())
     }
 
-    /// Creates a lease of unknown time, unless it exists.
+    /// Creates the lease `id` with an unknown TTL, unless it already exists.
     fn ensure_lease(&mut self, id: u64) {
         if id != 0 {
             let _exists = self.leases.grant(id, 0, 0);
         }
     }
 
-    /// Sets the time of a lease. 0 removes it, but only once the deletions of its keys have arrived.
+    /// Sets the TTL of a lease as reported by a standby's source. A TTL of 0 removes the lease, but
+    /// only once the deletions of all its keys have arrived.
     pub(crate) fn copy_lease(&mut self, id: u64, ttl_ms: u64) {
         if id != 0 && ttl_ms != 0 {
             self.leases.set_ttl(id, ttl_ms);
@@ -273,7 +311,7 @@ impl MvccMap {
         }
     }
 
-    /// Gives each lease its full time from now on, or `unknown_ms` if that is not known.
+    /// Restarts the TTL of every lease at `now`. Leases whose TTL is unknown get `unknown_ms`.
     pub(crate) fn restart_leases(&mut self, now: u64, unknown_ms: u64) {
         let all: Vec<_> = self.leases.iter().map(|(id, lease)| (id, lease.ttl_ms)).collect();
         for (id, ttl_ms) in all {

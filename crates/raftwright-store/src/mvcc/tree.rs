@@ -1,9 +1,22 @@
-//! An ordered set of records, one for each key. Copying it costs one pointer.
+//! A copy-on-write B-tree that holds one record per key, in key order.
 //!
-//! The set is a B-tree with shared nodes. The first change below a node that a copy also uses
-//! copies that node and the path to it; everything else stays shared. Only leaves hold records.
-//! Inner nodes have the lowest key and the number of records of each branch, so that the records
-//! between two keys are counted without reading them.
+//! Reads and snapshots need a stable view of the keys while writes continue, so cloning the tree
+//! must be cheap. A clone copies only the pointer to the root. A later write copies the shared
+//! nodes on the path from the root to its leaf, and all other nodes stay shared.
+//!
+//! Only leaves hold records. Inner nodes store the lowest key and the number of records of each
+//! branch, so a range can be counted without visiting its records.
+//!
+//! # Example
+//!
+//! ```text
+//! root          [ 3 records | from d: 2 records ]
+//!                  /                \
+//! leaves     [ a  b  c ]          [ d  e ]
+//! ```
+//!
+//! The number of keys before `e` is 3 for the whole first branch, plus 1 for `d`. After a clone,
+//! `put e` copies the root and the second leaf, and both trees still share the first leaf.
 
 use std::sync::Arc;
 
@@ -13,7 +26,7 @@ use super::history::ChangeId;
 use super::list::{Keyed, LIST_MAX, SortedList};
 use super::record::Record;
 
-/// B-tree with one record for each key. Copies share its nodes.
+/// A B-tree with one record per key. Clones share their nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
     root: Arc<TreeNode>,
@@ -26,25 +39,25 @@ enum TreeNode {
     Inner(SortedList<Branch>),
 }
 
-/// Child of an inner tree node, with the lowest key and the number of records below it.
+/// A child of an inner node, with its lowest key and the number of records below it.
 #[derive(Clone, Debug)]
 struct Branch {
-    /// Lower bound of the keys in this branch; ignored for the first branch of a node.
+    /// Lower bound of the keys in this branch. It is ignored for the first branch of a node.
     least: Arc<[u8]>,
     len: usize,
     node: Arc<TreeNode>,
 }
 
-/// A record, with the numbers that the next put of its key needs, because the record itself is
-/// seldom in the processor's cache.
+/// A record in a leaf. The metadata that the next put of the key needs is duplicated here, because
+/// the record itself is rarely in the CPU cache.
 #[derive(Clone, Debug)]
 pub(crate) struct LeafRecord {
     pub(crate) record: Record,
     /// `create_revision` of the record.
     pub(crate) created: u64,
-    /// Version of the record; 0 for a deletion.
+    /// Version of the record, or 0 for a tombstone.
     pub(crate) version: u64,
-    /// Last change of the key.
+    /// The latest change of the key in the history.
     pub(crate) change: ChangeId,
 }
 
@@ -87,7 +100,7 @@ impl Tree {
         self.get_leaf_record(key).map(|entry| &entry.record)
     }
 
-    /// Returns the record of a key, with its numbers.
+    /// Returns the leaf entry of a key.
     pub(crate) fn get_leaf_record(&self, key: &[u8]) -> Option<&LeafRecord> {
         let mut node = &*self.root;
         loop {
@@ -100,7 +113,7 @@ impl Tree {
         }
     }
 
-    /// Returns the record of a key, for changes that leave the key as it is.
+    /// Returns the leaf entry of a key for modification. The caller must not change the key.
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut LeafRecord> {
         let mut node = &mut self.root;
         loop {
@@ -113,14 +126,14 @@ impl Tree {
         }
     }
 
-    /// Returns all records from a key on, in order.
+    /// Returns all records at or after `key`, in order.
     pub(crate) fn from(&self, key: &[u8]) -> Iter<'_> {
         let mut iter = Iter { above: Vec::new(), leaf: [].iter() };
         iter.descend(&self.root, Some(key));
         iter
     }
 
-    /// Returns the number of records with these keys.
+    /// Counts the records in `keys`.
     pub(crate) fn count(&self, keys: &Keys) -> usize {
         match keys {
             _ if self.len == 0 => 0,
@@ -130,12 +143,13 @@ impl Tree {
         }
     }
 
-    /// Returns the records with these keys, in order. Reads only their numbers.
+    /// Returns the records in `keys`, in order. The end of the range is found by counting, so the
+    /// iteration compares no keys.
     pub(crate) fn select(&self, keys: &Keys) -> std::iter::Take<Iter<'_>> {
         self.from(keys.first()).take(self.count(keys))
     }
 
-    /// Returns the number of records before a key.
+    /// Returns the number of records before `key`.
     fn rank(&self, key: &[u8]) -> usize {
         let mut rank = 0;
         let mut node = &*self.root;
@@ -152,8 +166,8 @@ impl Tree {
         }
     }
 
-    /// Replaces the record of a key by the result of `make`, which gets the old one. Returns the
-    /// old one.
+    /// Inserts or replaces the entry for `key`, and returns the old entry. `make` receives the old
+    /// entry, if any, and builds the new one.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -165,15 +179,15 @@ impl Tree {
             // The tree grows only at its root, so all leaves have the same depth.
             let node = Arc::clone(&self.root);
             let left = Branch { least: Arc::from([]), len: node.len(), node };
-            assert_eq!(left.len + right.len, self.len, "a split changes the number of records");
+            assert_eq!(left.len + right.len, self.len, "a split changed the number of records");
             self.root = Arc::new(TreeNode::Inner(SortedList::of(vec![left, right])));
         }
         old
     }
 
-    /// Removes the record of a key. Returns it, if there was one.
+    /// Removes the entry for `key` and returns it, if there was one.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<LeafRecord> {
-        // Without this check, removing a missing key would copy nodes.
+        // Without this check, removing a missing key would needlessly copy shared nodes.
         self.get_leaf_record(key)?;
         let removed = Arc::make_mut(&mut self.root).remove(key)?;
         self.len -= 1;
@@ -188,12 +202,12 @@ impl Tree {
 
 /// Returns the position of the branch that covers a key.
 fn branch_for_key(branches: &SortedList<Branch>, key: &[u8]) -> usize {
-    branches.find(key).unwrap_or_else(|behind| behind.saturating_sub(1))
+    branches.find(key).unwrap_or_else(|next| next.saturating_sub(1))
 }
 
 /// Returns the number of records before a key in a leaf.
 fn position_in_leaf(records: &SortedList<LeafRecord>, key: &[u8]) -> usize {
-    records.find(key).unwrap_or_else(|place| place)
+    records.find(key).unwrap_or_else(|at| at)
 }
 
 impl TreeNode {
@@ -205,7 +219,8 @@ impl TreeNode {
         }
     }
 
-    /// Puts a record. Returns the one that it replaces, and a new branch if this node was split.
+    /// Inserts or replaces an entry below this node. Returns the old entry and, if this node was
+    /// split, the branch for its right part.
     fn put(
         &mut self,
         key: &[u8],
@@ -246,7 +261,7 @@ impl TreeNode {
         Branch { least, len, node: Arc::new(Self::Inner(branches)) }
     }
 
-    /// Removes the record of a key.
+    /// Removes the entry for `key` below this node, and merges a child that has become small.
     fn remove(&mut self, key: &[u8]) -> Option<LeafRecord> {
         match self {
             Self::Leaf(records) => records.remove(records.find(key).ok()?),
@@ -263,6 +278,7 @@ impl TreeNode {
         }
     }
 
+    /// Returns the number of direct items: records in a leaf, or branches in an inner node.
     fn items(&self) -> usize {
         match self {
             Self::Leaf(records) => records.len(),
@@ -271,7 +287,7 @@ impl TreeNode {
     }
 }
 
-/// Merges a small tree node with a neighbour, if both fit into one.
+/// Merges the child at position `small` with a neighbor, if their items fit into one node.
 fn merge_with_neighbour(branches: &mut SortedList<Branch>, small: usize) {
     let left = small.min(branches.len().saturating_sub(2));
     let Some([one, other]) = branches.pair_mut(left) else { return };
@@ -284,18 +300,20 @@ fn merge_with_neighbour(branches: &mut SortedList<Branch>, small: usize) {
         _ => unreachable!("all leaves have the same depth"),
     }
     one.len += other.len;
-    drop(branches.remove(left + 1));
+    branches.remove(left + 1);
 }
 
-/// Iterator over records in order.
+/// An iterator over records in key order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Iter<'a> {
+    /// The remaining branches of each inner node on the path to the current leaf.
     above: Vec<std::slice::Iter<'a, Branch>>,
     leaf: std::slice::Iter<'a, LeafRecord>,
 }
 
 impl<'a> Iter<'a> {
-    /// Descends to the leaf of a key, or to the first leaf.
+    /// Descends from `node` to the first record at or after `key`, or to the very first record if
+    /// `key` is `None`.
     fn descend(&mut self, mut node: &'a TreeNode, key: Option<&[u8]>) {
         loop {
             match node {
@@ -327,7 +345,9 @@ impl<'a> Iterator for Iter<'a> {
             let branches = self.above.last_mut()?;
             match branches.next() {
                 Some(branch) => self.descend(&branch.node, None),
-                None => drop(self.above.pop()),
+                None => {
+                    self.above.pop();
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Reads that do not hold up the store.
+//! Read views: consistent, read-only copies of the key-value store, which other threads can read
+//! without blocking writes.
 
 use std::io;
 
@@ -11,49 +12,59 @@ use crate::lsm::ReadMode;
 use super::layers::{Layers, Version};
 use super::{KeyChange, MvccMap, RECORD_BYTES, Record};
 
-/// Number of keys that one batch visits at most.
+/// Maximum number of keys that one [`Batch`] visits.
 pub const BATCH_KEYS: usize = 2048;
 
-/// Bytes of records from files after which a batch takes no more.
+/// A [`Batch`] ends once it has read this many bytes of records from files.
 pub const BATCH_BYTES: u64 = 1 << 20;
 
-/// The keys and values at one revision, which another thread can read while the store goes on. A view copies
-/// nothing: the store copies the nodes of its tree that it changes while a view exists, and the files never change.
+/// The keys and values as of one revision. Another thread can read the view while the store
+/// continues to apply commands.
+///
+/// Creating a view copies no records. The store's in-memory tree is copy-on-write, and its files
+/// are immutable.
 #[derive(Debug)]
 pub struct ReadView {
     revision: u64,
-    /// Oldest revision that can be read.
+    /// The oldest revision that this view can read.
     oldest: u64,
     compacted: u64,
-    /// Only a view for older revisions has the history, which costs a pointer for each chunk since then.
+    /// Includes the history after `oldest`, at the cost of one pointer per chunk of changes. A view
+    /// of only the newest revision needs no history.
     layers: Layers,
 }
 
-/// The first records of a range.
+/// The first records of a range, as returned by [`ReadView::read`].
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Records in the order of their keys. Unless the range asks for [`Only::All`], they may lack their values.
+    /// The records in key order. Their values may be omitted unless the range asks for
+    /// [`Only::All`].
     pub records: Vec<Record>,
-    /// Length of the value of each record, even if it lacks that. Empty for [`Only::All`], and for a view in memory.
+    /// The length in bytes of each record's value, even if the value was omitted. Empty for
+    /// [`Only::All`] and for a view that is entirely in memory, because the records then include
+    /// their values.
     pub value_lengths: Vec<usize>,
-    /// Key at which the rest of the range begins; `None` if there is no rest. The rest may have no records.
+    /// The key at which to continue reading, or `None` if the range is finished. The rest of the
+    /// range may turn out to have no records.
     pub next: Option<Bytes>,
-    /// Number of keys that were visited, with those that did not exist at the revision.
+    /// Number of keys visited, including those that did not exist at the revision.
     pub visited: usize,
-    /// Bytes of the records that were read from files. The store does not share that memory.
+    /// Total size in bytes of the records that were read from files. Unlike records from a
+    /// memtable, they take memory in addition to the store's own.
     pub read_bytes: u64,
 }
 
-/// Reason why a read has no result.
+/// The reason why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The revision is compacted, or in the future.
+    /// The requested revision is compacted or in the future.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// A read with [`ReadMode::Fast`] has to be repeated with another one.
-    #[error("the read needs the disk")]
+    /// The read cannot be completed in [`ReadMode::Fast`]. Retry it in another mode.
+    #[error("the read would block on disk I/O")]
     WouldBlock,
-    /// A file is damaged, or cannot be read. Other members have the data.
+    /// A file on this member is corrupt or cannot be read. The data is still available from other
+    /// members.
     #[error("{0}")]
     Failed(String),
 }
@@ -81,11 +92,14 @@ impl MvccMap {
         self.layers.is_in_memory()
     }
 
+    /// Returns a view that can be read at `oldest_wanted` and later revisions, as far as they are
+    /// not compacted.
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
         self.view_from(oldest_wanted.clamp(self.oldest_readable(), self.revision))
     }
 
-    /// Returns a view for the changes after a revision, which may be compacted if this member still holds them.
+    /// Returns a view for reading the changes after the revision `after`. This works even for
+    /// compacted changes, as long as this member still holds them for its watchers.
     pub(crate) fn changes_view(&self, after: u64) -> Result<ReadView, Refusal> {
         if after < self.released_through {
             return Err(Refusal::Compacted { oldest: self.oldest });
@@ -104,7 +118,7 @@ impl MvccMap {
 }
 
 impl ReadView {
-    /// Returns the newest revision.
+    /// Returns the newest revision in this view.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
@@ -116,13 +130,14 @@ impl ReadView {
         self.compacted
     }
 
-    /// Returns `true` if the store shares all records that this view returns.
+    /// Returns `true` if the view never reads files, so all records that it returns share their
+    /// memory with the store.
     #[must_use]
     pub const fn is_in_memory(&self) -> bool {
         self.layers.is_in_memory()
     }
 
-    /// Returns the revision that a read names; 0 stands for the newest.
+    /// Checks that this view can read `revision`, and resolves 0 to the newest revision.
     const fn checked(&self, revision: u64) -> Result<u64, Refusal> {
         match revision {
             0 => Ok(self.revision),
@@ -140,7 +155,8 @@ impl ReadView {
         Ok(self.layers.get_record(key, self.revision, mode)?)
     }
 
-    /// Returns the number of some keys at a revision; 0 stands for the newest, at which it visits none of them.
+    /// Counts the keys in `keys` that exist at `revision`, where 0 means the newest revision.
+    /// Counting at the newest revision does not visit the keys.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -148,8 +164,11 @@ impl ReadView {
         Ok(self.layers.count(keys, self.checked(revision)?, mode)?)
     }
 
-    /// Returns the first records of a range, up to its limit. A batch visits at most [`BATCH_KEYS`] keys, and reads about
-    /// [`BATCH_BYTES`] at most, so the caller can pause between two. The disk reads its records at the same time.
+    /// Returns the first records of a range, up to the range's limit.
+    ///
+    /// One call visits at most [`BATCH_KEYS`] keys and reads about [`BATCH_BYTES`] from files at
+    /// most, so the caller can yield between batches. Continue at [`Batch::next`]. The disk reads
+    /// of one batch overlap.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -157,10 +176,12 @@ impl ReadView {
         let revision = self.checked(range.revision)?;
         let limit = if range.limit == 0 { usize::MAX } else { range.limit as usize };
         let mut batch = Batch::default();
+        // Values in files are read at the end. `unread` lists their positions in the batch and
+        // their index entries.
         let mut unread = Vec::new();
-        let measures = range.only != Only::All && !self.is_in_memory();
+        let reports_lengths = range.only != Only::All && !self.is_in_memory();
         let mut add = |batch: &mut Batch, version: Version<'_>| {
-            if measures {
+            if reports_lengths {
                 let head_bytes = RECORD_BYTES + version.key().len();
                 batch.value_lengths.push((version.size() as usize).saturating_sub(head_bytes));
             }
@@ -168,10 +189,12 @@ impl ReadView {
                 Version::InMemory(record) => batch.records.push(Record::clone(record)),
                 Version::InFile(_, entry) => {
                     let head = version.without_value();
-                    batch.read_bytes +=
-                        if range.only == Only::All { entry.size.into() } else { head.size() };
-                    unread
-                        .extend((range.only == Only::All).then_some((batch.records.len(), entry)));
+                    if range.only == Only::All {
+                        batch.read_bytes += u64::from(entry.size);
+                        unread.push((batch.records.len(), entry));
+                    } else {
+                        batch.read_bytes += head.size();
+                    }
                     batch.records.push(head);
                 }
             }
@@ -179,7 +202,9 @@ impl ReadView {
 
         if let Keys::One(key) = &range.keys {
             batch.visited = 1;
-            self.layers.get(key, revision, mode)?.into_iter().for_each(|it| add(&mut batch, it));
+            if let Some(version) = self.layers.get(key, revision, mode)? {
+                add(&mut batch, version);
+            }
         } else {
             let mut scan = self.layers.scan(&range.keys, revision, mode)?;
             while batch.records.len() < limit
@@ -188,15 +213,18 @@ impl ReadView {
             {
                 let Some(step) = scan.next() else { break };
                 batch.visited += 1;
-                step?.into_iter().for_each(|it| add(&mut batch, it));
+                if let Some(version) = step? {
+                    add(&mut batch, version);
+                }
             }
             batch.next = scan.next_key().map(Bytes::copy_from_slice);
         }
 
+        // Start all disk reads before waiting for the first, so that they overlap.
         if unread.len() > 1 && mode != ReadMode::Fast {
-            unread
-                .iter()
-                .try_for_each(|(_, entry)| self.layers.file_set().prefetch(entry, mode))?;
+            for (_, entry) in &unread {
+                self.layers.file_set().prefetch(entry, mode)?;
+            }
         }
         for (position, entry) in unread {
             batch.records[position] = self.layers.file_set().record(&entry, mode)?;
@@ -204,11 +232,15 @@ impl ReadView {
         Ok(batch)
     }
 
-    /// Like [`Store::changes`](crate::Store::changes). Without `wants_before`, a change may
-    /// [lack](KeyChange::lacks_before) the record that it replaces.
+    /// Returns the changes to `keys` after the revision `after`, and the revision up to which they
+    /// are complete, as [`Store::changes`](crate::Store::changes) does.
+    ///
+    /// Unless `wants_before` is set, a change may [lack](KeyChange::lacks_before) the record that
+    /// it replaced.
     ///
     /// # Errors
-    /// See [`ReadError`]. A revision that is too large for memory counts as compacted.
+    /// See [`ReadError`]. If the changes of a single revision are too large to load into memory,
+    /// that revision is reported as compacted.
     pub fn changes(
         &self,
         keys: &Keys,

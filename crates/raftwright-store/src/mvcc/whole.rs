@@ -1,4 +1,5 @@
-//! Reads of the whole map: for a snapshot, an export, a hash, or a count of the sizes. They take bounded memory.
+//! Reads of the entire key-value store, for snapshots, exports, the state hash and size reports.
+//! They use a bounded amount of memory, however large the store is.
 
 use std::io::{self, Write};
 use std::iter;
@@ -12,10 +13,13 @@ use crate::lsm::{ReadMode, Revision};
 use super::layers::{Layers, NEWEST, Version};
 use super::{MvccMap, Record};
 
+/// The range of all keys.
 pub(super) static ALL: Keys = Keys::From(Bytes::new());
 
-/// State of the map at one point of the log. It shares the records and the files with the map. Its reads may wait for the
-/// disk, and fail if a file is damaged.
+/// The state of the key-value store at one point in the log, including its history and leases.
+///
+/// The view shares its records and files with the store. Its reads may block on the disk, and fail
+/// if a file is corrupt.
 #[derive(Debug)]
 pub struct MapView {
     pub(super) revision: u64,
@@ -25,7 +29,7 @@ pub struct MapView {
     pub(super) history_bytes: u64,
     pub(super) layers: Layers,
     pub(super) leases: Vec<LeaseTimes>,
-    /// Number of revisions that may be in memory at once.
+    /// Maximum number of record positions that one pass of [`Self::all_records`] collects.
     revs_max: usize,
 }
 
@@ -37,16 +41,16 @@ pub(super) struct LeaseTimes {
     pub(super) ends_at: u64,
 }
 
-/// What the bytes of a key count for.
+/// Which kind of size [`MapView::visit_sizes`] reports for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SizeOf {
-    /// Its present record.
+    /// The size of the key's current record.
     Key,
-    /// The records that one of its changes keeps in the history.
+    /// The number of bytes that one change of the key adds to the history.
     History,
 }
 
-/// Revisions of records in the files, each with its checksum.
+/// Records to read from the value log, each given by its position and its expected checksum.
 type Wanted = Vec<(Revision, u32)>;
 
 impl MvccMap {
@@ -76,7 +80,8 @@ impl MapView {
         self.revision
     }
 
-    /// Returns the records of all keys, in order. Nothing may be read after an error.
+    /// Returns the current record of every key, in key order. The iterator must not be used after
+    /// an error.
     pub fn records(&self) -> impl Iterator<Item = io::Result<Record>> {
         let versions = flatten(
             self.layers.scan(&ALL, NEWEST, ReadMode::Streaming).map(|scan| scan.existing()),
@@ -84,22 +89,24 @@ impl MapView {
         versions.map(|version| self.layers.record(&version?, ReadMode::Streaming))
     }
 
-    /// Returns the records of the oldest revision and of all later changes, in the order of their revisions. The files
-    /// are read from beginning to end. Nothing may be read after an error.
+    /// Returns all live records in revision order: first the state at the start of the history,
+    /// then every later change.
+    ///
+    /// The value log is read sequentially. The iterator must not be used after an error.
     pub fn all_records(&self) -> impl Iterator<Item = io::Result<Record>> {
         self.layers.all_records(self.oldest, self.revision, self.revs_max)
     }
 
-    /// Returns the id and the duration in milliseconds of each lease, in the order of the ids.
+    /// Returns the ID and the TTL in milliseconds of each lease, ordered by ID.
     pub fn leases(&self) -> impl Iterator<Item = (u64, u64)> {
         self.leases.iter().map(|lease| (lease.id, lease.ttl_ms))
     }
 
-    /// Calls `visit` with each key and its bytes, and again for each of its changes that adds to the history. It reads no
-    /// values.
+    /// Calls `visit` with each key and the size of its record in bytes, and then once for each
+    /// change that adds to the history. No values are read.
     ///
     /// # Errors
-    /// A file cannot be read, or `visit` has returned an error, which ends the scan.
+    /// A file cannot be read, or `visit` returned an error. Either error stops the scan.
     pub fn visit_sizes(
         &self,
         mut visit: impl FnMut(&[u8], SizeOf, u64) -> io::Result<()>,
@@ -116,10 +123,13 @@ impl MapView {
         })
     }
 
-    /// Writes bytes that are equal for equal maps, wherever their records are. Of the files it reads only the index, which
-    /// has a checksum of each record.
+    /// Writes the store's input to the state hash. Equal stores write equal bytes, regardless of
+    /// which records are in memory and which are in files.
+    ///
+    /// On disk, only the index is read, because it contains a checksum of each record.
     pub(crate) fn hash(&self, to: &mut dyn Write) -> io::Result<()> {
-        // A sum does not depend on the order.
+        // The hashes of the records are summed, so the order in which they are visited does not
+        // matter.
         let mut sum = 0_u64;
         let mut add = |version: Version<'_>| {
             let meta = version.meta();
@@ -148,7 +158,11 @@ impl MapView {
 }
 
 impl Layers {
-    /// See [`MapView::all_records`]. Each pass over the index finds the next `revs_max` records of the oldest revision.
+    /// Implements [`MapView::all_records`].
+    ///
+    /// The index is sorted by key, but the records that are current at `oldest` must be returned in
+    /// revision order. To bound memory, the index is scanned several times, and each pass finds the
+    /// next `revs_max` of those records.
     pub(super) fn all_records(
         &self,
         oldest: u64,
@@ -158,11 +172,12 @@ impl Layers {
         let mut from = self.files.as_ref().map(|_| Revision::default());
         let passes = iter::from_fn(move || {
             let wanted = self.lowest_revs(oldest, from.take()?, revs_max);
-            from = wanted
-                .as_ref()
-                .ok()
-                .and_then(|wanted| wanted.get(revs_max - 1))
-                .map(|last| last.0.next());
+            // Another pass is needed only if this one was full.
+            if let Ok(found) = &wanted
+                && let Some(&(last, _)) = found.get(revs_max - 1)
+            {
+                from = Some(last.next());
+            }
             Some(wanted.map(|wanted| self.file_set().records_at(wanted)))
         });
         let in_memory = iter::once_with(move || {
@@ -175,7 +190,8 @@ impl Layers {
             .chain(changes.map(|change| Ok(change?.record)))
     }
 
-    /// Finds the records in the files that were current at `revision`. Returns the lowest `count` of them from `from` on, in order.
+    /// Finds the records in the files that were current at `revision`. Returns the first `count` of
+    /// them at or after the position `from`, in revision order.
     fn lowest_revs(&self, revision: u64, from: Revision, count: usize) -> io::Result<Wanted> {
         let mut wanted = Wanted::new();
         let mut end = None;
@@ -184,6 +200,8 @@ impl Layers {
             if from <= entry.rev && end.is_none_or(|end| entry.rev < end) {
                 wanted.push((entry.rev, entry.checksum));
             }
+            // Bound memory: keep only the lowest `count` positions, and ignore higher ones from now
+            // on.
             if wanted.len() == 2 * count {
                 end = Some(wanted.select_nth_unstable(count).1.0);
                 wanted.truncate(count);
@@ -194,7 +212,7 @@ impl Layers {
         Ok(wanted)
     }
 
-    /// Returns the records of a revision that are in the memtables, in the order of their revisions.
+    /// Returns the records in the memtables that were current at `revision`, in revision order.
     fn records_in_memory(&self, revision: u64) -> io::Result<Vec<&Record>> {
         let mut records = Vec::new();
         for version in self.scan_memtables(&ALL, revision).existing() {
@@ -207,7 +225,8 @@ impl Layers {
     }
 }
 
-/// Returns the items of an iterator, or the error in its place.
+/// Turns a result that contains an iterator into an iterator that yields either its items or the
+/// error.
 fn flatten<T>(
     items: io::Result<impl Iterator<Item = io::Result<T>>>,
 ) -> impl Iterator<Item = io::Result<T>> {

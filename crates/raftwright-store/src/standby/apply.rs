@@ -1,4 +1,5 @@
-//! The effect of each [`Step`] on the store.
+//! Applies each [`Step`] to the store of a standby (a read-only copy of another cluster, its
+//! source). `state.rs` decides whether a step is allowed.
 
 use std::{io, mem};
 
@@ -12,12 +13,12 @@ use crate::mvcc::Rejection;
 use crate::retention::RevisionTimes;
 use crate::{Answer, LeaseTtl, MapImport, Record, Refusal, Store};
 
-/// Appends a record to the bytes that steps carry in pieces.
+/// Appends a record to the byte stream of an upload, which is then split across steps.
 pub fn stage_record(to: &mut Vec<u8>, record: &Record) {
     put_piece(to, record.as_bytes());
 }
 
-/// Calls `visit` for each staged record.
+/// Reassembles the records from the staged pieces, and calls `visit` for each record.
 fn visit_records(
     staged: &Spool,
     mut visit: impl FnMut(Record) -> io::Result<()>,
@@ -31,7 +32,7 @@ fn visit_records(
             visit(Record::from_bytes(record).ok_or_else(malformed)?)?;
             rest = after;
         }
-        // The next piece continues a record that is cut off.
+        // Keep an incomplete record in the buffer, because it continues in the next piece.
         buffer.drain(..buffer.len() - rest.len());
         Ok(())
     })?;
@@ -39,13 +40,15 @@ fn visit_records(
 }
 
 impl Store {
-    /// Returns the state of this standby, or of the one that this store was.
+    /// Returns the standby state, which is kept after a promotion. Returns `None` if the store has
+    /// never been a standby.
     #[must_use]
     pub const fn standby(&self) -> Option<&Standby> {
         self.standby.as_ref()
     }
 
-    /// Returns `true` if the store is a standby, or [is about to become one](crate::Limits::has_source).
+    /// Returns `true` if the store is a standby or [is about to become
+    /// one](crate::Limits::has_source).
     #[must_use]
     pub fn is_standby(&self) -> bool {
         self.is_following() || self.is_new_standby()
@@ -58,17 +61,22 @@ impl Store {
             || self.standby.as_ref().is_some_and(|it| it.phase == Phase::Importing)
     }
 
-    /// Returns [`Standby::replaced_revisions`]. When this changes, all revisions get a new meaning.
+    /// Returns [`Standby::replaced_revisions`]. When this value changes, a reimport has replaced
+    /// the data, so earlier revision numbers no longer refer to the same contents.
     #[must_use]
     pub fn replaced_revisions(&self) -> u64 {
         self.standby.as_ref().map_or(0, |standby| standby.replaced_revisions)
     }
 
-    /// Unlike [`Self::is_standby`], this is the same on all members.
+    /// Returns `true` if the store is a standby that has not been promoted. Unlike
+    /// [`Self::is_standby`], this depends only on replicated state, so it is the same on all
+    /// members.
     pub(crate) fn is_following(&self) -> bool {
         self.standby.as_ref().is_some_and(|standby| standby.phase != Phase::Promoted)
     }
 
+    /// Returns `true` if this member has a source configured and the store is still empty, so the
+    /// leader is about to turn it into a standby.
     pub(crate) fn is_new_standby(&self) -> bool {
         self.limits.has_source && self.is_unused()
     }
@@ -77,7 +85,8 @@ impl Store {
         self.standby.is_none() && self.revision() == 1 && self.map.leases.is_empty()
     }
 
-    /// Applies a step at this cluster time and date.
+    /// Applies a step whose log entry has this cluster time and wall-clock date. Rejects the step
+    /// if the current state does not allow it.
     pub(crate) fn apply_step(
         &mut self,
         step: Step,
@@ -95,7 +104,8 @@ impl Store {
         let was_replacing = standby.reimport == Reimport::Running;
         self.run_step(&mut standby, step, date_ms)?;
         if was_replacing && standby.reimport != Reimport::Running {
-            // The reimport has ended, so drop the records that were staged for it.
+            // The reimport has finished or was canceled, so drop the records that were staged for
+            // it.
             self.take_staged(&mut standby, 0, Bytes::new());
         }
 
@@ -103,7 +113,7 @@ impl Store {
         Ok(Answer::Standby(Some(Box::new(standby))))
     }
 
-    /// Carries out a step that the state allows.
+    /// Executes a step that the current state allows.
     fn run_step(&mut self, standby: &mut Standby, step: Step, date_ms: u64) -> io::Result<()> {
         match step {
             Step::Begin | Step::NoOp => {}
@@ -125,7 +135,9 @@ impl Store {
                 let staged = self.take_staged(standby, after, bytes);
                 self.import(standby, &staged, source, compacted)?;
             }
-            Step::Compact(revision) => _ = self.compact(revision)?,
+            Step::Compact(revision) => {
+                self.compact(revision)?;
+            }
             Step::Leases { ttls_ms, .. } => {
                 for LeaseTtl { id, ttl_ms } in ttls_ms {
                     self.map.copy_lease(id, ttl_ms);
@@ -143,7 +155,8 @@ impl Store {
             Step::Hold { address, .. } => standby.mark_address_held(&address),
             Step::Promote { .. } => self.promote(standby),
             Step::PromoteAlone => {
-                // Clients may have seen revisions of the source that the copy lacks.
+                // Clients may have seen revisions of the source that the standby lacks. Jump ahead,
+                // so that those revision numbers are not reused.
                 self.map.bump_revision(date_ms);
                 self.promote(standby);
             }
@@ -157,6 +170,7 @@ impl Store {
         Ok(())
     }
 
+    /// Makes the store writable, and restarts every lease with its full TTL.
     pub(crate) fn promote(&mut self, standby: &mut Standby) {
         self.map.restart_leases(standby.time_ms, UNKNOWN_TTL_MS);
         standby.phase = Phase::Promoted;
@@ -164,7 +178,8 @@ impl Store {
         standby.reimport = Reimport::No;
     }
 
-    /// Returns the staged bytes that a step continues, with its own. Any others are dropped.
+    /// Removes the current upload from the store, and returns it with `bytes` appended. If `after`
+    /// is 0, the step starts a new upload, and anything staged earlier is dropped.
     fn take_staged(&mut self, standby: &mut Standby, after: u64, bytes: Bytes) -> Spool {
         let earlier = mem::take(&mut self.staged);
         let mut staged = if after == 0 { Spool::default() } else { earlier };
@@ -173,7 +188,10 @@ impl Store {
         staged
     }
 
-    /// Makes the staged revisions visible. Those before one that does not fit stay in the map.
+    /// Makes the staged revisions visible to readers.
+    ///
+    /// If a revision does not fit the existing data, the standby is marked as diverged. The
+    /// revisions before the invalid one stay in the store.
     fn publish(&mut self, standby: &mut Standby, staged: &Spool) -> io::Result<()> {
         let copied = Rejection::separate(self.copy_new_revisions(staged))?;
         standby.record_copied_revision(self.revision());
@@ -183,7 +201,8 @@ impl Store {
         Ok(())
     }
 
-    /// Adds the revisions that the map lacks. An earlier leader may have sent some of them already.
+    /// Adds the staged revisions that the store does not have yet. An earlier leader may already
+    /// have sent some of them.
     fn copy_new_revisions(&mut self, staged: &Spool) -> io::Result<()> {
         let known = self.revision();
         let mut records = Vec::new();
@@ -193,11 +212,14 @@ impl Store {
             }
             Ok(())
         })?;
-        let mut revisions = records.chunk_by(|one, next| one.mod_revision() == next.mod_revision());
-        revisions.try_for_each(|revision| self.map.copy_revision(revision))
+        for revision in records.chunk_by(|a, b| a.mod_revision() == b.mod_revision()) {
+            self.map.copy_revision(revision)?;
+        }
+        Ok(())
     }
 
-    /// Replaces the map by a snapshot, in the first import or in one that an operator has asked for.
+    /// Replaces the key-value store with the staged snapshot. This is either the first import or a
+    /// reimport that an operator has requested.
     fn import(
         &mut self,
         standby: &mut Standby,
@@ -205,12 +227,13 @@ impl Store {
         source: u64,
         compacted: u64,
     ) -> io::Result<()> {
-        // The permission is for one attempt, even if that fails.
+        // The operator's permission covers one attempt, even if that attempt fails.
         standby.reimport = Reimport::No;
 
         let new = match Rejection::separate(self.read_import(staged, compacted))? {
             Ok(new) => new,
             Err(why) => {
+                // This text becomes replicated state, so all versions must produce the same bytes.
                 standby.problem = format!("in its snapshot, {why}");
                 return Ok(());
             }
@@ -229,7 +252,7 @@ impl Store {
         Ok(())
     }
 
-    /// Builds the map of a snapshot.
+    /// Builds a new store from the staged snapshot.
     fn read_import(&self, staged: &Spool, compacted: u64) -> io::Result<Self> {
         let mut import = MapImport::new(compacted, true, u64::MAX)?;
         if self.map.has_files() {

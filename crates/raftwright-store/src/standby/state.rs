@@ -1,4 +1,8 @@
-//! The replicated state of a standby, and the [`Step`]s that it allows.
+//! The replicated state of a standby, and the rules for which [`Step`]s it allows.
+//!
+//! A standby is a read-only copy of another cluster, its source. A cutover promotes the standby
+//! after making the source read-only with a fence (etcd's `CORRUPT` alarm). `mod.rs` has an
+//! example.
 
 use bytes::BufMut;
 
@@ -6,109 +10,125 @@ use super::Step;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 
-/// What an operator can do about a standby that does not follow a source, because that may have another past.
-pub const DIVERGENCE_ADVICE: &str = "The standby keeps its data, which may be the only copy. To serve that, stop the source and \
-    run: raft standby cutover --source-lost. Only if the source has the right data, see: raft standby reimport";
+/// Advice for the operator of a standby that has stopped following its source, because the source's
+/// history may have diverged from the standby's.
+pub const DIVERGENCE_ADVICE: &str = "The standby keeps its data, which may be the only copy. \
+    To serve the standby's data, stop the source and run: raft standby cutover --source-lost. \
+    If you are sure that the source has the right data, see: raft standby reimport";
 
-/// Time of a lease that was still unknown when the source was lost, in milliseconds.
+/// The TTL in milliseconds that a promotion assigns to a lease whose real TTL had not been copied
+/// when the source was lost.
 pub const UNKNOWN_TTL_MS: u64 = 3_600_000;
 
-/// The first epoch is the date times this. So standbys of the same source have different fences.
+/// The first epoch is derived from the creation date in milliseconds, multiplied by this factor.
+/// Epochs serve as fence IDs, so this gives different standbys of the same source different IDs.
 const EPOCHS_PER_MS: u64 = 1 << 16;
 
-/// Time within which the leader must begin an import that an operator has asked for, in milliseconds.
+/// Time within which the leader must start a reimport that an operator has requested, in
+/// milliseconds.
 pub const REQUEST_MS: u64 = 30_000;
 
-/// Silence of the source, and lag, above which the standby reports a problem, in milliseconds.
+/// The standby reports a problem if the source has not responded for this many milliseconds.
 const SILENCE_MS: u64 = 15_000;
+/// The standby reports a problem if its replication lag exceeds this many milliseconds.
 const LAG_MS: u64 = 20_000;
 
-/// Progress of a standby towards its promotion.
+/// A standby's progress from its first import to its promotion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// It has no data yet.
+    /// The standby has no data yet.
     #[default]
     Importing,
-    /// It has the source's data up to some revision.
+    /// The standby has the source's data up to some revision, and copies new revisions.
     Following,
-    /// A cutover has begun. The source may be fenced.
+    /// A cutover has started, and the source may already be fenced.
     Fencing,
-    /// The source is fenced, and the standby has all of it. The source may have stopped.
+    /// The source is fenced, and the standby has all of its data. The source may already have
+    /// stopped.
     Stopping,
-    /// The store is no standby any more. This is final.
+    /// The store is no longer a standby. This phase is final.
     Promoted,
 }
 
-/// An operator's permission to replace the copy. It is for one attempt that begins soon: later, the source may have lost
-/// its data.
+/// An operator's permission to replace the standby's data with a new import from the source.
+///
+/// The permission covers a single attempt, which must start within [`REQUEST_MS`]. A later attempt
+/// would be unsafe, because the source could have lost its data in the meantime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reimport {
-    /// There is none.
+    /// No reimport is permitted.
     No,
-    /// The next upload gets it.
+    /// An operator has requested a reimport. The next upload may replace the data.
     Requested {
-        /// Date of the request.
+        /// Date of the request, in milliseconds since 1970.
         date_ms: u64,
     },
-    /// The present upload has it.
+    /// The current upload may replace the data.
     Running,
 }
 
-/// An address at which the source has served.
+/// An address at which the source served clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldAddress {
-    /// `HOST:PORT`.
+    /// The address as `HOST:PORT`.
     pub address: String,
-    /// A member of the standby has bound it.
+    /// Whether a member of the standby has bound this address.
     pub is_held: bool,
 }
 
-/// State of a standby. Dates are milliseconds since 1970, by the clock of a leader.
+/// The replicated state of a standby. Dates are in milliseconds since 1970, according to a leader's
+/// clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standby {
-    /// Progress towards the promotion.
+    /// Progress toward the promotion.
     pub phase: Phase,
-    /// Rises when a cutover begins or is aborted. During one, it is the id of its fence.
+    /// A counter that increases whenever a cutover starts or is aborted. During a cutover, it is
+    /// also the ID of the fence on the source.
     pub epoch: u64,
-    /// The first epoch.
+    /// The initial value of `epoch`.
     pub first_epoch: u64,
-    /// Id of the source's cluster; 0 before the first import.
+    /// Cluster ID of the source, or 0 before the first import.
     pub source: u64,
-    /// Newest revision that was copied.
+    /// The newest revision that has been copied.
     pub revision: u64,
-    /// Newest revision that the source is known to have.
+    /// The newest revision that the source is known to have.
     pub source_revision: u64,
-    /// Revision at which the source is fenced, from [`Phase::Stopping`] on.
+    /// The revision at which the source is fenced. It is valid from [`Phase::Stopping`] onward.
     pub final_revision: u64,
-    /// Date at which the source last answered.
+    /// Date of the source's last response.
     pub seen_ms: u64,
-    /// The standby has all changes that the source had acknowledged at this date. Before the first import, it is the
-    /// date of the beginning.
+    /// The standby has every change that the source had acknowledged by this date. Before the first
+    /// import, this is the date at which the store became a standby.
     pub complete_ms: u64,
-    /// When the standby reaches this revision, its date becomes `complete_ms`. The revision is 0 if there is no
-    /// target.
+    /// An observation of the source that the standby has not caught up with yet. Once the standby
+    /// reaches the observed revision, the observation's date becomes `complete_ms`. The revision is
+    /// 0 if there is no such observation.
     catch_up_target: Observation,
     /// Cluster time of the last step.
     pub(super) time_ms: u64,
-    /// Number of the last step that has staged bytes.
+    /// Sequence number of the last step that carried records. The next step of the same upload must
+    /// refer to this number.
     pub piece: u64,
-    /// Version of the source's users and roles that were copied; `None` until a copy is complete.
+    /// Version of the source's users and roles that has been copied, or `None` until a copy is
+    /// complete.
     pub users: Option<u64>,
-    /// Reason why following is interrupted; empty if it is not.
+    /// The reason why replication is interrupted, or an empty string if there is no problem.
     pub problem: String,
-    /// The problem lasts until a new import: the source has lost changes that the standby has.
+    /// Whether the source has lost changes that the standby has. If so, `problem` persists until a
+    /// reimport.
     pub has_diverged: bool,
-    /// The source may have a fence of this standby.
+    /// Whether a fence that this standby has set may still exist on the source.
     pub may_be_fenced: bool,
-    /// Addresses of the source, in [`Phase::Stopping`].
+    /// The addresses of the source. They are set when [`Phase::Stopping`] starts.
     pub addresses: Vec<OldAddress>,
-    /// Permission to replace the copy.
+    /// Whether an operator has permitted a reimport.
     pub reimport: Reimport,
-    /// Sum of the last revisions of all copies that were replaced with that permission.
+    /// Sum of the final revisions of all copies that reimports have replaced. It keeps the store's
+    /// version from decreasing when a reimport lowers the revision.
     pub replaced_revisions: u64,
 }
 
-/// A revision that the source had at a date.
+/// Records that the source had a revision at a certain date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Observation {
     revision: u64,
@@ -119,7 +139,7 @@ impl Phase {
     const ALL: [Self; 5] =
         [Self::Importing, Self::Following, Self::Fencing, Self::Stopping, Self::Promoted];
 
-    /// Returns the name in lower case.
+    /// Returns the name of the phase in lowercase.
     #[must_use]
     pub const fn name(self) -> &'static str {
         ["importing", "following", "fencing", "stopping", "promoted"][self as usize]
@@ -128,7 +148,8 @@ impl Phase {
 
 impl Standby {
     pub(super) fn new(date_ms: u64) -> Self {
-        // JSON's readers and etcd's tools expect a positive number.
+        // Keep the epoch positive even as a signed integer, which JSON parsers and etcd's tools
+        // expect.
         let epoch = date_ms.wrapping_mul(EPOCHS_PER_MS) % (1 << 62) + 1;
         Self {
             phase: Phase::Importing,
@@ -153,54 +174,71 @@ impl Standby {
         }
     }
 
-    /// Returns the time by which the standby is behind at this date, in milliseconds.
+    /// Returns the replication lag at the date `date_ms`, in milliseconds.
     #[must_use]
     pub const fn lag_ms(&self, date_ms: u64) -> u64 {
         date_ms.saturating_sub(self.complete_ms)
     }
 
-    /// Returns the number of revisions that the standby is known to lack.
+    /// Returns the number of revisions by which the standby is known to be behind its source.
     #[must_use]
     pub const fn lag_revisions(&self) -> u64 {
         self.source_revision.saturating_sub(self.revision)
     }
 
-    /// Returns the reason why the standby is no recent copy of its source at this date, with the next step.
+    /// Explains why the standby is not an up-to-date copy of its source at the date `date_ms`, and
+    /// what the operator can do. Returns `None` if the standby is healthy.
     #[must_use]
     pub fn diagnose(&self, date_ms: u64) -> Option<String> {
+        if self.reimport == Reimport::Running {
+            let text = "the standby is reimporting its source, and keeps its old copy until the \
+                        import is complete";
+            return Some(text.into());
+        }
+
+        if let Some(why) = self.trouble() {
+            if self.has_diverged {
+                let text = format!("the standby has stopped following: {why}. {DIVERGENCE_ADVICE}");
+                return Some(text);
+            }
+            return Some(why.into());
+        }
+
         let silence_ms = date_ms.saturating_sub(self.seen_ms.max(self.complete_ms));
-        let is_behind = self.phase != Phase::Importing && self.lag_ms(date_ms) > LAG_MS;
-        Some(match self.trouble() {
-            _ if self.reimport == Reimport::Running => {
-                "the standby imports its source again, and keeps its old copy until that is complete".into()
-            }
-            Some(why) if self.has_diverged => format!("the standby has stopped following: {why}. {DIVERGENCE_ADVICE}"),
-            Some(why) => why.into(),
-            None if silence_ms > SILENCE_MS => "the leader does not follow the source; start all servers with --source".into(),
-            None if is_behind => {
-                "the source answers, but the standby has not caught up; if its lag does not fall, check the speed of the link and of its disks".into()
-            }
-            None => return None,
-        })
+        if silence_ms > SILENCE_MS {
+            let text = "the leader is not following the source; start all servers with --source";
+            return Some(text.into());
+        }
+
+        if self.phase != Phase::Importing && self.lag_ms(date_ms) > LAG_MS {
+            let text = "the source is reachable, but the standby has not caught up; if the lag \
+                        does not decrease, check the speed of the network and the standby's disks";
+            return Some(text.into());
+        }
+        None
     }
 
-    /// Returns the problem that the leader has recorded.
+    /// Returns the problem that the leader has recorded, if any.
     #[must_use]
     pub fn trouble(&self) -> Option<&str> {
         if self.problem.is_empty() { None } else { Some(&self.problem) }
     }
 
-    /// Returns `true` if the source has made revisions after its final one, which a fence would have prevented.
+    /// Returns `true` if the source has created revisions after its final revision, which means
+    /// that the fence did not hold.
     pub fn source_has_passed_fence(&self) -> bool {
         self.phase == Phase::Stopping && self.source_revision > self.final_revision
     }
 
-    /// Returns `true` if a step fits this state. These are the rules that keep a cutover safe.
+    /// Returns `true` if `step` is allowed in the current state. These rules keep a cutover safe.
+    ///
+    /// `has_unknown_lease` reports whether the TTL of any lease has not been copied yet.
     pub(super) fn allows(&self, step: &Step, has_unknown_lease: impl FnOnce() -> bool) -> bool {
         let is = |phase, epoch: &u64| self.phase == phase && self.epoch == *epoch;
         let is_before_stop = |epoch| is(Phase::Following, epoch) || is(Phase::Fencing, epoch);
-        let is_open = !self.has_diverged || self.reimport != Reimport::No;
-        let continues = |after: &u64| is_open && (*after == 0 || *after == self.piece);
+        // A diverged standby accepts records only for a reimport.
+        let accepts_records = !self.has_diverged || self.reimport != Reimport::No;
+        let continues = |after: &u64| accepts_records && (*after == 0 || *after == self.piece);
         let has_all = |revision| {
             let is_final = self.revision == revision && self.source_revision <= revision;
             is_final && !self.has_diverged && !has_unknown_lease()
@@ -211,9 +249,11 @@ impl Standby {
             Step::Begin => false,
             Step::Reimport { epoch } => is(Phase::Following, epoch),
 
-            // A copy that is about to be replaced gets no further revisions, and does not take over.
+            // Data that is about to be replaced must neither receive new revisions nor be promoted
+            // by a cutover.
             Step::Publish { .. } | Step::Fence { .. } if self.reimport != Reimport::No => false,
-            // Each such step ends the new import, so one that only clears a problem is refused.
+            // Every `Problem` step cancels the reimport, so reject a step that would only clear a
+            // problem.
             Step::Problem(why) if self.reimport != Reimport::No => !why.is_empty(),
             Step::Import { after, .. } if self.reimport != Reimport::No => {
                 self.reimport == Reimport::Running && *after == self.piece
@@ -224,7 +264,8 @@ impl Standby {
             Step::Import { after, .. } => continues(after) && self.phase == Phase::Importing,
 
             Step::Leases { epoch, .. } => is_before_stop(epoch),
-            // The fence does not protect the users. In etcd 3.5 and before, it even lets everybody change them.
+            // Stop copying users once a cutover starts, because the fence does not protect them. In
+            // etcd 3.5 and earlier, the fence even allows anyone to change them.
             Step::Users(_) | Step::InvalidateUsers => {
                 matches!(self.phase, Phase::Importing | Phase::Following)
             }
@@ -242,13 +283,14 @@ impl Standby {
         }
     }
 
-    /// Begins a cutover in the epoch that follows this one.
+    /// Starts a cutover in the epoch after `epoch`.
     pub(super) const fn begin_fencing(&mut self, epoch: u64) {
         self.phase = Phase::Fencing;
         self.epoch = epoch.wrapping_add(1);
         self.may_be_fenced = true;
     }
 
+    /// Records that the source is fenced at `final_revision` and may be stopped.
     pub(super) fn begin_stopping(&mut self, final_revision: u64, addresses: Vec<String>) {
         self.phase = Phase::Stopping;
         self.final_revision = final_revision;
@@ -256,7 +298,7 @@ impl Standby {
         self.addresses = addresses.into_iter().map(old).collect();
     }
 
-    /// Records that a member has bound an address of the source.
+    /// Records that a member has bound one of the source's addresses.
     pub(super) fn mark_address_held(&mut self, address: &str) {
         for old in &mut self.addresses {
             if old.address == address {
@@ -265,13 +307,13 @@ impl Standby {
         }
     }
 
-    /// Ends following until a new import.
+    /// Stops replication until a reimport, and records the reason.
     pub(super) fn diverge(&mut self, why: String) {
         self.has_diverged = true;
         self.problem = why;
     }
 
-    /// Ends a cutover or a new import, if there is one.
+    /// Starts a new epoch, and cancels the cutover or reimport that is in progress, if any.
     pub(crate) fn abort(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
         self.addresses.clear();
@@ -281,7 +323,8 @@ impl Standby {
         }
     }
 
-    /// Gives a new upload the permission to replace the copy, if that is unused and recent.
+    /// Handles the start of an upload at the date `now`. The upload may replace the data only if a
+    /// reimport was requested recently and no earlier upload has used that request.
     pub(super) const fn begin_upload(&mut self, now: u64) {
         self.reimport = match self.reimport {
             Reimport::Requested { date_ms } if now.abs_diff(date_ms) <= REQUEST_MS => {
@@ -291,7 +334,7 @@ impl Standby {
         };
     }
 
-    /// Forgets all that belongs to a copy which is replaced.
+    /// Resets the state that describes the old data when a reimport replaces that data.
     pub(super) fn forget_copy(&mut self) {
         self.replaced_revisions = self.replaced_revisions.wrapping_add(self.revision);
         self.has_diverged = false;
@@ -300,8 +343,10 @@ impl Standby {
         self.users = None;
     }
 
-    /// Records that the source had this revision at this date. A pending `catch_up_target` is not moved forward:
-    /// a standby that always lags a little would never reach it.
+    /// Records that the source had `revision` at the date `date_ms`.
+    ///
+    /// A pending `catch_up_target` is not moved forward, because a standby that always lags
+    /// slightly would never reach it.
     pub(super) fn record_source_revision(&mut self, revision: u64, date_ms: u64) {
         self.source_revision = self.source_revision.max(revision);
         self.seen_ms = date_ms;
@@ -311,7 +356,7 @@ impl Standby {
         self.record_copied_revision(self.revision);
     }
 
-    /// Records that the map has this revision.
+    /// Records that the standby has copied everything up to `revision`.
     pub(super) fn record_copied_revision(&mut self, revision: u64) {
         if self.phase == Phase::Importing {
             return;

@@ -1,4 +1,7 @@
-//! The commands that change a standby. Each is `kind u8 | list of numbers u64 | data as a piece`.
+//! The commands that change a standby (a read-only copy of another cluster, its source), and their
+//! encoding. `mod.rs` shows a typical sequence of steps.
+//!
+//! A step is encoded as `STANDBY_FORMAT | kind u8 | list of u64 | length-prefixed data`.
 
 use std::fmt;
 
@@ -8,58 +11,77 @@ use crate::command::answer::LeaseTtl;
 use crate::command::codec::{Reader, put_list, put_piece};
 use crate::command::refusal::Refusal;
 
-/// First byte of a [`Step`].
+/// First byte of an encoded [`Step`].
 pub const STANDBY_FORMAT: u8 = 4;
 
-/// Maximum number of leases in a step.
+/// Maximum number of leases in one step.
 pub const LEASES_MAX: usize = 10_000;
 
-/// A command for a standby. Records are a stream of pieces, which may be cut anywhere. `after` is
-/// [`Standby::piece`](super::Standby::piece) if the step continues an upload, and 0 if it begins one. A step with an
-/// `epoch` is refused in any other [`Standby::epoch`](super::Standby::epoch).
+/// A command that changes a standby.
+///
+/// Records are sent as an *upload*: a byte stream that may be split across several steps at any
+/// position. In the first step of an upload, `after` is 0. In each later step, `after` must equal
+/// [`Standby::piece`](super::Standby::piece), which keeps the steps of different uploads from being
+/// mixed.
+///
+/// A step that has an `epoch` is rejected unless that value equals the current
+/// [`Standby::epoch`](super::Standby::epoch).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum Step {
-    /// Makes an empty store a standby.
+    /// Turns an empty store into a standby.
     Begin,
-    /// The source had this revision, or a newer one, at this date. 0 says only that it has answered.
+    /// Records that the source had at least this revision at this date. A revision of 0 records
+    /// only that the source responded.
     Seen { revision: u64, date_ms: u64 },
-    /// Stages bytes of records. No reader sees them yet.
+    /// Adds bytes to an upload. Readers cannot see the staged records yet.
     Stage { after: u64, bytes: Bytes },
-    /// Publishes the staged records and these as the next revisions.
+    /// Finishes an upload with these bytes, and adds its records to the store as the next
+    /// revisions.
     Publish { after: u64, bytes: Bytes },
-    /// Replaces the map by the staged records and these: a snapshot of the cluster `source`. After the first import, it
-    /// needs a [`Step::Reimport`].
+    /// Finishes an upload with these bytes, and replaces the key-value store with its records,
+    /// which are a snapshot of the cluster `source`. Every import except the first requires a
+    /// [`Step::Reimport`].
     Import { after: u64, source: u64, compacted: u64, bytes: Bytes },
-    /// Removes the history up to a revision.
+    /// Compacts the history up to a revision.
     Compact(u64),
-    /// Sets the time of leases in milliseconds, by id. 0 removes a lease that has no keys.
+    /// Sets the TTLs of leases. A TTL of 0 removes the lease if it has no keys.
     Leases { epoch: u64, ttls_ms: Vec<LeaseTtl> },
-    /// The users and roles were copied at this version: sets [`Standby::users`](super::Standby::users).
+    /// Records in [`Standby::users`](super::Standby::users) that this version of the source's users
+    /// and roles has been copied.
     Users(u64),
-    /// Marks the users as not copied. The leader then copies them again, and no cutover begins until it has.
+    /// Marks the users as not copied. The leader then copies them again, and no cutover can start
+    /// until that copy is complete.
     InvalidateUsers,
-    /// Says why following is interrupted. It ends a [`Step::Reimport`].
+    /// Records why replication is interrupted. An empty string clears the problem. This step
+    /// cancels a [`Step::Reimport`].
     Problem(String),
-    /// Ends following until a [`Step::Reimport`], because the source has lost changes that the standby has.
+    /// Stops replication until a [`Step::Reimport`], because the source has lost changes that the
+    /// standby has.
     Diverged(String),
-    /// Begins a cutover, or another attempt, and with it the next epoch, which is the id of its fence.
+    /// Starts or retries a cutover. This starts the next epoch, whose number is the ID of the fence
+    /// that makes the source read-only.
     Fence { epoch: u64 },
-    /// The source is fenced at this revision, and the standby has all of it. The source may now be stopped.
+    /// Records that the source is fenced at this revision and that the standby has all of its data.
+    /// The source may now be stopped.
     Stop { epoch: u64, revision: u64, addresses: Vec<String> },
-    /// A member has bound an address of the source.
+    /// Records that a member has bound one of the source's addresses.
     Hold { epoch: u64, address: String },
-    /// The source has stopped. The store accepts writes, and each lease has its full time.
+    /// Promotes the standby after the source has stopped. The store starts to accept writes, and
+    /// every lease restarts with its full TTL.
     Promote { epoch: u64 },
-    /// The same without the source. The revision is bumped, as after a restore.
+    /// Promotes the standby without the source's cooperation (forced promotion). The revision jumps
+    /// ahead, as it does after a restore from a backup.
     PromoteAlone,
-    /// Ends a cutover, and with it the epoch. Only then may its fence be lifted.
+    /// Aborts a cutover and starts the next epoch. The cutover's fence may be lifted only after
+    /// this step has been applied.
     Abort { epoch: u64 },
-    /// The fences of all earlier epochs are lifted.
+    /// Records that the fences of all earlier epochs have been lifted.
     Lifted { epoch: u64 },
-    /// Lets the next upload replace the copy, whatever it contains. Ends the epoch.
+    /// Allows the next upload to replace the standby's data, whatever that upload contains. Starts
+    /// the next epoch.
     Reimport { epoch: u64 },
-    /// Leaves the copy as it is. It shows that the standby can commit.
+    /// Changes no data. Committing this step proves that the standby has a quorum.
     NoOp,
 }
 

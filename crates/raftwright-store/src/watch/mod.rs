@@ -1,5 +1,7 @@
-//! A client's watch of keys. Each query may go to another server: no change is reported twice, and
-//! none is left out.
+//! The client side of a watch in the native protocol, implemented by long polling.
+//!
+//! The client keeps its own position in the history, so each query may be sent to a different
+//! server. Every change is reported exactly once.
 
 pub mod watcher;
 
@@ -9,48 +11,54 @@ use crate::command::answer::{Answer, Query};
 use crate::command::txn::Keys;
 use crate::mvcc::Record;
 
-/// A watch: it creates the next query for the changes of some keys.
+/// The state of a watch. It builds each query for the changes to some keys, and processes the
+/// responses.
 #[derive(Clone, Debug)]
 pub struct Watch {
     keys: Keys,
+    /// Revision up to which all changes have been reported.
     after: u64,
+    /// The server delays its response until the version of its store exceeds this value.
     version: u64,
-    /// First changes of a revision that takes several answers.
+    /// The changes received so far of a revision that is split across several responses.
     incomplete: Vec<Record>,
 }
 
 impl Watch {
-    /// Watches the changes after revision `after`. A server holds the query until its store has a
-    /// version above `version`; 0 requests an answer at once.
+    /// Creates a watch for the changes after the revision `after`.
+    ///
+    /// The server delays its response to the first query until the version of its store exceeds
+    /// `version`. Pass 0 for an immediate response.
     #[must_use]
     pub const fn new(keys: Keys, after: u64, version: u64) -> Self {
         Self { keys, after, version, incomplete: Vec::new() }
     }
 
-    /// Returns the query for the changes after those already reported.
+    /// Returns the encoded query for the changes that have not been reported yet.
     #[must_use]
     pub fn query(&self) -> Bytes {
         let skip = self.incomplete.len() as u64;
         Query::Events { keys: self.keys.clone(), after: self.after, skip }.encode()
     }
 
-    /// Returns the revision up to which all changes were reported.
+    /// Returns the revision up to which all changes have been reported.
     #[must_use]
     pub const fn after(&self) -> u64 {
         self.after
     }
 
-    /// Returns the version of the store above which there may be more changes.
+    /// Returns the store version to wait for: there can be further changes only once the version
+    /// exceeds this value.
     #[must_use]
     pub const fn version(&self) -> u64 {
         self.version
     }
 
-    /// Processes the answer to the last query, from a store of this version. Returns the changes, only
-    /// those of whole revisions.
+    /// Processes the response to the last query, and returns the changes of all revisions that are
+    /// now complete. `version` is the version of the store that responded.
     ///
     /// # Errors
-    /// Returns the answer if it is not about changes. The watch is then unchanged.
+    /// Returns `answer` itself if it is not a list of changes. The watch is then unchanged.
     pub fn handle_answer(&mut self, answer: Answer, version: u64) -> Result<Vec<Record>, Answer> {
         let (revision, through, events) = match answer {
             Answer::Events { revision, through, events } => (revision, through, events),
@@ -61,12 +69,16 @@ impl Watch {
             }
             answer => return Err(answer),
         };
-        // A server that is behind may return a lower revision than was already reported.
+        // A lagging server may return a revision below the one that was already reported.
         self.after = self.after.max(through);
-        // If the server has further revisions, the next query must not wait for a change.
+        // If the server has more revisions to send, the next query must not wait for a change.
         self.version = if through < revision { 0 } else { version };
-        // Without events, the server does not have the incomplete revision yet. It is read anew.
+        // If there are no events, this server does not have the partly received revision yet.
+        // Discard the partial changes, so that the next query reads that revision from its start.
         let incomplete = std::mem::take(&mut self.incomplete);
-        Ok(if events.is_empty() { events } else { [incomplete, events].concat() })
+        if events.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok([incomplete, events].concat())
     }
 }

@@ -1,8 +1,13 @@
-//! The server's side of a watch in etcd's API: the events that a watcher gets, and its position in the
-//! history. The server and the simulator both run this code.
+//! The server side of a watch in etcd's API: selects the events for each watcher, and tracks the
+//! watcher's position in the history. Both the server and the simulator run this code.
 //!
-//! A server reads all changes once, into [`RecentChanges`]. A watcher reads the changes after its [`Cursor`]
-//! from there, or from [`Store::changes`] if it is further behind.
+//! A server reads each change from the store once, into a shared buffer called [`RecentChanges`]. A
+//! watcher reads the changes after its [`Cursor`] from that buffer. If the watcher has fallen
+//! behind the buffer, it reads from [`Store::changes`] instead.
+//!
+//! For example, if the buffer contains revisions 91 to 100, a watcher whose cursor is at 95 gets
+//! revisions 96 to 100 from the buffer. A watcher whose cursor is at 40 reads from the store until
+//! it has reached revision 90.
 
 use std::collections::VecDeque;
 
@@ -10,89 +15,98 @@ use crate::Store;
 use crate::command::txn::Keys;
 use crate::mvcc::{KeyChange, Record};
 
-/// Memory that a recent change takes in addition to its records.
+/// Memory overhead of a buffered change in addition to its records, in bytes.
 const CHANGE_BYTES: usize = 64;
 
-/// Bytes that a change counts for the size of a batch if it is not wanted, so that each search ends soon.
+/// Number of bytes that a filtered-out change counts toward the size of a batch. This bounds the
+/// work per batch even if no change matches.
 const SKIPPED_BYTES: usize = 16;
 
-/// Changes that a watcher wants.
+/// The filter and options of a watcher.
 #[derive(Clone, Debug)]
 pub struct Selection {
-    /// Keys that are watched.
+    /// The watched keys.
     pub keys: Keys,
-    /// Puts are reported.
+    /// Whether puts are reported.
     pub has_puts: bool,
-    /// Deletions are reported.
+    /// Whether deletions are reported.
     pub has_deletions: bool,
-    /// The events contain the replaced record.
+    /// Whether each event includes the key's previous record (etcd's `prev_kv`).
     pub has_previous: bool,
-    /// Revision that was the compacted one when the watch began. As in etcd, its events have no replaced records,
-    /// which belong to earlier revisions.
+    /// The compacted revision at the time the watch was created. As in etcd, the events of this
+    /// revision have no previous records, because those belong to earlier revisions.
     pub compacted: u64,
 }
 
-/// Position of a watcher: the revision up to which all changes were sent, or none are wanted.
+/// The position of a watcher in the history. Every change up to this revision has either been sent
+/// or is not wanted.
 #[derive(Clone, Copy, Debug)]
 pub struct Cursor(u64);
 
-/// Events of whole revisions, and the revision up to which they are complete. An event has the replaced record only
-/// if that is to be sent.
+/// The events of one or more whole revisions, and the revision up to which the list is complete. An
+/// event includes the previous record only if that record should be sent.
 pub type EventBatch = (Vec<KeyChange>, u64);
 
-/// The newest changes of all keys.
+/// A size-limited buffer of the most recent changes to all keys.
 #[derive(Debug)]
 pub struct RecentChanges {
     changes: VecDeque<KeyChange>,
-    /// Revision after which `changes` is complete.
+    /// The buffer contains all changes after this revision.
     after: u64,
-    /// Revision up to which `changes` is complete.
+    /// The buffer contains all changes up to and including this revision.
     through: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// Returns the compacted revision, as etcd counts it: the oldest one whose changes can be watched.
+/// Returns the compacted revision as etcd defines it: the oldest revision whose changes can still
+/// be watched.
 #[must_use]
 pub const fn compacted_revision(store: &Store) -> u64 {
     store.map.compacted()
 }
 
-/// Returns `true` if a client may be told that it has all changes up to the revision `through`. It must have
-/// no unread changes, and must not know a newer revision.
+/// Returns `true` if the server may send a progress notification, which tells a client that it has
+/// received all changes up to the revision `through`.
+///
+/// This requires that no changes are waiting to be sent (`has_unread`), and that the newest
+/// revision that the client already knows (`known`) is not above `through`.
 #[must_use]
 pub fn allows_progress(through: u64, known: u64, has_unread: bool) -> bool {
     known <= through && !has_unread
 }
 
 impl Cursor {
-    /// Returns the position of a watcher that wants the changes from the revision `start` on. If that is 0, it
-    /// wants those after `newest`.
+    /// Creates the cursor for a watcher that wants the changes from the revision `start` onward. If
+    /// `start` is 0, the watcher gets the changes after the revision `newest`.
     #[must_use]
     pub fn new(start: u64, newest: u64) -> Self {
         match start {
             0 => Self(newest),
-            // Revision 1 is the empty store. It has no changes.
+            // Revision 1 is the empty store, which has no changes.
             start => Self((start - 1).max(1)),
         }
     }
 
-    /// Returns the revision after which the watcher reads on.
+    /// Returns the revision after which the watcher continues reading.
     #[must_use]
     pub const fn after(self) -> u64 {
         self.0
     }
 
-    /// Records that the watcher has no unread changes up to a revision. The cursor never goes back: it may be
-    /// ahead of this server.
+    /// Records that the watcher has read all changes up to the revision `through`. The cursor never
+    /// moves backward, because it may be ahead of this server's revision.
     pub fn advance(&mut self, through: u64) {
         self.0 = self.0.max(through);
     }
 }
 
 impl Selection {
-    /// Returns the first batch of events for changes that are complete up to `through`. After `batch_bytes`, which
-    /// must be above zero, it gets no further revision.
+    /// Filters `changes`, which must be complete up to the revision `through`, and returns the
+    /// first batch of events.
+    ///
+    /// The batch ends at the first revision boundary after it has reached `batch_bytes`, which must
+    /// be greater than zero.
     #[must_use]
     pub fn events<'a>(
         &self,
@@ -128,20 +142,21 @@ impl Selection {
 }
 
 impl RecentChanges {
-    /// Creates an empty list, which takes at most `bytes_max` bytes of memory.
+    /// Creates an empty buffer that uses at most `bytes_max` bytes of memory.
     #[must_use]
     pub const fn new(bytes_max: usize) -> Self {
         Self { changes: VecDeque::new(), after: 0, through: 0, bytes: 0, bytes_max }
     }
 
-    /// Returns the revision up to which all changes were read; 0 before the first read.
+    /// Returns the revision up to which changes have been buffered, or 0 if none have been added
+    /// yet.
     #[must_use]
     pub const fn through(&self) -> u64 {
         self.through
     }
 
-    /// Adds the next changes, which are complete up to a revision. Removes the oldest revisions if there is no
-    /// room for them.
+    /// Appends the next changes, which must be complete up to the revision `through`. Evicts the
+    /// oldest revisions while the buffer exceeds its size limit.
     pub fn push(&mut self, changes: Vec<KeyChange>, through: u64) {
         for change in changes {
             self.bytes += change.bytes();
@@ -153,6 +168,7 @@ impl RecentChanges {
         }
     }
 
+    /// Evicts all changes of the oldest buffered revision.
     fn remove_oldest(&mut self) {
         self.after = self.changes.front().map_or(self.through, KeyChange::revision);
         while let Some(change) = self.changes.pop_front_if(|change| change.revision() == self.after)
@@ -161,7 +177,7 @@ impl RecentChanges {
         }
     }
 
-    /// Continues after a revision without the changes before it.
+    /// Empties the buffer, and continues with the changes after the revision `after`.
     pub fn restart(&mut self, after: u64) {
         self.changes.clear();
         self.through = after;
@@ -169,8 +185,10 @@ impl RecentChanges {
         self.bytes = 0;
     }
 
-    /// Returns the first batch of events after a revision, or `None` if only the store has them: the recent changes begin
-    /// later, or lack a replaced record that the watcher wants.
+    /// Returns the first batch of events after the revision `after`.
+    ///
+    /// Returns `None` if the caller must read from the store instead: either the buffer starts at a
+    /// later revision, or it lacks a previous record that the watcher wants.
     #[must_use]
     pub fn read(
         &self,
@@ -185,7 +203,10 @@ impl RecentChanges {
         let batch = selection.events(self.changes.range(first..), self.through, batch_bytes);
         let lacks_before =
             |event: &KeyChange| event.lacks_before() && event.revision() > selection.compacted;
-        (!selection.has_previous || !batch.0.iter().any(lacks_before)).then_some(batch)
+        if selection.has_previous && batch.0.iter().any(lacks_before) {
+            return None;
+        }
+        Some(batch)
     }
 }
 
@@ -194,7 +215,7 @@ impl KeyChange {
         self.record.mod_revision()
     }
 
-    /// Returns the memory that the change takes, with its records.
+    /// Returns the memory that the change uses, including its records, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let before = self.before.as_ref().map_or(0, |before| before.as_bytes().len());

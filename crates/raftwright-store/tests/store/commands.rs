@@ -58,7 +58,8 @@ fn the_limit_on_memory_is_kept() {
     let Err(NotAdmitted::Full(what)) = store.admits(&message(&[b'x'; 50]), 0) else {
         panic!("room")
     };
-    assert!(what.starts_with("the memory is full: it has 64 bytes of at most 100"), "{what}");
+    let expected = "the memory for messages and leases is full: 64 of 100 bytes are used";
+    assert!(what.starts_with(expected), "{what}");
     let put = Command::from(Txn::put("beer", "cold")).encode();
     assert_eq!(store.admits(&put, 0), Ok(()), "keys have the quota of the disk");
     assert_eq!(store.admits(&message(b"beer"), 0), Ok(()));

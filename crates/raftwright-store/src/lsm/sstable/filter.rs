@@ -1,12 +1,14 @@
-//! The Bloom filter of a leaf. It spares most reads of a leaf for a key that is not there.
+//! Bloom filters for the leaf pages of a sorted run. A lookup of an absent key can usually skip
+//! reading the leaf.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// With these, about one of a hundred absent keys passes.
+/// With 10 bits per key and 7 probes, the false-positive rate is about 1%.
 const BITS_PER_KEY: usize = 10;
 const PROBES: u64 = 7;
 
-/// The hash of a key, from which its bits in any filter follow.
+/// The hash of a key. It is computed once per lookup, and determines the key's bits in a filter of
+/// any size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyHash(u64);
 
@@ -15,7 +17,7 @@ impl KeyHash {
         Self(xxh3_64(key))
     }
 
-    /// Returns the byte and the mask of each bit, by double hashing.
+    /// Returns the byte offset and the mask of each of the key's bits, derived by double hashing.
     fn bits(self, filter_bytes: usize) -> impl Iterator<Item = (usize, u8)> {
         (0..PROBES).map(move |probe| {
             let hash = self.0.wrapping_add(probe.wrapping_mul(self.0.rotate_left(32)));
@@ -24,13 +26,14 @@ impl KeyHash {
         })
     }
 
-    /// Returns `false` if the filter proves that the key is absent. An empty filter proves nothing.
+    /// Returns `false` if the filter proves that the key is absent. Every key passes an empty
+    /// filter.
     pub(super) fn passes(self, filter: &[u8]) -> bool {
         filter.is_empty() || self.bits(filter.len()).all(|(at, mask)| filter[at] & mask != 0)
     }
 }
 
-/// Appends the filter of these keys.
+/// Builds a filter for `keys` and appends it to `to`.
 pub(super) fn append_filter(keys: &[KeyHash], to: &mut Vec<u8>) {
     let start = to.len();
     let bytes = (keys.len() * BITS_PER_KEY).div_ceil(8);

@@ -1,7 +1,28 @@
-//! An SSTable (sorted string table): a file of sorted entries, as a B-tree that is written once from its leaves to its root.
+//! An SSTable (sorted string table): an immutable file of sorted entries.
 //!
-//! An entry of an inner page has the last key and the sum of the weights of the page below it. Its value is a [`Pointer`]
-//! to that page, and in a sorted run the filter of a leaf. The file has only pages: the checkpoint has the [`TableMetadata`].
+//! The file is a B-tree that is written once, bottom-up. Besides a key and a value, each entry has
+//! a *weight*: a number that can be summed over any key range without visiting the entries. Sorted
+//! runs use weights to count keys, and value-log files use them to measure the history.
+//!
+//! An inner page has one entry per child page. That entry holds the child's last key, the sum of
+//! the child's weights, and a [`Pointer`] to the child. In a sorted run, a pointer to a leaf is
+//! followed by the leaf's Bloom filter.
+//!
+//! The file contains only pages. The pointer to the root is part of the [`TableMetadata`], which is
+//! stored in the checkpoint that lists the file.
+//!
+//! # Example
+//!
+//! Each entry is shown as its key and its weight:
+//!
+//! ```text
+//! root              [ c +2 | f +1 ]
+//!                     /        \
+//! leaves   [ a +1 | b +1 | c 0 ]   [ d +1 | e -1 | f +1 ]
+//! ```
+//!
+//! To sum the weights before `e`, take +2 from the root for the whole first leaf, then add +1 for
+//! `d` from the second leaf. The result is 3, and the first leaf is never read.
 
 mod cursor;
 mod filter;
@@ -22,25 +43,35 @@ pub(super) use filter::KeyHash;
 pub(super) use page::{Entry, Key, Page};
 pub(super) use writer::SsTableWriter;
 
-/// Upper limit for the bytes of a page. It may end with an entry of 16 MiB.
+/// Maximum size of a page in bytes. The limit is this high because the last entry of a page can be
+/// 16 MiB on its own.
 const PAGE_BYTES_MAX: u32 = 32 << 20;
 
-/// lz4 shrinks nothing by more than this factor, so a damaged length allocates little.
+/// Upper bound of lz4's compression ratio. Checking it prevents a corrupt length from causing a
+/// large allocation.
 const COMPRESSION_MAX: u32 = 256;
 
-/// What the entries of an SSTable are.
+/// What an SSTable contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableKind {
+    /// Records in revision order.
     ValueLog = 1,
-    /// A sorted run of all keys.
+    /// A sorted run of the main index, which covers all keys.
     Keys = 2,
-    /// A sorted run of the keys that have a lease.
+    /// A sorted run of the index of keys that have a lease.
     Leased = 3,
+    /// Byte strings of a [`Spool`](super::Spool).
     Spool = 4,
 }
 
-/// The location and the checksum of a page: `offset u64 | stored bytes u32 | bytes u32 | checksum u64`. The page is
-/// compressed with lz4 if its two sizes differ. The checksum is the XXH3 of the stored bytes.
+/// The location and checksum of a page.
+///
+/// ```text
+/// offset u64 | stored bytes u32 | uncompressed bytes u32 | checksum u64
+/// ```
+///
+/// The page is compressed with lz4 if the two sizes differ. The checksum is the XXH3 hash of the
+/// stored bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pointer {
     offset: u64,
@@ -49,19 +80,27 @@ struct Pointer {
     checksum: u64,
 }
 
-/// What is known of an SSTable without reading it: `kind u8 | height u8 | root | entries u64 | bytes of the values u64 |
-/// weight i64 | lowest revision u128 | highest revision u128`.
+/// The summary of an SSTable. It is stored in the checkpoint, so it is available without reading
+/// the file.
+///
+/// ```text
+/// kind u8 | height u8 | root pointer | entries u64 | value bytes u64 | weight i64 |
+/// lowest revision u128 | highest revision u128
+/// ```
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TableMetadata {
     pub(super) kind: TableKind,
-    /// Number of levels of inner pages.
+    /// Number of levels of inner pages. If it is 0, the root is a leaf.
     height: u8,
     root: Pointer,
     pub(super) entries: u64,
+    /// Total size of all values in bytes.
     pub(super) value_bytes: u64,
+    /// Sum of the weights of all entries.
     pub(super) weight: i64,
-    /// Bounds of the revisions in the keys, both included.
+    /// Lowest revision in any key, as stored. Sorted runs store their revisions inverted.
     pub(super) lowest: Revision,
+    /// Highest revision in any key, as stored.
     pub(super) highest: Revision,
 }
 
@@ -72,7 +111,8 @@ pub(super) struct SsTable {
     pub(super) file: Arc<StateFile>,
     pub(super) metadata: TableMetadata,
     pub(super) storage: Arc<Storage>,
-    /// The root of a sorted run stays in memory, so that the size of a range can always be estimated.
+    /// The root page, if this is a sorted run. It is kept in memory so that the number of keys in a
+    /// range can always be estimated without disk I/O.
     root: Option<Arc<Page>>,
 }
 
@@ -112,6 +152,7 @@ impl TableMetadata {
         to.into()
     }
 
+    /// Decodes the metadata. Returns `None` if it is malformed.
     pub(super) fn decode(mut from: &[u8]) -> Option<Self> {
         let kind = from.try_get_u8().ok()?;
         let metadata = Self {
@@ -126,7 +167,7 @@ impl TableMetadata {
             lowest: Revision::from_number(from.try_get_u128_le().ok()?),
             highest: Revision::from_number(from.try_get_u128_le().ok()?),
         };
-        // The sums of the metadata of all tables must not overflow.
+        // Limit the sizes so that summing them over all SSTables cannot overflow.
         let sizes = [metadata.entries, metadata.value_bytes, metadata.weight.unsigned_abs()];
         (from.is_empty() && sizes.iter().all(|size| *size < 1 << 44)).then_some(metadata)
     }
@@ -145,23 +186,24 @@ impl SsTable {
         Ok(Arc::new(table))
     }
 
-    /// Returns its row in the list of a checkpoint.
+    /// Returns the entry for this SSTable in a checkpoint's file list.
     pub(super) fn listed(&self, span: Option<Span>) -> ListedFile {
         ListedFile { file: Arc::clone(&self.file), span, label: self.metadata.encode() }
     }
 
-    /// Reports that the SSTable has something that no writer puts there.
+    /// Marks the file as corrupt and returns the error for it. Used for content that the writer
+    /// never produces.
     pub(super) fn damage(&self, what: &str) -> io::Error {
         self.file.report_damage(0, what)
     }
 
+    /// Reads a page from disk, verifies its checksum and decompresses it.
     fn read_page(&self, pointer: Pointer) -> io::Result<Page> {
         let Pointer { offset, stored_bytes, bytes, checksum } = pointer;
         let damage = |what| self.file.report_damage(offset, what);
-        if !(stored_bytes..=PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX)))
-            .contains(&bytes)
-        {
-            return Err(damage("a page has an impossible size"));
+        let bytes_max = PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX));
+        if !(stored_bytes..=bytes_max).contains(&bytes) {
+            return Err(damage("a page has an invalid size"));
         }
         let mut page = self.file.read(offset, stored_bytes as usize)?;
         if xxh3_64(&page) != checksum {
@@ -174,9 +216,10 @@ impl SsTable {
         Page::parse(page).ok_or_else(|| damage("a page is malformed"))
     }
 
-    /// Returns a page from the cache or from the disk. `height` is 0 for a leaf.
+    /// Returns a page from the cache or from disk. `height` is 0 for a leaf.
     fn page(&self, pointer: Pointer, height: u8, mode: ReadMode) -> io::Result<Arc<Page>> {
-        // The records of a value-log file are cached one by one, because their neighbours have other keys.
+        // Value-log leaves are not cached. Their records are cached individually instead, because
+        // the other records in a leaf belong to unrelated keys.
         let is_cached = height > 0 || self.metadata.kind.is_run();
         let key = CacheKey::Page { file: self.file.name(), offset: pointer.offset };
         if is_cached && let Some(Cached::Page(page)) = self.storage.cached(key) {
@@ -184,7 +227,8 @@ impl SsTable {
         }
         mode.allow_waiting()?;
         let page = Arc::new(self.read_page(pointer)?);
-        // A scan in the order of the keys comes back to the few inner pages of a value-log file for each record.
+        // Streaming reads normally do not fill the cache. The few inner pages of a value-log file
+        // are an exception, because a scan in key order needs them again for every record.
         if is_cached && (mode == ReadMode::Blocking || self.metadata.kind == TableKind::ValueLog) {
             self.storage.add_to_cache(key, Cached::Page(Arc::clone(&page)));
         }
@@ -198,16 +242,19 @@ impl SsTable {
         }
     }
 
-    /// Returns the pointer and the filter in an entry of an inner page.
+    /// Decodes an entry of an inner page into the pointer to the child page and the child's Bloom
+    /// filter, which may be empty.
     fn child<'a>(&self, entry: Entry<'a>) -> io::Result<(Pointer, &'a [u8])> {
         let mut rest = entry.value;
         let pointer =
-            Pointer::decode(&mut rest).ok_or_else(|| self.damage("a pointer is malformed"))?;
+            Pointer::decode(&mut rest).ok_or_else(|| self.damage("a page pointer is malformed"))?;
         Ok((pointer, rest))
     }
 
-    /// Returns the pointer to the leaf that has the first entry from a key on. Returns `None` if there is no such entry,
-    /// or if the filter of the leaf proves that it lacks the key with this hash.
+    /// Returns the pointer to the leaf that contains the first entry at or after `key`.
+    ///
+    /// Returns `None` if the inner pages show that there is no such entry, or if `hash` is given
+    /// and the leaf's Bloom filter rules it out.
     fn find_leaf(
         &self,
         key: Key<'_>,
@@ -216,9 +263,10 @@ impl SsTable {
     ) -> io::Result<Option<Pointer>> {
         let mut pointer = self.metadata.root;
         for height in (1..=self.metadata.height).rev() {
-            let page = match height == self.metadata.height {
-                true => self.root(mode)?,
-                false => self.page(pointer, height, mode)?,
+            let page = if height == self.metadata.height {
+                self.root(mode)?
+            } else {
+                self.page(pointer, height, mode)?
             };
             let at = page.find(key, 0);
             if at == page.len() {
@@ -233,8 +281,10 @@ impl SsTable {
         Ok(Some(pointer))
     }
 
-    /// Passes the first entry from a key on to `read`. With the `hash` of its bytes, an entry with other bytes may be
-    /// passed over.
+    /// Finds the first entry at or after `key` and returns the result of calling `read` on it.
+    ///
+    /// If only an exact match of `key.bytes` is of interest, pass its `hash`. The Bloom filter is
+    /// then consulted, and the result may be `None` if there is no exact match.
     pub(super) fn read_first<T>(
         &self,
         key: Key<'_>,
@@ -246,10 +296,13 @@ impl SsTable {
         let leaf =
             if self.metadata.height == 0 { self.root(mode)? } else { self.page(pointer, 0, mode)? };
         let at = leaf.find(key, 0);
-        Ok((at < leaf.len()).then(|| leaf.entry(at)).and_then(read))
+        if at == leaf.len() {
+            return Ok(None);
+        }
+        Ok(read(leaf.entry(at)))
     }
 
-    /// Lets the disk begin to read the leaf of a key.
+    /// Starts reading the leaf for `key` from disk in the background.
     pub(super) fn prefetch(&self, key: Key<'_>, mode: ReadMode) -> io::Result<()> {
         if let Some(leaf) = self.find_leaf(key, None, mode)? {
             self.file.prefetch(leaf.offset, leaf.stored_bytes.into());
@@ -257,19 +310,24 @@ impl SsTable {
         Ok(())
     }
 
-    /// Returns the sum of the weights of the entries before a key.
+    /// Returns the sum of the weights of all entries before `key`.
     pub(super) fn weight_before(&self, key: Key<'_>, mode: ReadMode) -> io::Result<i64> {
         let mut sum = 0;
-        self.add_weight_before(key, mode, &mut sum).map(|()| sum)
+        self.add_weight_before(key, mode, &mut sum)?;
+        Ok(sum)
     }
 
-    /// Like [`Self::weight_before`], but leaves out the pages that are not in memory.
+    /// Estimates [`Self::weight_before`] without disk I/O, by ignoring the pages that are not in
+    /// memory.
     pub(super) fn estimate_weight_before(&self, key: Key<'_>) -> i64 {
         let mut sum = 0;
+        // The descent fails at the first page that is not cached. The partial sum is the estimate.
         let _exact = self.add_weight_before(key, ReadMode::Fast, &mut sum);
         sum
     }
 
+    /// Descends from the root towards `key`, and at each level adds the weights to the left of the
+    /// path to `sum`.
     fn add_weight_before(&self, key: Key<'_>, mode: ReadMode, sum: &mut i64) -> io::Result<()> {
         let mut page = self.root(mode)?;
         for height in (0..=self.metadata.height).rev() {

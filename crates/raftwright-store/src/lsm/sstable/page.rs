@@ -1,16 +1,21 @@
-//! A page of an SSTable: `entries | offset of each entry u32 | number of entries u32`.
+//! The format of an SSTable page: sorted entries, followed by their offsets for binary search.
 //!
-//! An entry is `length of the key u32 | main revision u64 | sub revision u32 | weight i64 | key | value`.
-//! Numbers are little-endian.
+//! ```text
+//! page:    entries | offset of each entry u32 | number of entries u32
+//! entry:   key length u32 | main revision u64 | sub revision u32 | weight i64 | key | value
+//! ```
+//!
+//! All numbers are little-endian. A value has no length field, because it ends where the next entry
+//! starts.
 
 use bytes::{Buf, BufMut};
 
 use crate::lsm::Revision;
 
-/// Bytes of an entry before its key.
+/// Size in bytes of the fixed fields that precede an entry's key.
 const HEADER_BYTES: usize = 24;
 
-/// The key of an entry in an SSTable.
+/// The key of an SSTable entry. Keys sort by `bytes` first and then by `rev`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key<'a> {
     pub(crate) bytes: &'a [u8],
@@ -21,43 +26,53 @@ pub(crate) struct Key<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry<'a> {
     pub(crate) key: Key<'a>,
-    /// A number that the SSTable can sum for any range of keys without visiting them.
+    /// A number that the SSTable can sum over any key range without visiting the entries.
     pub(crate) weight: i64,
     pub(crate) value: &'a [u8],
 }
 
-/// Sorted entries. There is at least one, and all are within the bytes.
+/// A validated page: it has at least one entry, the entries are sorted, and all of them lie within
+/// `bytes`.
 #[derive(Debug)]
 pub(crate) struct Page {
     bytes: Vec<u8>,
-    /// Offset of the list of offsets.
+    /// Position in `bytes` at which the list of entry offsets starts.
     offsets: usize,
+    /// Number of entries.
     len: usize,
 }
 
-/// Collects the entries of a page.
+/// Collects the entries of a page that is being written.
 #[derive(Debug, Default)]
 pub(super) struct PageBuilder {
     bytes: Vec<u8>,
     offsets: Vec<u32>,
+    /// Sum of the weights of the entries so far.
     pub(super) weight: i64,
 }
 
 impl Page {
-    /// Returns `None` if the bytes are no page.
+    /// Validates `bytes` as a page. Returns `None` if they are malformed.
     pub(super) fn parse(bytes: Vec<u8>) -> Option<Self> {
         let len = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
         let offsets = bytes.len().checked_sub(len.checked_add(1)?.checked_mul(4)?)?;
         let page = Self { bytes, offsets, len };
-        let is_entry = |at| {
-            let entry = page.bytes[..offsets].get(page.offset(at)..page.offset(at + 1));
-            let header = entry.and_then(<[u8]>::split_first_chunk::<HEADER_BYTES>);
-            header.is_some_and(|(header, rest)| (&header[..]).get_u32_le() as usize <= rest.len())
-        };
-        let is_sorted = || (0..len).map(|at| page.entry(at).key).is_sorted_by(|a, b| a < b);
-        (len > 0 && (0..len).all(is_entry) && is_sorted()).then_some(page)
+
+        // Check the bounds of every entry first, because `entry` panics if they are wrong.
+        for at in 0..len {
+            let entry = page.bytes[..offsets].get(page.offset(at)..page.offset(at + 1))?;
+            let (header, rest) = entry.split_first_chunk::<HEADER_BYTES>()?;
+            let key_bytes = (&header[..]).get_u32_le() as usize;
+            if key_bytes > rest.len() {
+                return None;
+            }
+        }
+
+        let is_sorted = (0..len).map(|at| page.entry(at).key).is_sorted_by(|a, b| a < b);
+        (len > 0 && is_sorted).then_some(page)
     }
 
+    /// Returns the memory that the page occupies, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.capacity() as u64
     }
@@ -66,7 +81,8 @@ impl Page {
         self.len
     }
 
-    /// Returns the offset of an entry, or the end of the last one.
+    /// Returns the offset of the entry at position `at`. For `at == len`, returns the end of the
+    /// last entry.
     fn offset(&self, at: usize) -> usize {
         if at == self.len {
             return self.offsets;
@@ -78,8 +94,8 @@ impl Page {
         parse_entry(&self.bytes[self.offset(at)..self.offset(at + 1)])
     }
 
-    /// Returns the position of the first entry from `from` on whose key is not below this one; the number of entries if
-    /// there is none.
+    /// Returns the position of the first entry whose key is at or after `key`, searching from
+    /// position `from`. Returns the number of entries if there is no such entry.
     pub(super) fn find(&self, key: Key<'_>, from: usize) -> usize {
         let (mut low, mut high) = (from, self.len);
         while low < high {
@@ -93,7 +109,7 @@ impl Page {
         low
     }
 
-    /// Returns the sum of the weights before a position.
+    /// Returns the sum of the weights of the entries before position `end`.
     pub(super) fn weight_before(&self, end: usize) -> i64 {
         (0..end).map(|at| self.entry(at).weight).fold(0, i64::wrapping_add)
     }
@@ -131,7 +147,8 @@ impl PageBuilder {
         Some(parse_entry(&self.bytes[*self.offsets.last()? as usize..]).key)
     }
 
-    /// Ends the page, and returns its bytes. Only [`Self::last_key`] and [`Self::clear`] may follow.
+    /// Appends the offsets and the entry count, and returns the encoded page. Call [`Self::clear`]
+    /// before pushing again. Until then, [`Self::last_key`] still works.
     pub(super) fn finish(&mut self) -> &[u8] {
         for offset in &self.offsets {
             self.bytes.put_u32_le(*offset);

@@ -1,4 +1,8 @@
-//! Writes an SSTable from sorted entries, with one page of each level in memory.
+//! Writes an SSTable from entries that arrive in sorted order.
+//!
+//! The writer builds the B-tree bottom-up and keeps only one open page per level in memory. When a
+//! page is full, it is appended to the file, and a pointer to it is added to the open page one
+//! level up.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +15,7 @@ use super::page::PageBuilder;
 use super::{Entry, KeyHash, Pointer, SsTable, TableKind, TableMetadata};
 use crate::lsm::{Revision, Storage};
 
-/// Writes an SSTable. Its file is created with the first page.
+/// Writes one SSTable. The file is not created until the first page is written.
 #[derive(Debug)]
 pub(crate) struct SsTableWriter {
     dir: StateFiles,
@@ -19,11 +23,11 @@ pub(crate) struct SsTableWriter {
     storage: Arc<Storage>,
     file: Option<StateFileWriter>,
     metadata: TableMetadata,
-    /// The open page of each level, the leaf first.
+    /// The open page of each level. The leaf is at index 0.
     levels: Vec<PageBuilder>,
-    /// Hashes of the keys in the open leaf of a sorted run.
+    /// Hashes of the keys in the open leaf, for its Bloom filter. Only used for sorted runs.
     hashes: Vec<KeyHash>,
-    /// Buffer for a compressed page, and for the value of an inner entry.
+    /// Scratch buffer for a compressed page or for the value of an inner entry.
     buffer: Vec<u8>,
 }
 
@@ -60,7 +64,7 @@ impl SsTableWriter {
         self.metadata.value_bytes
     }
 
-    /// Adds an entry, whose key must be above all others.
+    /// Adds an entry. Its key must be greater than all keys added before.
     pub(crate) fn push(&mut self, entry: Entry<'_>) -> io::Result<()> {
         if self.is_full(0) {
             self.close_page(0)?;
@@ -78,7 +82,8 @@ impl SsTableWriter {
         Ok(())
     }
 
-    /// Makes the SSTable durable, and opens it. Returns `None` if it has no entries.
+    /// Writes the remaining pages, makes the file durable, and opens it for reading. Returns `None`
+    /// if no entry was added.
     pub(in crate::lsm) fn finish(mut self) -> io::Result<Option<Arc<SsTable>>> {
         if self.metadata.entries == 0 {
             return Ok(None);
@@ -90,17 +95,20 @@ impl SsTableWriter {
         }
         let root = self.write_page(height)?;
         let metadata = TableMetadata { height: height as u8, root, ..self.metadata };
-        let file = self.file.map(StateFileWriter::finish).transpose()?;
-        file.map(|file| SsTable::open(file, metadata, &self.storage)).transpose()
+        let Some(file) = self.file else { return Ok(None) };
+        SsTable::open(file.finish()?, metadata, &self.storage).map(Some)
     }
 
-    /// An inner page takes at least two entries, so that the tree ends in one root however long the keys are.
+    /// Returns `true` if the open page at `height` must be closed before it gets another entry.
+    ///
+    /// An inner page always takes at least two entries. Otherwise, with very long keys, the levels
+    /// would never converge to a single root.
     fn is_full(&self, height: usize) -> bool {
         let page = &self.levels[height];
         page.bytes() >= self.storage.options.page_bytes && (height == 0 || page.len() >= 2)
     }
 
-    /// Writes the open page of a level, and adds its pointer to the level above.
+    /// Writes the open page at `height` and adds a pointer to it to the level above.
     fn close_page(&mut self, height: usize) -> io::Result<()> {
         if height + 1 == self.levels.len() {
             self.levels.push(PageBuilder::default());
@@ -118,14 +126,13 @@ impl SsTableWriter {
 
         let (lower, upper) = self.levels.split_at_mut(height + 1);
         let page = &mut lower[height];
-        let key = page
-            .last_key()
-            .expect("a page is closed only before its next entry, or as the last one");
+        let key = page.last_key().expect("an empty page is never closed");
         upper[0].push(Entry { key, weight: page.weight, value: &self.buffer });
         page.clear();
         Ok(())
     }
 
+    /// Appends the open page at `height` to the file, compressed if that pays off.
     fn write_page(&mut self, height: usize) -> io::Result<Pointer> {
         let compresses = self.metadata.kind.is_run() || self.storage.options.compresses;
         let page = self.levels[height].finish();
@@ -134,7 +141,7 @@ impl SsTableWriter {
             self.buffer.resize(lz4_flex::block::get_maximum_output_size(page.len()), 0);
             let bytes =
                 lz4_flex::block::compress_into(page, &mut self.buffer).map_err(io::Error::other)?;
-            // A small gain is not worth the time of each read.
+            // Saving an eighth or less is not worth decompressing the page on every read.
             if bytes < page.len() - page.len() / 8 {
                 stored = &self.buffer[..bytes];
             }
