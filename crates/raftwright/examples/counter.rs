@@ -1,4 +1,5 @@
-//! A replicated counter on three members on this machine. Run these commands in three terminals:
+//! A counter that is replicated across three members on one machine. Each member adds one to the
+//! counter when it starts. Run these commands in three terminals:
 //!
 //! ```console
 //! $ cargo run -p raftwright --example counter -- :9990
@@ -51,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .start(Counter::default)?;
     // The other members have a minute to start.
     let count = node.with_timeout(Duration::from_secs(60)).write(1).wait()?;
-    println!("this start has raised the counter to {count}");
+    println!("this member incremented the counter to {count}");
     let count = node.read(Consistency::Linearizable, |counter| counter.0).wait()?;
     println!("the counter is {count} now");
     Ok(block_on(node.ended())?)

@@ -1,9 +1,9 @@
-//! A replicated queue of jobs, with typed commands, and clients in other processes.
+//! A replicated job queue. It shows typed commands, and clients that run in separate processes.
 //!
-//! Start three members with `queue serve :9990`, `:9991` and `:9992`. Then run `queue push JOB`, `queue pop` and
-//! `queue length`.
+//! Start three members with `queue serve :9990`, `queue serve :9991` and `queue serve :9992`. Then
+//! run `queue push JOB`, `queue pop` or `queue length`.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example prints its results")]
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -64,7 +64,7 @@ impl Queries for Queue {
     type Query = ();
     type Answer = u64;
 
-    /// Answers the reads of clients in other processes. There is only one question: the length.
+    /// Handles reads from remote clients. The only query is the length of the queue.
     fn query(&self, (): &()) -> u64 {
         self.0.len() as u64
     }
@@ -73,10 +73,13 @@ impl Queries for Queue {
 fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
     let members = ":9990,:9991,:9992".parse::<AddressList>()?;
     if let ["serve", me] = words {
-        let node = raftwright::node(format!("target/queue-{}", me.trim_start_matches(':')));
-        let node = node.listen(me.parse()?).cluster(members).start(Queue::default)?;
+        let node = raftwright::node(format!("target/queue-{}", me.trim_start_matches(':')))
+            .listen(me.parse()?)
+            .cluster(members)
+            .start(Queue::default)?;
         return Ok(block_on(node.ended())?);
     }
+
     let client = TypedClient::<Queue>::new(members, ClientOptions::default())?;
     let command = match words {
         ["push", job] => Command::Push((*job).into()),
@@ -85,17 +88,21 @@ fn run(words: &[&str]) -> Result<(), Box<dyn Error>> {
             println!("{}", client.query(Consistency::Linearizable, ()).wait()?);
             return Ok(());
         }
-        _ => return Err("use: serve ADDRESS, push JOB, pop or length".into()),
+        _ => return Err("usage: queue serve ADDRESS | push JOB | pop | length".into()),
     };
     println!("{:?}", client.write(command).wait()?);
-    // Otherwise the cluster would keep the response, in case the client asks again.
+    // Close the session. Otherwise, the cluster would keep the response in case the client retries.
     Ok(client.end_session().wait()?)
 }
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let result = run(&words.iter().map(String::as_str).collect::<Vec<_>>());
-    result
-        .inspect_err(|error| eprintln!("error: {error}"))
-        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let words: Vec<&str> = args.iter().map(String::as_str).collect();
+    match run(&words) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
 }

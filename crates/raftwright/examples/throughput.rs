@@ -1,6 +1,8 @@
-//! Measures the writes of three durable members in one process, over TCP. `bench/library` runs it
-//! in turn with the same program for hashicorp/raft.
-#![allow(clippy::print_stdout, reason = "the figures are the output")]
+//! Measures the write throughput and latency of a three-member cluster. The members run in one
+//! process, communicate over TCP, and store their logs durably.
+//!
+//! `bench/library` alternates between this benchmark and an equivalent one for hashicorp/raft.
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -13,7 +15,7 @@ use raftwright::{
 const COMMAND_BYTES: usize = 256;
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// The bytes of all commands.
+/// A state machine that counts the total size of all commands, in bytes.
 #[derive(Default)]
 struct Total(u64);
 
@@ -56,29 +58,29 @@ async fn main() -> Result<(), Box<dyn Error>> {
         members.push(member);
     }
     let leader = find_leader(&members).await?;
-    let early = write(leader, callers, WARM_UP).await?;
+    let warm_up = write(leader, callers, WARM_UP).await?;
     let begun = Instant::now();
     let mut latencies = write(leader, callers, duration).await?;
     let rate = latencies.len() as f64 / begun.elapsed().as_secs_f64();
     latencies.sort_unstable();
     let p99 = latencies[latencies.len() * 99 / 100].as_micros();
-    let writes = early.len() + latencies.len();
+    let writes = warm_up.len() + latencies.len();
     println!("{{\"writes\": {writes}, \"per_second\": {rate}, \"p99_us\": {p99}}}");
     Ok(())
 }
 
 async fn find_leader(members: &[Node<Total>]) -> Result<&Node<Total>, Box<dyn Error>> {
     for member in members {
-        // A write waits for the election.
+        // The write completes only after a leader has been elected.
         member.write(Bytes::new()).await?;
         if matches!(member.leadership().next().await, Some(Leadership::Leader { .. })) {
             return Ok(member);
         }
     }
-    Err("no member leads".into())
+    Err("no member is the leader".into())
 }
 
-/// Returns the latency of each write.
+/// Runs `callers` concurrent writers for `duration`, and returns the latency of every write.
 async fn write(
     leader: &Node<Total>,
     callers: usize,
@@ -93,6 +95,7 @@ async fn write(
     Ok(latencies)
 }
 
+/// Sends one write after another until `end`, and returns their latencies.
 async fn call(leader: Node<Total>, end: Instant) -> Result<Vec<Duration>, ClientError> {
     let mut latencies = Vec::new();
     while Instant::now() < end {

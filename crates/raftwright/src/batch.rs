@@ -1,8 +1,13 @@
-//! The way of an operation from its caller to the event loop, and of its result back.
+//! Carries operations from their callers to the node's event loop, and carries the results back.
 //!
-//! Each message between a caller and the event loop may wake a thread. So a thread with many
-//! callers sends their operations in batches, and gets their results in batches. Consecutive equal
-//! read barriers of one client are merged into one.
+//! Every message between a caller and the event loop may have to wake a thread. To amortize that
+//! cost, a thread that runs many tasks can submit their operations in batches and receive the
+//! results in batches (see `Frontend::batched`).
+//!
+//! Batching also merges read barriers. A read barrier is a read request without a query, which
+//! completes when the local state is recent enough to be read. For example, if the tasks of one
+//! client submit `read, read, read, write, read`, the event loop receives one batch of three
+//! operations, in which the first three reads share a single barrier.
 
 use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,20 +23,20 @@ use crate::threads::lock;
 /// Maximum number of operations in one batch.
 const BATCH_MAX: usize = 4096;
 
-/// Maximum number of reads that join another one.
+/// Maximum number of additional reads that can share the barrier of another read.
 const SHARERS_MAX: usize = 31;
 
 type Outcome = Result<Success, ClientError>;
 
-/// An operation of a client, and the channel for its result.
+/// A client operation and the channel for its result.
 #[derive(Debug)]
 pub(crate) struct Submission {
-    /// A client with a socket uses only its number and what is to be done.
+    /// The operation. The driver of a remote client uses only its `id` and `op` fields.
     pub(crate) operation: Operation,
     pub(crate) done: oneshot::Sender<Outcome>,
 }
 
-/// A result, with its caller and those who share it.
+/// A result on its way to the caller, and to any other callers that share the operation.
 #[derive(Debug)]
 struct Delivery {
     done: oneshot::Sender<Outcome>,
@@ -39,42 +44,43 @@ struct Delivery {
     result: Outcome,
 }
 
-/// A change of the operations of a thread.
+/// One element of a batch: a new operation, or the cancellation of an earlier one.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all calls are submissions")]
 pub(crate) enum Call {
-    /// An operation, and the other callers who get its result.
+    /// A new operation, and the result channels of any other callers that share it.
     Submit(Submission, Vec<oneshot::Sender<Outcome>>),
-    /// The caller has gone.
+    /// The caller dropped its `Pending`, so the operation should be canceled.
     Cancel(OpId),
 }
 
-/// Results that wait for one thread.
+/// The results that one batching thread has not collected yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     results: Mutex<Vec<Delivery>>,
     filled: Notify,
 }
 
-/// Receiver of the result of an operation.
+/// Where to deliver the result of an operation.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) done: oneshot::Sender<Outcome>,
-    /// Callers of the same thread who share the operation.
+    /// Other callers on the same thread that share the operation.
     pub(crate) sharers: Vec<oneshot::Sender<Outcome>>,
-    /// Inbox of the caller's thread, if it has one.
+    /// The inbox of the caller's thread, if that thread uses batching.
     pub(crate) inbox: Option<Arc<Inbox>>,
 }
 
-/// Returns a number that no other operation of this process has.
+/// Returns a new operation ID that is unique within this process.
 pub(crate) fn next_id() -> OpId {
     static LAST: AtomicU64 = AtomicU64::new(0);
     OpId(LAST.fetch_add(1, Ordering::Relaxed) + 1)
 }
 
-/// Gives results to their callers. Wakes each thread with an inbox once, after the last result.
+/// Delivers results to their callers. Each batching thread is woken only once, after all results
+/// are in its inbox.
 pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
-    let mut filled = Vec::new();
+    let mut to_wake = Vec::new();
     for (Caller { done, sharers, inbox }, result) in results {
         let Some(inbox) = inbox else {
             // The caller may have stopped waiting.
@@ -85,18 +91,22 @@ pub(crate) fn deliver(results: impl Iterator<Item = (Caller, Outcome)>) {
         let was_empty = results.is_empty();
         results.push(Delivery { done, sharers, result });
         drop(results);
-        // The first result in an inbox wakes its thread for all.
+        // If the inbox was not empty, a wake-up for its thread is already pending.
         if was_empty {
-            filled.push(inbox);
+            to_wake.push(inbox);
         }
     }
-    for inbox in filled {
+    for inbox in to_wake {
         inbox.filled.notify_one();
     }
 }
 
-/// Passes the calls of this thread to `send` in batches, and the results to their callers. A runtime with one thread
-/// runs this after all tasks that were ready before. It ends with the last handle that can make a call.
+/// Collects this thread's calls and passes them to `send` in batches, and distributes the results
+/// to their callers.
+///
+/// A single-threaded runtime polls this task after all tasks that were ready before it, so their
+/// calls end up in one batch. The function returns when the last handle that can make a call is
+/// dropped.
 pub(crate) async fn forward_batches(
     mut calls: mpsc::UnboundedReceiver<Call>,
     send: impl Fn(Vec<Call>, Arc<Inbox>),
@@ -124,8 +134,10 @@ pub(crate) async fn forward_batches(
     }
 }
 
-/// Joins equal barriers that follow each other. All were asked for before the batch is sent, so the read index that
-/// the first gets is new enough for each.
+/// Merges consecutive identical read barriers into one operation.
+///
+/// This preserves linearizability because all of the reads began before the batch is sent. The read
+/// index that the first barrier obtains is therefore recent enough for every one of them.
 fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
     let mut batch = Vec::new();
     for call in calls {
@@ -134,8 +146,8 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
                 if sharers.len() < SHARERS_MAX && may_share(&first.operation, &next.operation) =>
             {
                 if sharers.is_empty() {
-                    // Use a new id, so that a cancellation by the first caller does not affect the
-                    // others.
+                    // Use a new ID, so that the first caller cannot cancel the barrier for the
+                    // other callers.
                     first.operation.id = next_id();
                 }
                 first.operation.sharers += 1;
@@ -147,10 +159,13 @@ fn share_barriers(calls: impl Iterator<Item = Call>) -> Vec<Call> {
     batch
 }
 
+/// Returns `true` if both operations are the same read, from the same client and user, with the
+/// same timeout. Relayed reads and reads that wait for a change are never merged.
 fn may_share(first: &Operation, next: &Operation) -> bool {
-    let sharing_key = |of: &Operation| (of.client, of.user, of.timeout);
+    let sharing_key = |operation: &Operation| (operation.client, operation.user, operation.timeout);
     matches!(first.op, Op::Send(Request::Read { wait: None, .. }))
-        && first.relayed_for.or(next.relayed_for).is_none()
+        && first.relayed_for.is_none()
+        && next.relayed_for.is_none()
         && sharing_key(first) == sharing_key(next)
         && first.op == next.op
 }

@@ -1,4 +1,6 @@
-//! Starting a node.
+//! [`Builder`], which configures a node, validates the configuration and starts the node.
+//!
+//! This file also maps the errors that can occur at startup to a [`FailureClass`].
 
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
@@ -46,7 +48,11 @@ use crate::{Failure, FailureClass, JoinToken, Node};
 /// Default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Settings of a node that is not started yet. See [`node`].
+/// The configuration of a node that has not been started yet. Create one with [`node`].
+///
+/// At a minimum, set the node's address with [`Self::listen`], and then call [`Self::start`]. To
+/// bootstrap a new cluster, also call [`Self::cluster`]. To join an existing one, use
+/// [`Self::join`] or [`Admin::add_member`](crate::Admin::add_member).
 pub struct Builder {
     pub(crate) dir: PathBuf,
     listen: Option<Address>,
@@ -62,7 +68,7 @@ pub struct Builder {
     member_data: MemberData,
     lines: Lines,
     pub(crate) budget: Option<Arc<Budget>>,
-    /// Returns `true` if a start should give up waiting.
+    /// Returns `true` if startup should stop waiting for the server that issued the join token.
     pub(crate) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(crate) commands_version: u32,
     pub(crate) revisions: Revisions,
@@ -76,8 +82,10 @@ impl std::fmt::Debug for Builder {
     }
 }
 
-/// Returns a builder for a node with this data directory. Any writable directory will do: the node keeps its files
-/// in `member/` there, and leaves all others alone.
+/// Returns a builder for a node that stores its data in `dir`.
+///
+/// Any writable directory works. The node keeps its files in the subdirectory `member/`, and does
+/// not touch anything else.
 pub fn node(dir: impl Into<PathBuf>) -> Builder {
     Builder {
         dir: dir.into(),
@@ -103,139 +111,169 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
 }
 
 impl Builder {
-    /// Sets the address that other members dial. The node listens there, unless [`Self::bind`] is
-    /// used.
+    /// Sets the address that other members use to connect to this node. This setting is required.
+    ///
+    /// The node also listens on this address, unless you call [`Self::bind`].
     #[must_use]
     pub fn listen(mut self, address: Address) -> Self {
         self.listen = Some(address);
         self
     }
 
-    /// Sets the address to listen at, if other members dial another one: behind NAT, in a
-    /// container.
+    /// Sets the local address to listen on, if it differs from the address that other members
+    /// connect to. Use this behind NAT or in a container.
     #[must_use]
     pub fn bind(mut self, address: Address) -> Self {
         self.bind = Some(address);
         self
     }
 
-    /// Sets the initial members of a new cluster, including this node. Without initial members, the
-    /// node waits to be added to a cluster. Ignored once the directory has state.
+    /// Sets the initial members of a new cluster, including this node.
     ///
-    /// If this node is the only initial member and other machines can reach it, it creates the
-    /// cluster only after [`Admin::init`](crate::Admin::init). Otherwise it would create a second one after the loss of
-    /// its directory.
+    /// If no initial members are set, the node waits to be added to an existing cluster. The
+    /// setting is ignored once the data directory contains state.
+    ///
+    /// If this node is the only initial member and is reachable from other machines, it does not
+    /// create the cluster until you call [`Admin::init`](crate::Admin::init). Without this
+    /// safeguard, a node that lost its data directory would bootstrap a second cluster.
     #[must_use]
     pub fn cluster(mut self, initial_members: impl IntoIterator<Item = Address>) -> Self {
         self.cluster = initial_members.into_iter().collect();
         self
     }
 
-    /// Says if the cluster of [`Self::cluster`] is new or exists. Only [`ClusterState::New`] lets a single node that
-    /// other machines can reach create one without [`Admin::init`](crate::Admin::init).
+    /// States whether the cluster given in [`Self::cluster`] is new or already exists.
+    ///
+    /// With [`ClusterState::New`], a single initial member that is reachable from other machines
+    /// creates the cluster without waiting for [`Admin::init`](crate::Admin::init). With
+    /// [`ClusterState::Existing`], the node never creates a cluster.
     #[must_use]
     pub const fn cluster_state(mut self, state: Option<ClusterState>) -> Self {
         self.cluster_state = state;
         self
     }
 
-    /// Sets how this node recognises the other members. All of them need the same way.
+    /// Sets how this node authenticates the other members. All members must use the same method.
     #[must_use]
     pub fn peers(mut self, peers: PeerTrust) -> Self {
         self.security.peers = peers;
         self
     }
 
-    /// Sets the election timeout T, one second by default and at least 50 ms. Heartbeats are sent every
-    /// T / 10. All members should use the same value.
+    /// Sets the election timeout. The default is 1 s, and the minimum is 50 ms.
+    ///
+    /// The heartbeat interval is a tenth of the election timeout. All members should use the same
+    /// value.
     #[must_use]
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = timeout;
         self
     }
 
-    /// Sets when snapshots are taken, how much of the log below them is kept, and how fast they are
-    /// sent.
+    /// Sets when snapshots are taken, how much of the log before a snapshot is kept, and how fast
+    /// snapshots are sent to other members.
     #[must_use]
     pub const fn snapshots(mut self, limits: SnapshotLimits) -> Self {
         self.snapshots = limits;
         self
     }
 
-    /// Lets this node call [`Admin::verify`](crate::Admin::verify) at this interval while it leads. By default,
-    /// and with zero, it never does. Equal states must have an equal [`Snapshot::hash`](crate::Snapshot::hash).
+    /// Makes this node run [`Admin::verify`](crate::Admin::verify) at the given interval while it
+    /// is the leader. The default is zero, which disables periodic verification.
+    ///
+    /// Verification requires that equal states produce the same
+    /// [`Snapshot::hash`](crate::Snapshot::hash).
     #[must_use]
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.verify_interval = interval;
         self
     }
 
-    /// Sets the secret that all nodes and clients of the cluster share. A node that other machines
-    /// can reach needs one.
+    /// Sets the cluster secret, which all nodes and clients of the cluster share. A node that is
+    /// reachable from other machines needs a secret.
     #[must_use]
     pub fn secret(mut self, secret: Secret) -> Self {
         self.security.secret = secret;
         self
     }
 
-    /// Names the file with the [secret](Self::secret), which must be outside of the data directory. If it is missing,
-    /// a new node creates it: with [`Self::join`], or as the only initial member. Only this user can read it then.
+    /// Reads the [cluster secret](Self::secret) from a file, which must be outside the data
+    /// directory.
     ///
-    /// The node reads the file again within a second when it changes. If a secret is no longer in it, all clients
-    /// have to connect again.
+    /// If the file does not exist, a new node creates it when it joins with [`Self::join`] or is
+    /// the only initial member. The created file is readable only by the user that runs the
+    /// process.
     ///
-    /// To change the secret without an interruption, change the files of all members three times: to the old and
-    /// the new one, to the new and the old one, and to the new one alone.
+    /// When the file changes, the node reloads it within a second. If a secret was removed from the
+    /// file, all clients have to reconnect.
+    ///
+    /// To rotate the secret without downtime, complete each of these steps on all members before
+    /// you begin the next:
+    ///
+    /// 1. Write the old secret followed by the new secret.
+    /// 2. Write the new secret followed by the old secret.
+    /// 3. Write only the new secret.
     #[must_use]
     pub fn secret_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.security.secret_file = Some(file.into());
         self
     }
 
-    /// Joins the cluster of the member that [created this join token](Node::create_join_token). The start gets the
-    /// secret, and stores it in the [`Self::secret_file`]; for that it waits until that member answers. Then the node
-    /// asks to be added, until it is a member. It never creates a cluster.
+    /// Joins an existing cluster with a token from [`Node::create_join_token`].
     ///
-    /// The join token may stay: a start with data ignores it, and logs that. A node that was removed does not add itself again. One that has lost
-    /// its data waits for [`Admin::replace_member`](crate::Admin::replace_member).
+    /// At startup, the node exchanges the token for the cluster secret and stores the secret in
+    /// [`Self::secret_file`]. [`Self::start`] blocks until the member that issued the token
+    /// responds. The running node then asks to be added to the cluster, and retries until it is a
+    /// member. A node with a join token never creates a cluster.
+    ///
+    /// You can leave the token in the configuration. If the data directory already contains a
+    /// member's data, the node ignores the token and logs a message. A node that was removed from
+    /// the cluster does not add itself again, and a member that has lost its data waits for
+    /// [`Admin::replace_member`](crate::Admin::replace_member).
     #[must_use]
     pub fn join(mut self, token: JoinToken) -> Self {
         self.join = Some(Join { token, as_learner: false });
         self
     }
 
-    /// Like [`Self::join`], but the node gets no vote before [`Admin::promote`](crate::Admin::promote).
+    /// Like [`Self::join`], but joins as a learner. The node cannot vote until you call
+    /// [`Admin::promote`](crate::Admin::promote).
     #[must_use]
     pub fn join_as_learner(mut self, token: JoinToken) -> Self {
         self.join = Some(Join { token, as_learner: true });
         self
     }
 
-    /// Sets which other users of this machine may connect over loopback. Root and the user of this
-    /// process may too, except with `none`.
+    /// Sets which other operating system users on this machine may connect over loopback. Root and
+    /// the user that runs this process may also connect, unless the setting is `none`.
     #[must_use]
     pub fn local_users(mut self, users: LocalUsers) -> Self {
         self.security.local_users = users;
         self
     }
 
-    /// Lets clients log in with certificates of an organisation.
+    /// Lets clients authenticate with certificates issued by your organization.
     #[must_use]
     pub fn certificates(mut self, certificates: Arc<ServerCertificates>) -> Self {
         self.security.certificates = Some(certificates);
         self
     }
 
-    /// Lets everybody who can reach the node use it, without encryption and without a secret.
+    /// Turns off encryption and authentication. Anyone who can reach the node can then read and
+    /// change all data.
     #[must_use]
     pub const fn insecure(mut self, insecure: bool) -> Self {
         self.security.insecure = insecure;
         self
     }
 
-    /// Treats this node like a member at a new address, even if its directory has this address: it joins the others
-    /// only after one of them has dialled it. The only voter of a cluster serves at once, at any address. This is for
-    /// etcd's command line, which need not say at which address the other members dial the server.
+    /// Treats this node as a member that has moved to a new address, even if its data directory
+    /// records the same address.
+    ///
+    /// Such a node takes part in the cluster only after another member has connected to it. The
+    /// only voter of a cluster is exempt, and serves immediately at any address. This option exists
+    /// for etcd's command line, which does not have to state the address at which the other members
+    /// reach the server.
     #[doc(hidden)]
     #[must_use]
     pub const fn unconfirmed_address(mut self, is_unconfirmed: bool) -> Self {
@@ -243,52 +281,65 @@ impl Builder {
         self
     }
 
-    /// Sets the version of this program's commands, zero by default. Increase it with each release whose
-    /// commands an older release does not understand, and send those only once
-    /// [`Node::commands_version`] has reached it. A release with a higher version must not go back to an
-    /// older version of this library.
+    /// Sets the version of the application's command set, for rolling upgrades. The default is
+    /// zero.
+    ///
+    /// Increase the version in every release that adds commands which older releases do not
+    /// understand. Send the new commands only after [`Node::commands_version`] has reached the new
+    /// version. A release that increases the version must not also downgrade this library.
     #[must_use]
     pub const fn commands_version(mut self, version: u32) -> Self {
         self.commands_version = version;
         self
     }
 
-    /// Publishes a text under a name, such as the address at which this program serves HTTP. All names and values
-    /// together may have 2,048 bytes. Every client can read them.
+    /// Publishes a name-value pair about this member, such as the address at which the application
+    /// serves HTTP.
     ///
-    /// Each other member learns them when it connects with this one, and keeps them until it ends. They are in
-    /// [`Node::membership`] and in the members of [`Admin::status`](crate::Admin::status). If one of the names is
-    /// `name`, the leader also writes this member's data into the log, so that it is known while the member is down.
+    /// All names and values together are limited to 2,048 bytes. Every client can read them,
+    /// through [`Node::membership`] or the member list in [`Admin::status`](crate::Admin::status).
+    ///
+    /// Another member receives the data when it connects with this node, and keeps the data in
+    /// memory until that member stops. If one of the names is `name`, the leader also writes this
+    /// member's data to the log, so that the data stays available while the member is down.
     #[must_use]
     pub fn member_data(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.member_data.insert(name.into(), value.into());
         self
     }
 
-    /// Sets this member's priority for leadership, zero by default. A leader hands over to the voter with the highest
-    /// priority above its own, once that has kept up for five election timeouts. Elections ignore priorities, so they
-    /// never delay a failover. The priority is [member data](Self::member_data).
+    /// Sets this member's leadership priority. The default is zero.
+    ///
+    /// If any voters have a higher priority than the leader, the leader transfers leadership to the
+    /// voter with the highest priority, after that voter has kept up with the log for five election
+    /// timeouts. Elections ignore priorities, so priorities never delay a failover. The priority is
+    /// published as [member data](Self::member_data).
     #[must_use]
     pub fn leader_priority(self, priority: u32) -> Self {
         self.member_data(LEADER_PRIORITY, priority.to_string())
     }
 
-    /// Sets the function that receives the output lines of the state machine.
+    /// Sets the callback that receives the lines that the state machine writes to its
+    /// [`Output`](crate::state_machine::Output). By default, the lines are discarded.
     #[must_use]
     pub fn lines(mut self, lines: Lines) -> Self {
         self.lines = lines;
         self
     }
 
-    /// Opens the data directory, listens, and starts the node. If the host name to listen at does
-    /// not resolve yet, the node waits for it. The node's events go to the `tracing` subscriber of
-    /// this thread.
+    /// Opens the data directory, listens on the node's address, and starts the node.
     ///
-    /// `create` returns an empty state machine. The node calls it again for each snapshot that it
-    /// takes or restores, while another one is in use. So the machines must not share their state.
+    /// `create` must return an empty state machine. The node calls it again for every snapshot that
+    /// it takes or restores, while the previous instance is still in use. The instances must
+    /// therefore not share state.
+    ///
+    /// If the host name of the listen address does not resolve yet, the node waits until it does.
+    /// The node logs to the `tracing` subscriber of the calling thread.
     ///
     /// # Errors
-    /// Nothing was changed, except that a new directory and the file of the secret may have been created.
+    /// Fails if the configuration is invalid, or if the secret, the data directory or the address
+    /// cannot be used. [`Failure::class`] identifies the cause. Nothing was changed, except that a
+    /// new data directory and the secret file may have been created.
     pub fn start<M: StateMachine>(
         self,
         create: impl Fn() -> M + Send + Sync + 'static,
@@ -296,12 +347,16 @@ impl Builder {
         self.start_hosted(Hosted::new(create))
     }
 
-    /// Like [`Self::start`], for a state machine that keeps its state in a database. That must be outside of
-    /// `member/` in the data directory, and belongs to it: keep or remove both. The machine is dropped when the node ends.
+    /// Like [`Self::start`], for a state machine that keeps its state in a database.
+    ///
+    /// The database must be stored outside the `member/` subdirectory of the data directory. The
+    /// database and `member/` belong together, so always keep both or delete both. `machine` is
+    /// dropped when the node stops.
     ///
     /// # Errors
-    /// The same as for [`Self::start`]. [`FailureClass::OtherDatabase`] if the directory is new and the database is
-    /// not. If the database does not fit the log, [`Node::ended`] returns that class.
+    /// Returns the same errors as [`Self::start`], and [`FailureClass::OtherDatabase`] if the data
+    /// directory is new but the database is not. If the database is inconsistent with the log, the
+    /// node starts and then stops, and [`Node::ended`] returns a failure of that class.
     pub fn start_on_disk<M: DiskStateMachine>(self, machine: M) -> Result<Node<M>, Failure> {
         self.start_hosted(Hosted::on_disk(machine))
     }
@@ -309,7 +364,8 @@ impl Builder {
     fn start_hosted<M: StateMachine>(self, machine: Hosted<M>) -> Result<Node<M>, Failure> {
         check_state_machine_name(M::NAME)?;
         let address = self.checked_address()?;
-        // This comes before the secret, which may create a file or use up a join token.
+        // Check the format first, because obtaining the secret may create a file or use up a join
+        // token.
         layout::refuse_older_format(&self.dir)?;
         self.obtain_secret(&address)?;
         let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
@@ -332,7 +388,8 @@ impl Builder {
         let events = context.outside_sender.clone();
         let checks = Checks::new(context.handshakes.runtime().clone());
 
-        // The program gets its handle before the state is loaded, and must not read an empty one.
+        // The application receives its handle before the state is loaded. Hide the state until
+        // then, so that a read cannot observe an empty state machine.
         if matches!(dir.identity(), NodeState::Member(_)) {
             machine.hide_until_loaded();
         }
@@ -340,7 +397,7 @@ impl Builder {
         let database = (machine.persistence() == Persistence::Database).then(|| state.clone());
 
         let jobs = Arc::clone(&context.jobs);
-        // As in `runs::create_member`.
+        // This must match the heartbeat interval in `runs::create_member`.
         let heartbeat = self.election_timeout / 10;
         let run = runs::run(context, dir, Box::new(machine), self.lines, limits, listen_address);
         let end = node_threads::start(jobs, heartbeat, close_after(run, database))
@@ -364,13 +421,13 @@ impl Builder {
         Ok(node)
     }
 
-    /// Takes the data directory for this node, and returns it with its private key.
+    /// Locks and opens the data directory, and returns it together with the node's private key.
     fn lock_data_dir(
         &self,
         address: &Address,
         state_machine: &'static str,
     ) -> Result<(DataDir, TlsKey), Failure> {
-        // A node of this process that is stopping still holds the lock.
+        // A node in this process that is still shutting down holds the lock until it has stopped.
         stopping::wait_for(&self.dir);
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         layout::settle(&self.dir)?;
@@ -380,8 +437,9 @@ impl Builder {
             .map_err(|error| Failure::of_directory("use", &self.dir, error))?;
         let (dir, key) = open_data_dir(Arc::new(disk), holder, state_machine)?;
         if files != self.dir {
+            // The guard file stops etcd from creating an empty store here after a rollback to etcd.
             match layout::write_guard(&**dir.disk()) {
-                // A member must start on a full disk, too. The next start tries again.
+                // A member must be able to start on a full disk. The next startup tries again.
                 Err(OpenError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {}
                 written => written?,
             }
@@ -408,7 +466,7 @@ impl Builder {
     }
 
     fn limits(&self, budget: &Budget) -> Limits {
-        // The longest answer must always be possible.
+        // The limit must leave room for at least one response of the maximum size.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
         Limits {
             clients: ClientLimits { unread_bytes_max, ..ClientLimits::default() },
@@ -418,47 +476,53 @@ impl Builder {
         }
     }
 
-    /// Logs where the data is, and which settings are insecure or have no effect.
+    /// Logs the data directory, and any settings that are insecure or have no effect.
     fn report_settings(&self, address: &Address, identity: &NodeState) {
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
         if self.dir.metadata().is_ok_and(|dir| dir.permissions().mode() & 0o1002 == 0o002) {
             let dir = self.dir.display();
             let what = format!(
-                "every user may replace the data in {dir}; to prevent that: chmod o-w '{dir}'"
+                "{dir} is world-writable, so every user may replace the data in it; to prevent \
+                 that, run: chmod o-w '{dir}'"
             );
             notice::emit(&Notice::Warning(what));
         }
         if self.join.is_some() && !matches!(identity, NodeState::New { .. }) {
-            let what = "the join token adds nobody, because this directory has the data of a member; to \
-                        join anew, start without any old data";
+            let what = "the join token is ignored, because the data directory already contains a \
+                        member's data; to join again, start with an empty data directory";
             notice::emit(&Notice::Fact(what.into()));
         }
         if self.security.insecure {
-            let what = "everybody who reaches this server can read and change all data (insecure)";
+            let what = "insecure: anyone who can reach this server can read and change all data";
             notice::emit(&Notice::Warning(what.into()));
         }
         if self.security.peers.admits_everybody() {
             let what = format!(
-                "everybody who reaches {address} can act as a member, and so read and change all data (insecure)"
+                "insecure: anyone who can reach {address} can act as a member, and can therefore \
+                 read and change all data"
             );
             notice::emit(&Notice::Warning(what));
         }
     }
 
     pub(crate) fn own_address(&self) -> Result<&Address, Failure> {
-        self.listen.as_ref().ok_or_else(|| Failure::usage("a node needs an address to listen at"))
+        self.listen
+            .as_ref()
+            .ok_or_else(|| Failure::usage("no listen address is set; call Builder::listen"))
     }
 
-    /// Returns the node's own address, if the settings are valid.
+    /// Validates the configuration, and returns the node's own address.
     fn checked_address(&self) -> Result<Address, Failure> {
         let address = self.own_address()?.clone();
         if !self.security.secret.user().is_root() {
-            let what = "this is the secret of a user; a node needs that of the cluster";
+            let what = "the secret belongs to a user, but a node needs the cluster secret";
             return Err(Failure::usage(what));
         }
-        if member_data_bytes(&self.member_data) > MEMBER_DATA_BYTES_MAX {
+        let data_bytes = member_data_bytes(&self.member_data);
+        if data_bytes > MEMBER_DATA_BYTES_MAX {
             return Err(Failure::usage(format!(
-                "a member can publish {MEMBER_DATA_BYTES_MAX} bytes at most"
+                "the member data is {data_bytes} bytes, above the limit of \
+                 {MEMBER_DATA_BYTES_MAX} bytes"
             )));
         }
         if self.election_timeout < Duration::from_millis(50) {
@@ -470,12 +534,14 @@ impl Builder {
         Ok(address)
     }
 
-    /// Reads, creates or fetches the secret, and checks that the node has one if it needs one. This may use up a
-    /// join token, so the other settings are checked before.
+    /// Reads, creates or fetches the cluster secret, and fails if the node needs a secret but has
+    /// none.
+    ///
+    /// This may use up a join token, so the caller validates the other settings first.
     fn obtain_secret(&self, address: &Address) -> Result<(), Failure> {
-        let open = self.bind.as_ref().unwrap_or(address);
+        let bind_address = self.bind.as_ref().unwrap_or(address);
         #[cfg(not(feature = "tls"))]
-        self.security.check_without_tls(open, self.join.is_some())?;
+        self.security.check_without_tls(bind_address, self.join.is_some())?;
 
         let is_alone = matches!(&self.cluster[..], [only] if only.is_same_address(address))
             && self.cluster_state != Some(ClusterState::Existing);
@@ -484,23 +550,25 @@ impl Builder {
 
         let lacks_secret =
             matches!(self.security.peers, PeerTrust::Secret) && self.security.secret.is_empty();
-        if !open.is_loopback() && !self.security.insecure && lacks_secret {
+        if !bind_address.is_loopback() && !self.security.insecure && lacks_secret {
             return Err(Failure::new(
                 FailureClass::Exposed,
-                format!("{open} can be reached from other machines, and no secret is set"),
+                format!("{bind_address} can be reached from other machines, and no secret is set"),
             ));
         }
         if self.security.local_users.is_nobody() && lacks_secret {
-            let what =
-                "no user of this machine may connect without the secret, and no secret is set";
+            let what = "all local users need the secret to connect, but no secret is set";
             return Err(Failure::new(FailureClass::Exposed, what));
         }
         self.prepare_local_secret()
     }
 
-    /// Creates the local secret where it is needed. Without it, only a node that has another way in may start.
+    /// Creates the local secret file, which authenticates local clients on systems that cannot
+    /// identify the user behind a loopback connection.
+    ///
+    /// If the file cannot be prepared, the node starts only if clients have another way to connect.
     fn prepare_local_secret(&self) -> Result<(), Failure> {
-        const WHY: &str = "this system does not tell which user connects";
+        const WHY: &str = "this system cannot identify the connecting user";
         let Security { local_users, secret, insecure, .. } = &self.security;
         if !self.security.accepts_local_secret() {
             return Ok(());
@@ -509,16 +577,18 @@ impl Builder {
             let what = format!("{WHY}, so the other local users need the secret");
             notice::emit(&Notice::Warning(what));
         }
-        let prepared = match cfg!(feature = "tls") {
-            true => local_secret::prepare().map_err(|error| error.to_string()),
-            false => Err("that needs the feature `tls` of raftwright".into()),
+        let prepared = if cfg!(feature = "tls") {
+            local_secret::prepare().map_err(|error| error.to_string())
+        } else {
+            Err("raftwright was built without the feature `tls`".into())
         };
         let has_other_way = !secret.is_empty() || local_users.is_everybody() || *insecure;
         match prepared {
             Err(cause) if !has_other_way => {
                 let file = local_secret::NAME;
                 Err(Failure::usage(format!(
-                    "{WHY}, and the server cannot use {file}: {cause}; or set a secret, or allow all local users"
+                    "{WHY}, and the server cannot use {file}: {cause}; alternatively, set a secret \
+                     or allow all local users"
                 )))
             }
             _ => Ok(()),
@@ -526,7 +596,8 @@ impl Builder {
     }
 }
 
-/// Runs a node, and then closes its database, which a handle of the program would otherwise keep open.
+/// Runs a node, and closes its database when it stops. Otherwise, any handle that the application
+/// still holds would keep the database open.
 async fn close_after<M, T>(run: impl Future<Output = T>, database: Option<StateView<M>>) -> T {
     let end = run.await;
     if let Some(database) = database {
@@ -540,26 +611,28 @@ fn check_state_machine_name(name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let what = format!(
-        "{name:?} cannot name a state machine: use 1 to 64 printable ASCII characters, without spaces"
+        "invalid state machine name {name:?}: use 1 to 64 printable ASCII characters without spaces"
     );
     Err(Failure::usage(what))
 }
 
-/// Refuses a member that has found itself in a second cluster: see [`ClusterState::New`].
+/// Fails if this member was fenced, which means that it stopped serving after it found that it had
+/// bootstrapped a second cluster. See [`ClusterState::New`].
 fn refuse_fenced(dir: &DataDir, path: &std::path::Path) -> Result<(), Failure> {
     let file = dir.fence_file().map_err(|error| Failure::of_directory("use", path, error))?;
     let Some(file) = file else { return Ok(()) };
     let what = format!(
-        "this server has stopped serving, because an older cluster has a member at its address; only if that \
-         cluster is obsolete, stop its members and remove {}",
+        "this server has stopped serving, because an older cluster has a member at its address; \
+         if you are sure that the older cluster is obsolete, stop its members and remove {}",
         file.display()
     );
     Err(Failure::new(FailureClass::Identity, what))
 }
 
-/// Opens the data directory, and reads the private key in it. A new directory gets a new key. One
-/// without a key gets another at each start: it was restored from
-/// a snapshot, or created without the feature `tls`.
+/// Opens the data directory and reads the private key stored in it.
+///
+/// A new directory gets a new key. An existing directory has no key if it was restored from a
+/// snapshot or created without the `tls` feature. The node then uses a fresh key at every startup.
 fn open_data_dir(
     disk: Arc<RealDisk>,
     holder: LockHolder,
@@ -584,7 +657,8 @@ impl From<OpenError> for Failure {
         let class = match &error {
             OpenError::Locked { pid, .. } if *pid == Some(std::process::id()) => {
                 let what = format!(
-                    "{error}; if that is a node of this program, call its `shutdown` first"
+                    "{error}; if another node in this process uses it, call `shutdown` on that \
+                     node first"
                 );
                 return Self::new(FailureClass::Locked, what).with_source(error);
             }
@@ -614,7 +688,7 @@ impl From<SnapshotError> for Failure {
             SnapshotError::Unusable { source, .. } if source.kind() == ErrorKind::Unsupported => {
                 FailureClass::TooNew
             }
-            // The checksums are right, so neither the disk nor the version of the format is the cause.
+            // The checksums are valid, so neither the disk nor the format version is at fault.
             SnapshotError::Unusable { .. } | SnapshotError::Unencodable { .. } => {
                 FailureClass::StateMachine
             }

@@ -1,4 +1,4 @@
-//! Streams of what a node knows about its cluster.
+//! Streams that notify the application of leadership and membership changes.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,47 +7,57 @@ use futures_core::Stream;
 use raftwright_protocol::{Address, KnownMember, MembershipState, Term};
 use tokio::sync::mpsc;
 
-/// Role of a node, and the leader that it knows.
+/// A node's current role, and the leader that it knows of. See
+/// [`Node::leadership`](crate::Node::leadership).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Leadership {
-    /// This node leads.
+    /// This node is the leader.
     Leader {
-        /// Its term.
+        /// The term in which this node is the leader.
         term: Term,
     },
-    /// Another member leads.
+    /// Another member is the leader.
     Follower {
-        /// Address of the leader. It is `None` if this node has not yet received the configuration that added the
-        /// leader, which can happen while it catches up.
+        /// The leader's address. This is `None` if the node has not yet received the configuration
+        /// that added the leader, which can happen while the node catches up.
         leader: Option<Address>,
-        /// Its term.
+        /// The leader's term.
         term: Term,
     },
     /// No leader is known.
     Unknown,
 }
 
-/// The members of a cluster as a node knows them, and whether it is one of them.
+/// The members of the cluster as seen by one node, and whether that node is a member itself. See
+/// [`Node::membership`](crate::Node::membership).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Membership {
-    /// State of this node. A removed node runs on, so that it can be added again.
+    /// This node's own membership state. A removed node keeps running, so that it can be added
+    /// again.
     pub state: MembershipState,
-    /// Voters and learners of the last configuration that this node has applied; empty if it is no member. A node
-    /// that catches up goes through earlier configurations, in which it may be missing itself.
+    /// The voters and learners in the latest configuration that this node has applied. The list is
+    /// empty if the node is not a member.
+    ///
+    /// A node that is catching up applies older configurations first, and those may not include the
+    /// node itself.
     pub members: Vec<KnownMember>,
 }
 
-/// Changes of a value of a node, in order. The first one is the value at the call that returned this stream, or later
-/// when the node begins to listen. Changes are kept until they are read.
+/// An ordered stream of changes to a node's [`Leadership`] or [`Membership`].
 ///
-/// It is a [`Stream`] that ends with the node. [`Self::next`] reads it without any other crate.
+/// The first item is the current value. If the node is not listening yet, that item arrives when it
+/// starts to listen. Changes are buffered without limit until you read them, and the stream ends
+/// when the node stops.
+///
+/// This type implements [`Stream`]. You can also read it with [`Self::next`], which needs no
+/// additional crate.
 #[derive(Debug)]
 pub struct Changes<T>(pub(crate) mpsc::UnboundedReceiver<T>);
 
 impl<T> Changes<T> {
-    /// Waits for the next change. Returns `None` when the node has ended.
+    /// Waits for the next change. Returns `None` after the node has stopped.
     pub async fn next(&mut self) -> Option<T> {
         self.0.recv().await
     }
@@ -61,10 +71,10 @@ impl<T> Stream for Changes<T> {
     }
 }
 
-/// A value, and the streams that are told of its changes.
+/// A value, and the subscribers that are notified when it changes.
 #[derive(Debug)]
 pub(crate) struct Watched<T> {
-    /// `None` before the first run of the server.
+    /// The current value, or `None` until the server first runs.
     value: Option<T>,
     subscribers: Vec<mpsc::UnboundedSender<T>>,
 }
@@ -81,12 +91,15 @@ impl<T: Clone + PartialEq> Watched<T> {
         }
     }
 
-    /// Sends the value, and each change from now on.
+    /// Sends the current value to `subscriber`, followed by every later change.
     pub(crate) fn subscribe(&mut self, subscriber: mpsc::UnboundedSender<T>) {
         // Remove dropped streams, which would otherwise pile up while the value does not change.
         self.subscribers.retain(|subscriber| !subscriber.is_closed());
-        if self.value.clone().is_none_or(|value| subscriber.send(value).is_ok()) {
-            self.subscribers.push(subscriber);
+        if let Some(value) = &self.value
+            && subscriber.send(value.clone()).is_err()
+        {
+            return;
         }
+        self.subscribers.push(subscriber);
     }
 }

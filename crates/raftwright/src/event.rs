@@ -1,4 +1,7 @@
-//! Events that reach the reactor. Connections, worker threads and handles send them, and know nothing else of it.
+//! The events that the reactor, the node's event loop, receives.
+//!
+//! Connections, worker threads and `Node` handles communicate with the reactor by sending these
+//! events. They do not depend on the reactor's internals.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,81 +27,85 @@ use crate::{Failure, Faults, Leadership, Membership};
 /// An event for the reactor, such as received frames or the result of a disk operation.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    /// A new inbound connection, with its permit in the budget.
+    /// A new inbound connection, with the permit that counts it against the connection limit.
     Accepted { connection: NewConnection, permit: ConnectionPermit },
-    /// An inbound connection was closed, because the budget has no permit for it.
+    /// An inbound connection was closed because the connection limit was reached.
     ConnectionLimit,
-    /// A connection was refused by one of its ends, because the other has no access.
+    /// One side of a connection denied access to the other side. `text` explains why.
     Denied { text: String },
-    /// A secret is no longer accepted, so clients that may have used it have to connect again.
+    /// A secret is no longer accepted. Clients that may have authenticated with it have to
+    /// reconnect.
     SecretWithdrawn,
-    /// A member of a cluster dialled this server from the IP address `from`, and was denied.
+    /// A member of some cluster connected from the IP address `from`, and was denied access.
     DeniedMember { cause: DeniedMember, from: IpAddr },
-    /// Frames from a connection, which reads no more until it is resumed.
+    /// Frames arrived on a connection. The connection stops reading until the reactor resumes it.
     Frames { connection: ConnectionId, frames: Vec<Frame> },
     /// Part of a frame has arrived, and more is coming.
     Arriving { connection: ConnectionId },
-    /// A connection ended.
+    /// A connection was closed.
     Closed { connection: ConnectionId, error: io::Error },
-    /// A full socket has taken some more bytes.
+    /// A socket whose send buffer was full accepted some more bytes.
     Wrote { connection: ConnectionId },
-    /// A socket that was full takes bytes again.
+    /// A socket whose send buffer was full is writable again.
     Drained { connection: ConnectionId },
-    /// Result of a dial.
+    /// An outbound connection attempt finished.
     Dialled { dial: DialId, result: io::Result<NewConnection> },
     /// Entries that were read back from the log.
     LogRead { request: u64, chunk: Option<Chunk> },
-    /// Entries could not be read back, because they are damaged; the text says where.
+    /// Entries could not be read back because the log is corrupt. The string gives the location.
     LogDamaged(String),
-    /// A thread could not do its work, such as reading entries back or writing a snapshot.
+    /// A worker thread failed, for example while reading entries or writing a snapshot.
     WorkFailed { failure: Failure },
-    /// Result of creating a spare segment, if the log needed one.
+    /// The result of preallocating a spare WAL segment, if the log needed one.
     Spare { result: Result<(), SpareSegmentError> },
-    /// Disk space in bytes: used by the data directory, and free on its file system.
+    /// The bytes used by the data directory, and the free space on its file system.
     Disk { used: u64, free: Space },
-    /// Result of a job of the state machine during which another thread took over the event loop.
+    /// The result of a state machine job that ran so long that another thread took over the event
+    /// loop in the meantime.
     MachineDone(Box<MachineResult>),
-    /// A report to which the monitor has added its part.
+    /// A report to which the [`Monitor`] has added its section. It is ready to be sent to the
+    /// client.
     Reported { origin: Origin, reply: Box<Reply> },
     /// Result of a snapshot job.
     Snapshot(SnapshotDone),
-    /// The uploader of the continuous backup has other needs.
+    /// The continuous backup's uploader has changed what it needs from the replica.
     #[cfg(feature = "backup")]
     BackupNeeds(raftwright_server::replica::BackupNeeds),
-    /// Request of the program that embeds this node.
+    /// A request from the application that embeds this node.
     NodeRequest(NodeRequest),
-    /// A connection has to end, because the node is cut off or a secret was withdrawn.
+    /// A connection must be closed because of an injected partition or a withdrawn secret.
     Cut(ConnectionId),
-    /// An event that slow motion has held back.
+    /// An event that was delayed by [`Faults::is_slow`].
     Delayed(Box<Self>),
 }
 
-/// A request of the program that embeds this node.
+/// A request from the application that embeds this node.
 #[derive(Debug)]
 pub(crate) enum NodeRequest {
-    /// An operation like those of clients.
+    /// Run a client operation, such as a write or a read.
     Submit(Submission),
-    /// Operations of one thread, which gets their results in its inbox.
+    /// Run a batch of operations from one thread, and deliver the results to that thread's inbox.
     Batch(Vec<Call>, Arc<Inbox>),
-    /// Report each change of the leader from now on.
+    /// Subscribe to leadership changes.
     WatchLeadership(mpsc::UnboundedSender<Leadership>),
-    /// Report each change of the members from now on.
+    /// Subscribe to membership changes.
     WatchMembership(mpsc::UnboundedSender<Membership>),
-    /// Have these faults from now on.
+    /// Replace the injected faults.
     SetFaults(Faults),
-    /// Let the cluster time jump forward, and report that of the last applied entry.
+    /// Advance the cluster time to this value, and reply with the time of the last applied entry.
     #[cfg(feature = "testing")]
     SkipTimeTo(u64, tokio::sync::oneshot::Sender<u64>),
-    /// Tell this monitor about the calls of clients from now on.
+    /// Report all later client requests to this monitor.
     SetMonitor(Arc<dyn Monitor>),
-    /// Report when the database has committed this entry, within this many milliseconds.
+    /// Reply when the database has committed the entry at `index`. Give up after `timeout`
+    /// milliseconds.
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
     /// Send a probe to each other member.
     Probe,
-    /// Return the snapshots in the data directory.
+    /// Reply with the snapshots in the data directory.
     Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
-    /// Hand leadership over.
+    /// Transfer leadership, if this node is the leader.
     HandOver,
-    /// Hand leadership over, then end.
+    /// Transfer leadership, if this node is the leader, and then stop.
     Stop,
 }

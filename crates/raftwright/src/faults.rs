@@ -1,12 +1,15 @@
-//! The faults that a program can inject into its node. `runtime/faults.rs` carries them out.
+//! Faults that an application can inject into its own node. `runtime/faults.rs` implements them.
 
-/// Faults that a program gives its own node, to see how the cluster reacts. The default has none.
+/// Faults to inject into a node, to observe how the cluster reacts. The default injects none.
+///
+/// Apply them with [`Frontend::set_faults`](crate::frontend::Frontend::set_faults).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Faults {
-    /// The node has no connections to other members. Clients still reach it.
+    /// Partitions the node from all other members. Clients can still reach it.
     pub is_cut_off: bool,
-    /// The node's clock runs ten times slower, and messages from other members arrive a quarter of a second
-    /// late. Use it on all members at once. Leases last ten times as long.
+    /// Runs the node in slow motion. Its clock runs ten times slower, so leases last ten times as
+    /// long, and messages from other members are delayed by 250 ms. Set this on all members at the
+    /// same time.
     pub is_slow: bool,
 }

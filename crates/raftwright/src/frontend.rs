@@ -1,7 +1,9 @@
-//! What a program needs that serves many clients at a port of its own: fair turns, batches, a budget and monitoring.
+//! Support for applications that serve many clients on their own port, such as an HTTP or gRPC
+//! server in front of a node.
 //!
-//! Most programs need none of it. Import [`Frontend`] to get these methods on a [`Node`], and [`FrontendBuilder`] for those on a
-//! [`Builder`].
+//! Such a front end may need fair scheduling among its clients, request batching, resource limits
+//! and monitoring. Most applications need none of these, so the methods are in extension traits.
+//! Import [`Frontend`] to add them to [`Node`], and [`FrontendBuilder`] to add them to [`Builder`].
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -35,48 +37,67 @@ pub use crate::system::set_user_timeout;
 use crate::users::Users;
 use crate::{Builder, Failure, Faults, Node, PeerTrust, Pending};
 
-/// The methods of a [`Node`] for a front end.
+/// Additional [`Node`] methods for front ends.
 pub trait Frontend<M: StateMachine>: Sized {
-    /// Returns a handle for another client of this program, such as a connection to its own port. The server gives
-    /// turns to clients, so that one with much work does not delay the others. Its local reads take turns, too.
+    /// Returns a handle that represents a new client, such as one connection to the application's
+    /// own port.
+    ///
+    /// The node schedules the operations of different clients fairly, so that a busy client does
+    /// not delay the other clients. Local reads through this handle are also subject to fair
+    /// scheduling.
     #[must_use]
     fn for_new_client(&self) -> Self;
 
-    /// Returns a handle for the tasks of one thread, and a future that must run there as a task of its own.
+    /// Returns a handle that batches the operations of all tasks on one thread, and the future that
+    /// does the batching. Spawn the future as a separate task on the same thread.
     ///
-    /// All operations that these tasks begin in one go reach the node with one wake-up, and their results come back
-    /// with one. Dropping the result of a write or a read cancels it, unless its turn has come. Up to 32 reads of one client
-    /// share one request to the server, which takes its turn even if all of them are dropped.
+    /// Operations that the tasks start at about the same time reach the node with a single thread
+    /// wake-up, and their results return with a single wake-up.
+    ///
+    /// With this handle, dropping a pending write or read cancels it if it is still waiting to be
+    /// scheduled. Up to 32 reads from one client can share a single request to the node. A shared
+    /// request runs even if all of its reads are dropped.
     fn batched(&self) -> (Self, impl Future<Output = ()> + Send + 'static + use<Self, M>);
 
-    /// Returns a handle for few or small writes that other clients must not delay, such as renewals of leases.
-    /// They do not wait behind the other writes of this node, nor for their turn at the leader. The leader
-    /// also accepts them if [`admits`](crate::state_machine::Admission::admits) is undecided.
+    /// Returns a handle for high-priority writes that other clients must not delay, such as lease
+    /// renewals. Use it only for infrequent or small writes.
+    ///
+    /// These writes bypass both this node's other queued writes and the leader's fair queue. The
+    /// leader also accepts them when [`admits`](crate::state_machine::Admission::admits) cannot
+    /// decide yet.
     #[must_use]
     fn urgent(&self) -> Self;
 
-    /// Returns a handle for callers that never use [`Admin::result`](crate::Admin::result). Its errors have no [`ClientError::request`],
-    /// so a write with an unknown outcome costs no new session.
+    /// Returns a handle whose errors carry no [`ClientError::request`] token, for callers that
+    /// never use [`Admin::result`](crate::Admin::result).
+    ///
+    /// This saves the new client session that is otherwise opened after each write with an unknown
+    /// outcome.
     #[must_use]
     fn without_request_tokens(&self) -> Self;
 
-    /// Like [`Node::write`], but completes with the position of the command in the log and the encoded response.
+    /// Like [`Node::write`], but returns the command's log position and the response in encoded
+    /// form.
     ///
     /// # Errors
-    /// [`ClientError::outcome`] says if the command may have been applied.
+    /// [`ClientError::outcome`] tells you whether the command may have been applied.
     fn append(&self, command: M::Command) -> Pending<Written>;
 
-    /// Like [`Node::read`], but `read` runs on this thread, which saves two switches between threads. It blocks the
-    /// caller's runtime, so it should take only microseconds, like cloning an `Arc`.
+    /// Like [`Node::read`], but runs `read` on the calling thread, which saves two thread switches.
     ///
-    /// `permits` tells if a user with limited permissions may see the result. Those permissions are never older than
-    /// the state that was read.
+    /// `read` blocks the caller's async runtime, so it should take only microseconds, for example
+    /// to clone an `Arc`.
+    ///
+    /// If the handle acts as a user with limited permissions, `permits` decides whether that user
+    /// may see the result. The permissions that it receives are at least as recent as the state
+    /// that was read.
     ///
     /// # Errors
-    /// The same as for [`Node::read`]; [`Reason::Denied`] without the permission.
+    /// Returns the same errors as [`Node::read`], and [`Reason::Denied`] if the user lacks
+    /// permission.
     #[expect(
         async_fn_in_trait,
-        reason = "callers know the only implementation, and so if its future is Send"
+        reason = "there is only one implementation, so callers can see whether its future is Send"
     )]
     async fn read_inline<T>(
         &self,
@@ -85,11 +106,12 @@ pub trait Frontend<M: StateMachine>: Sized {
         permits: impl FnOnce(&Permissions, &T) -> bool,
     ) -> Result<T, ClientError>;
 
-    /// Like [`Self::read_inline`], but the user needs no particular permission. Use it if every user
-    /// may see the result, or if the caller checks the permissions itself.
+    /// Like [`Self::read_inline`], but does not require any particular permission. Use it if every
+    /// user may see the result, or if the caller checks permissions itself.
     ///
     /// # Errors
-    /// The time limit has passed, the node has ended, or the user is unknown or has to log in.
+    /// Fails if the timeout expires, the node has stopped, or the user is unknown or has to
+    /// authenticate.
     #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
     async fn read_inline_for_any_user<T>(
         &self,
@@ -97,49 +119,69 @@ pub trait Frontend<M: StateMachine>: Sized {
         read: impl FnOnce(&M) -> T,
     ) -> Result<T, ClientError>;
 
-    /// Runs `work` on one of the threads of [`Node::read`], without the state. It may wait for the disk, as a read of a
-    /// view does that misses its cache.
+    /// Runs `work` on the reader thread pool that [`Node::read`] uses, without access to the state
+    /// machine.
+    ///
+    /// `work` may block on disk I/O, for example on a cache miss while it reads from a view of the
+    /// state.
     ///
     /// # Errors
-    /// The node has ended.
+    /// Fails if the node has stopped.
     #[expect(async_fn_in_trait, reason = "as for `read_inline`")]
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ClientError>;
 
-    /// Returns the budget for the clients of this node. A program charges its own listeners to it.
+    /// Returns the node's budget of memory and connections for clients. An application should
+    /// charge the connections on its own listeners to the same budget.
     #[must_use]
     fn budget(&self) -> &Arc<Budget>;
 
-    /// Returns how this node recognises the other members.
+    /// Returns how this node authenticates the other members.
     #[must_use]
     fn peers(&self) -> &PeerTrust;
 
-    /// Sets a number that the status of this node contains from now on, such as the length of a queue. It is not
-    /// replicated. Use a few short names, because the whole status has to fit into one report.
+    /// Sets an application-defined gauge, such as a queue length, which then appears in this node's
+    /// status.
+    ///
+    /// Gauges are not replicated. Use only a few, with short names, because the whole status must
+    /// fit into one size-limited report.
     fn set_gauge(&self, name: &'static str, value: u64);
 
-    /// Tells a monitor about the calls of clients in other processes from now on, and adds its part to reports. The
-    /// node keeps it until it ends. So if it holds a handle, only [`Node::stop`] ends the node.
+    /// Installs a monitor. The node reports all later requests from remote clients to the monitor,
+    /// and includes the monitor's sections in its reports.
+    ///
+    /// The node keeps the monitor until it stops. If the monitor holds a [`Node`] handle, dropping
+    /// your own handles no longer stops the node, and you have to call [`Node::stop`].
     fn set_monitor(&self, monitor: Arc<dyn Monitor>);
 
-    /// Sends a probe to each other member. The status of this node has the results in `stats.probes`.
+    /// Sends a probe to every other member to measure the round-trip time. The results appear in
+    /// `stats.probes` in this node's status.
     fn probe_members(&self);
 
-    /// Cuts this node off from the other members, or slows it down, until the next call. This is for experiments:
-    /// it needs no root privileges. The faults are not stored.
+    /// Partitions this node from the other members or slows it down, until the next call to this
+    /// method.
+    ///
+    /// This is meant for experiments, and does not require root privileges. The faults do not
+    /// survive a restart.
     fn set_faults(&self, faults: Faults);
 
-    /// Asks a leader to hand its role to another member, and returns at once. The node goes on serving, so a program
-    /// can call this before it sends its own clients away.
+    /// Starts a leadership transfer if this node is the leader, and returns immediately.
+    ///
+    /// The node keeps serving. An application can therefore call this at the start of a graceful
+    /// shutdown, before it disconnects its own clients.
     fn hand_over(&self);
 
-    /// Passes a request that came through a [`Tunnel`] to the server, with the permissions of this handle's user.
-    /// Completes with the reply for the client, which may be a refusal. It has no time limit.
+    /// Handles a request that arrived through a [`Tunnel`], with the permissions of this handle's
+    /// user.
+    ///
+    /// `secret` and `request` are the values that the client passed to [`TunnelConnection::send`].
+    /// The result is the encoded reply to send back to the client, which may be a rejection. The
+    /// operation has no timeout.
     ///
     /// # Errors
-    /// The bytes are no request.
+    /// Fails if `request` is not a valid encoded request.
     fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError>;
 }
 
@@ -226,7 +268,8 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 
     fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(request) else {
-            return Err(ClientError::refused(Reason::Invalid("the bytes are no request".into())));
+            let why = "the relayed bytes are not a valid request";
+            return Err(ClientError::refused(Reason::Invalid(why.into())));
         };
         let node = self.with(|admin| admin.relayed_for = Some(ClientId::of_secret(secret)));
         Ok(node.send(request, |success| {
@@ -236,37 +279,49 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     }
 }
 
-/// The methods of a [`Builder`] for a front end, and for a program that replaces another system.
+/// Additional [`Builder`] methods for front ends, and for applications that replace another system.
 pub trait FrontendBuilder: Sized {
-    /// Sets the [budget](crate::budget) for clients. By default it follows from the limits of the process.
+    /// Sets the [budget](crate::budget) of memory and connections for clients. By default, the
+    /// budget is derived from the resource limits of the process.
     #[must_use]
     fn budget(self, budget: Arc<Budget>) -> Self;
 
-    /// Names a system that the program replaces. If one of its members dials this node, both are told why that fails.
+    /// Describes how to recognize members of the system that this application replaces. If such a
+    /// member connects to this node, both sides get an explanation of why the connection fails.
     #[must_use]
     fn foreign_peers(self, peers: &'static ForeignPeers) -> Self;
 
-    /// Lets a start give up its wait for the server of a [join token](Builder::join). The start calls `is_cancelled` after
-    /// each attempt, and fails with [`FailureClass::Refused`](crate::FailureClass::Refused) if that returns `true`.
+    /// Makes startup cancelable while it waits for the server that issued the [join
+    /// token](Builder::join).
+    ///
+    /// The node calls `is_cancelled` after each failed attempt. If that returns `true`, startup
+    /// fails with [`FailureClass::Refused`](crate::FailureClass::Refused).
     #[must_use]
     fn cancel_when(self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self;
 
-    /// Listens at this node's address without starting it, so that the members of a future cluster can agree on its
-    /// first state. Only those who could act as members get an `answer`, which should not block for long. Returns
-    /// `None` while the host name of the address does not resolve.
+    /// Listens on the node's address without starting the node, so that the members of a future
+    /// cluster can agree on its initial state.
+    ///
+    /// `answer` handles each incoming request, and should not block for long. It is called only for
+    /// peers that would be allowed to connect as members. Returns `None` if the host name of the
+    /// address does not resolve yet.
     ///
     /// # Errors
-    /// The address is missing or cannot be used.
+    /// Fails if no listen address is set, or if the node cannot listen on it.
     fn rendezvous(
         self,
         answer: impl Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync + 'static,
     ) -> Result<Option<Rendezvous>, Failure>;
 
-    /// Like [`Builder::restore`], for a state from another system. `load` returns it with its users, and with a hash of
-    /// its source, so that members with different states refuse each other.
+    /// Like [`Builder::restore`], but takes the initial state from another system.
+    ///
+    /// `load` returns the state, the users, and a hash of the data that they were loaded from.
+    /// Members whose hashes differ reject each other. `token` has the same meaning as in
+    /// [`Source::token`](crate::backup::Source::token).
     ///
     /// # Errors
-    /// The same as for [`Builder::restore`], before `load` is called; any error of `load`.
+    /// Returns the errors of [`Builder::restore`] before it calls `load`, and then any error from
+    /// `load`.
     fn import<M: StateMachine + Default, E: From<Failure>>(
         &self,
         token: &str,
@@ -306,12 +361,14 @@ impl FrontendBuilder for Builder {
     }
 }
 
-/// Returns a place for the [files](crate::state_machine::FileStorage) of a state that is built for
-/// [`FrontendBuilder::import`]. The place is on the volume that has `data_dir`, or
-/// will have it. The files have no names, so nothing stays there.
+/// Returns temporary [file storage](crate::state_machine::FileStorage) in which to build a state
+/// for [`FrontendBuilder::import`].
+///
+/// The files are created on the volume that holds `data_dir`, which does not have to exist yet.
+/// They have no names in the file system, so nothing is left behind.
 ///
 /// # Errors
-/// No directory on the way to `data_dir` can be opened.
+/// Fails if the nearest existing directory on the path to `data_dir` cannot be opened.
 pub fn scratch_files(data_dir: &Path) -> io::Result<StateFiles> {
     let dir = std::path::absolute(data_dir)?;
     let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);

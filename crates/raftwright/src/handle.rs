@@ -1,4 +1,7 @@
-//! The handle of a running node.
+//! [`Node`], the handle through which an application uses a running member.
+//!
+//! The member runs on its own threads. A handle sends requests to the member's event loop over a
+//! channel, and reads the state machine directly through a shared `StateView`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -31,14 +34,16 @@ use crate::security::policy::Security;
 use crate::workers::readers::Readers;
 use crate::{Changes, Failure, JoinToken, Leadership, Membership};
 
-/// A running member of a cluster. Clones are cheap and refer to the same node.
+/// A handle to a running member of a cluster. Clones are cheap and refer to the same node.
 ///
-/// All functions may be called in any thread, inside and outside of a runtime, and never block it.
-/// Outside, use [`Pending::wait`] and [`block_on`].
+/// You can call the methods from any thread, with or without an async runtime, and they never
+/// block. In async code, `.await` the results. Elsewhere, use [`Pending::wait`] or [`block_on`].
 ///
-/// [`Admin`] has its requests about the cluster itself, such as the status and changes of members.
+/// `Node` dereferences to [`Admin`], which provides cluster administration such as status queries
+/// and membership changes.
 ///
-/// When the last clone is dropped, the node ends like after [`Node::stop`]. A start with its directory waits for that.
+/// Dropping the last clone stops the node as [`Node::stop`] does. If you then start a new node with
+/// the same data directory, it waits until the old node has stopped.
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Node")]
 pub struct Node<M> {
@@ -48,12 +53,12 @@ pub struct Node<M> {
     pub(crate) admin: Admin,
 }
 
-/// What the handles of a node share with it, and with each other.
+/// The state that all handles of one node share. Dropping it stops the node.
 #[derive(Debug)]
 pub(crate) struct SharedHandle {
     /// Sends requests to the event loop.
     pub(crate) events: mpsc::UnboundedSender<ReactorEvent>,
-    /// Gets the result of the node when it ends.
+    /// Receives the node's final result when it stops.
     pub(crate) end: watch::Receiver<End>,
     pub(crate) security: Arc<Security>,
     pub(crate) address: Address,
@@ -61,7 +66,7 @@ pub(crate) struct SharedHandle {
     pub(crate) budget: Arc<Budget>,
     /// Runtime and limits for health checks.
     pub(crate) checks: Checks,
-    /// The last client number that `for_new_client` has assigned.
+    /// The last client ID that `for_new_client` assigned.
     pub(crate) last_client: AtomicU64,
     pub(crate) readers: Readers,
 }
@@ -73,64 +78,80 @@ impl<M: StateMachine> Node<M> {
         Self { shared, state, admin: Admin::new(move |submission| node.submit(submission)) }
     }
 
+    /// Returns a clone of this handle with modified per-handle settings.
     pub(crate) fn with(&self, change: impl FnOnce(&mut Admin)) -> Self {
         let mut node = self.clone();
         change(&mut node.admin);
         node
     }
 
-    /// Returns a handle whose operations have this time limit, with all their attempts. Without it, the
-    /// limit is five seconds.
+    /// Returns a handle whose operations use the given timeout, which includes all retries. The
+    /// default is 5 s.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         self.with(|admin| admin.timeout = timeout)
     }
 
-    /// Returns a handle that acts for this user: its operations need the user's permissions.
+    /// Returns a handle that acts as `user`. Its operations are checked against that user's
+    /// permissions.
     #[must_use]
     pub fn as_user(&self, user: UserId) -> Self {
         self.with(|admin| admin.user = user)
     }
 
-    /// Returns the user for whom this handle acts.
+    /// Returns the user that this handle acts as.
     #[must_use]
     pub const fn user(&self) -> UserId {
         self.admin.user
     }
 
-    /// Returns the users and roles that this node knows. They are never older than data that was read before
-    /// this call.
+    /// Returns this node's copy of the users and roles. The copy is at least as recent as any data
+    /// that was read from this node before the call.
     #[must_use]
     pub fn users(&self) -> Arc<Users> {
         self.state.users()
     }
 
-    /// Sends a command to the leader, which may be this node. Completes with the response of the state
-    /// machine, when a majority has the command on disk and the leader has applied it. The command
-    /// takes effect once, however often it had to be sent. Dropping the result does not cancel it. An
-    /// encoded command may have 16 MiB.
+    /// Replicates a command, and returns the state machine's response.
+    ///
+    /// You can call this on any member, because a follower forwards the command to the leader. The
+    /// operation completes when a majority has the command on disk and the leader has applied it.
+    /// The command takes effect only once, even if the library has to resend it.
+    ///
+    /// Dropping the returned [`Pending`] does not cancel the write. An encoded command is limited
+    /// to 16 MiB.
     ///
     /// # Errors
-    /// [`ClientError::outcome`] says if the command may have been applied. It is [`Outcome::NotApplied`] for a command
-    /// that cannot be encoded, and [`Outcome::Applied`] if only its response cannot be encoded or decoded. In both cases,
-    /// the source of the error is the [`CodecError`](crate::CodecError).
+    /// [`ClientError::outcome`] tells you whether the command may have been applied.
+    ///
+    /// If the command cannot be encoded, the outcome is [`Outcome::NotApplied`]. If the command
+    /// succeeded but its response cannot be encoded or decoded, the outcome is
+    /// [`Outcome::Applied`]. In both cases, the error's source is a
+    /// [`CodecError`](crate::CodecError).
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
         self.submit_command(&command, take_response)
     }
 
-    /// Like [`Self::write`], but applies the command only if this handle's user has not used `key` within the key's
-    /// retention. A repeat gets the first response, at any member and after any restart. Use it when your own caller
-    /// may send a request twice, for example with the HTTP header `Idempotency-Key`.
+    /// Like [`Self::write`], but deduplicates the command with an idempotency key.
     ///
-    /// The command must encode to the same bytes in each call. The cluster stores 64 MiB of keys and responses for all
-    /// users together, and counts 256 bytes for each key.
+    /// If this handle's user has already used `key` within the key's retention period, the command
+    /// is not applied again, and the call returns the original response. This works on any member
+    /// and across restarts. Use it when your own callers may send a request twice, for example to
+    /// implement the HTTP header `Idempotency-Key`.
+    ///
+    /// The command must encode to the same bytes in every call. The cluster stores up to 64 MiB of
+    /// keys and responses for all users together, and counts each key as 256 bytes.
     ///
     /// # Errors
-    /// [`ClientError::outcome`] is about this call only: an earlier call with the key may have been applied. After an
-    /// unknown outcome, repeat the call. There are two additional reasons:
-    /// - [`IdempotencyKeyReused`](crate::client::Reason::IdempotencyKeyReused): the key was used for another command.
-    /// - [`IdempotencyKeysFull`](crate::client::Reason::IdempotencyKeysFull): the key is new, and there is no room for
-    ///   it until older keys expire.
+    /// [`ClientError::outcome`] describes only this call. An earlier call with the same key may
+    /// have been applied. If the outcome is unknown, repeat the call.
+    ///
+    /// In addition to the errors of [`Self::write`], the call can fail with:
+    ///
+    /// - [`IdempotencyKeyReused`](crate::client::Reason::IdempotencyKeyReused) if the key was
+    ///   already used for a different command;
+    /// - [`IdempotencyKeysFull`](crate::client::Reason::IdempotencyKeysFull) if the key is new and
+    ///   there is no room for it until older keys expire.
     pub fn write_idempotent(
         &self,
         key: IdempotencyKey,
@@ -139,21 +160,30 @@ impl<M: StateMachine> Node<M> {
         self.submit_keyed_command(key, &command, take_response)
     }
 
-    /// Reads the state of this node. A linearizable read sees every write that was acknowledged before
-    /// the call, on any member. A local one sees the current state of this node, which may be old; it
-    /// takes no message.
+    /// Calls `read` with this node's state machine, and returns the result.
     ///
-    /// `read` runs on a reader thread of the node, beside other reads. Up to 32 run at a time; further ones wait,
-    /// without a time limit. The next command waits for the reads that have begun, and later reads wait for that
-    /// command. So for a long scan, return an `Arc` of the state. For a database, use [`Node::scan`]: a read transaction
-    /// that begins here sees only the last commit, and so misses acknowledged writes.
+    /// - With [`Consistency::Linearizable`], the read sees every write that any member acknowledged
+    ///   before the call.
+    /// - With [`Consistency::Local`], the read sees this node's current state, which may be stale.
+    ///   It needs no network round trip.
+    ///
+    /// `read` runs on one of the node's reader threads, concurrently with other reads. Up to 32
+    /// reads run at a time, and any further reads wait for a thread without a timeout.
+    ///
+    /// Keep `read` short. The next command cannot be applied until all running reads have finished,
+    /// and new reads wait behind that command. For a long scan, return an `Arc` of the data from
+    /// `read`, and scan it afterwards.
+    ///
+    /// To scan the database of a [`DiskStateMachine`], use [`Node::scan`]. A read transaction
+    /// opened inside `read` sees only the last database commit, so it can miss acknowledged writes.
     ///
     /// # Errors
-    /// The time limit has passed, or the node has ended: `read` was not called. Or the handle acts for a user who
-    /// may not read all keys: see [`read_inline`](crate::frontend::Frontend::read_inline).
+    /// Fails without calling `read` if the timeout expires or the node has stopped. Also fails if
+    /// the handle acts as a user who may not read all keys. For finer-grained permission checks,
+    /// see [`read_inline`](crate::frontend::Frontend::read_inline).
     ///
     /// # Panics
-    /// `read` has panicked. The node goes on.
+    /// If `read` panics, the panic is propagated to the caller. The node keeps running.
     pub fn read<T: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -166,14 +196,16 @@ impl<M: StateMachine> Node<M> {
         }))
     }
 
-    /// Reads the database of this node for as long as it takes, while commands go on. The scan is linearizable.
+    /// Runs a long, linearizable read of this node's database while commands continue to be
+    /// applied.
     ///
-    /// It first waits until the database has committed every write that was acknowledged before the call: about 50 ms and
-    /// one commit, if there are changes. Then `begin` opens a read transaction; commands wait only for that. `scan` uses
-    /// the transaction on a reader thread, without a time limit.
+    /// 1. The call waits until the database has committed every write that was acknowledged before
+    ///    the call. If there are uncommitted changes, this takes about 50 ms plus one commit.
+    /// 2. `begin` opens a read transaction. Commands are blocked only during this step.
+    /// 3. `scan` reads from that transaction on a reader thread, without a timeout.
     ///
     /// # Errors
-    /// The same as for [`Node::read`].
+    /// Returns the same errors as [`Node::read`].
     pub fn scan<V, T: Send + 'static>(
         &self,
         begin: impl FnOnce(&M) -> V + Send + 'static,
@@ -190,7 +222,7 @@ impl<M: StateMachine> Node<M> {
         }))
     }
 
-    /// Waits until the database has committed all writes that were acknowledged before.
+    /// Waits until the database has committed all writes that were acknowledged before the call.
     async fn await_commit(&self, until: Instant) -> Result<(), ClientError> {
         let applied = take!(Answer::Read(answer), _ => answer.applied);
         let index = self.send(barrier(Consistency::Linearizable), applied).await?;
@@ -198,17 +230,18 @@ impl<M: StateMachine> Node<M> {
         let timeout = timeout_ms(until.saturating_duration_since(Instant::now()));
         let (committed, answer) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::AwaitCommit { index, timeout, committed });
-        let late = |_| {
+        let timed_out = |_| {
             ClientError::new(
                 Outcome::NotApplied,
                 None,
-                "the database has not committed in time, or the node has ended",
+                "timed out waiting for the database to commit, or the node has stopped",
             )
         };
-        answer.await.map_err(late)
+        answer.await.map_err(timed_out)
     }
 
-    /// Runs `read` with the state, and `then` without it, on a reader thread.
+    /// Runs `read` on a reader thread, then releases the state machine and passes the result to
+    /// `then` on the same thread.
     async fn read_on_thread<V, T: Send + 'static>(
         &self,
         until: Instant,
@@ -219,25 +252,27 @@ impl<M: StateMachine> Node<M> {
         let node = self.clone();
         let read = move || block_on(node.finish_read(until, read, permits)).map(then);
         let result = self.shared.readers.run(read).await;
-        result.unwrap_or_else(|| Err(ended_error("the node has ended")))
+        result.unwrap_or_else(|| Err(ended_error("the node has stopped")))
     }
 
-    /// Waits for the turn of a read, and for the writes that it must see. Returns the end of its time limit.
+    /// Waits until a read has been scheduled and the writes that it must see have been applied.
+    /// Returns the deadline of the read.
     pub(crate) async fn begin_read(
         &self,
         consistency: Consistency,
     ) -> Result<Instant, ClientError> {
         let until = Instant::now() + self.timeout;
-        // A local read goes through the server only for fair scheduling among clients. Urgent reads
-        // and those of the program itself are exempt.
-        let takes_turns = ![PROGRAM, URGENT].contains(&self.client);
-        if consistency == Consistency::Linearizable || takes_turns {
+        // A local read passes through the server only to be scheduled fairly among clients. Urgent
+        // reads and the application's own reads skip that step.
+        let is_fairly_scheduled = ![PROGRAM, URGENT].contains(&self.client);
+        if consistency == Consistency::Linearizable || is_fairly_scheduled {
             self.read_barrier(consistency).await?;
         }
         Ok(until)
     }
 
-    /// Calls `read` as soon as the state can be read, and checks the user's permission for the result.
+    /// Calls `read` as soon as the state machine is available, and checks that the user may see the
+    /// result.
     pub(crate) async fn finish_read<T>(
         &self,
         until: Instant,
@@ -255,7 +290,7 @@ impl<M: StateMachine> Node<M> {
             self.with_timeout(left).read_barrier(Consistency::Local).await?;
         };
 
-        // The check follows the read, so that the permissions are never older than the data.
+        // Check permissions after the read, so that they are at least as recent as the data.
         if !self.user.is_root() {
             let checked = self.users().check(self.user, |user| permits(user, &result));
             checked.map_err(ClientError::refused)?;
@@ -263,11 +298,14 @@ impl<M: StateMachine> Node<M> {
         Ok(result)
     }
 
-    /// Waits until the version of the state machine is above `version`; see
-    /// [`Queries::version`](crate::state_machine::Queries::version). Returns the present version, at the latest after half of the time limit.
+    /// Waits until the state machine's [version](crate::state_machine::Queries::version) is greater
+    /// than `version`, and returns the current version.
+    ///
+    /// This is a long poll. If nothing changes within half of the handle's timeout, it returns the
+    /// unchanged version.
     ///
     /// # Errors
-    /// The node has ended.
+    /// Fails if the node has stopped.
     pub fn changed(&self, version: u64) -> Pending<u64> {
         let within = u32::try_from(self.timeout.as_millis() / 2).unwrap_or(u32::MAX);
         let wait = Some(WaitCondition { after: version, within });
@@ -276,14 +314,16 @@ impl<M: StateMachine> Node<M> {
         self.send(request, take!(Answer::Read(answer), _ => answer.version))
     }
 
-    /// Returns `true` if the node has ended.
+    /// Returns `true` if the node has stopped, either on request or because of a failure.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.shared.end.borrow().is_some()
     }
 
-    /// Returns a join token with which this many other machines or people can get the secret of the cluster,
-    /// for a limited time: see [`Builder::join`](crate::Builder::join). It ends with this node.
+    /// Creates a join token, which another machine or person can exchange for the cluster secret.
+    /// See [`Builder::join`](crate::Builder::join).
+    ///
+    /// The token can be used `uses` times. It expires after `valid`, or when this node stops.
     /// Returns `None` if the node has no secret.
     #[must_use]
     pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<JoinToken> {
@@ -293,11 +333,14 @@ impl<M: StateMachine> Node<M> {
         Some(text.parse().expect("a node can parse its own join token"))
     }
 
-    /// Returns the version of the program's commands that the cluster has agreed on: every member
-    /// understands the commands of this version, and no older program can join.
+    /// Returns the [commands version](crate::Builder::commands_version) that the cluster has agreed
+    /// on.
+    ///
+    /// Every member understands the commands of this version, and a node with a lower version
+    /// cannot join.
     ///
     /// # Errors
-    /// The node has ended.
+    /// Fails if the node has stopped.
     pub fn commands_version(&self) -> Pending<u32> {
         self.send(
             Request::STATUS,
@@ -305,7 +348,8 @@ impl<M: StateMachine> Node<M> {
         )
     }
 
-    /// Returns the changes of this node's role, and of the leader that it knows, without gaps.
+    /// Returns a stream of changes to this node's role and to the leader that it knows of. No
+    /// change is skipped.
     #[must_use]
     pub fn leadership(&self) -> Changes<Leadership> {
         let (changes, receiver) = mpsc::unbounded_channel();
@@ -313,8 +357,11 @@ impl<M: StateMachine> Node<M> {
         Changes(receiver)
     }
 
-    /// Returns the changes of the members and of their [data](crate::Builder::member_data), and this node's own removal.
-    /// All are committed. Those that are applied together arrive as one.
+    /// Returns a stream of changes to the cluster's members and their
+    /// [data](crate::Builder::member_data), including the removal of this node.
+    ///
+    /// Only committed membership changes are reported. Changes that are applied together arrive as
+    /// a single item.
     #[must_use]
     pub fn membership(&self) -> Changes<Membership> {
         let (changes, receiver) = mpsc::unbounded_channel();
@@ -322,54 +369,60 @@ impl<M: StateMachine> Node<M> {
         Changes(receiver)
     }
 
-    /// Waits until a leader is known and this node has applied everything that was committed before.
+    /// Waits until a leader is known and this node has applied every entry that was committed
+    /// before the call.
     ///
     /// # Errors
-    /// The time limit of this handle has passed, or the node has ended.
+    /// Fails if the handle's timeout expires or the node has stopped.
     pub async fn ready(&self) -> Result<(), ClientError> {
         self.read_barrier(Consistency::Linearizable).await
     }
 
-    /// Asks the node to end, and returns at once. A leader first hands over its role, within an election
-    /// timeout. Writes in progress are answered if they are applied by then; the others end with an
-    /// unknown outcome.
+    /// Starts a graceful shutdown, and returns immediately.
+    ///
+    /// If the node is the leader, it first spends up to one election timeout on transferring
+    /// leadership. Writes in progress complete normally if they are applied before the node stops.
+    /// The remaining writes fail with [`Outcome::Unknown`].
     pub fn stop(&self) {
         self.shared.stop();
     }
 
-    /// Ends the node like [`Node::stop`], and waits until it has ended.
+    /// Stops the node like [`Node::stop`], and waits until it has stopped.
     ///
     /// # Errors
-    /// The node has failed.
+    /// Returns the node's failure, if it has failed.
     pub async fn shutdown(&self) -> Result<(), Failure> {
         self.stop();
         self.ended().await
     }
 
-    /// Waits until the node has ended, by request or by failure.
+    /// Waits until the node has stopped, either on request or because of a failure.
     ///
     /// # Errors
-    /// The failure that ended the node.
+    /// Returns the failure that stopped the node.
     pub async fn ended(&self) -> Result<(), Failure> {
         let mut end = self.shared.end.clone();
         let ended = end.wait_for(Option::is_some).await;
-        // The sender outlives the node.
+        // The sender outlives the node, so the channel does not close before it holds a result.
         ended.ok().and_then(|end| end.clone()).unwrap_or(Ok(()))
     }
 
-    /// Returns the snapshots in the data directory; `None` if the node has ended, or never was a member.
+    /// Returns the snapshots in the data directory, or `None` if the node has stopped or has never
+    /// been a member.
     pub(crate) async fn snapshot_files(&self) -> Option<raftwright_log::Snapshots> {
         let (answer, snapshots) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::Snapshots(answer));
         snapshots.await.ok()?
     }
 
-    /// Waits until the state machine has reached the index of a read, without reading.
+    /// Waits until the local state is recent enough for a read with this consistency, without
+    /// reading anything.
     pub(crate) fn read_barrier(&self, consistency: Consistency) -> Pending<()> {
         self.send(barrier(consistency), |_| Ok(()))
     }
 
-    /// Lets this node ask to be added. The task holds no handle, so it does not keep the node running.
+    /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
+    /// not keep the node running.
     pub(crate) fn join_cluster(&self, join: Join) {
         let SharedHandle { security, address, checks, .. } = &*self.shared;
         let options = ClientOptions {
@@ -386,26 +439,27 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
-/// Controls for [`Cluster`](crate::testing::Cluster).
+/// Hooks for the test [`Cluster`](crate::testing::Cluster).
 #[cfg(feature = "testing")]
 impl<M> Node<M> {
-    /// Lets the node end as after a failure of its disk: without any step of a clean stop.
+    /// Stops the node as a disk failure would, skipping the graceful shutdown.
     pub(crate) fn crash(&self) {
         let what = "the test has crashed this node";
         let failure = Failure::new(crate::FailureClass::Disk, what);
-        // The node may have ended.
+        // The node may already have stopped.
         let _sent = self.shared.events.send(ReactorEvent::WorkFailed { failure });
     }
 
-    /// Waits until the node has ended, and none of its threads uses the state machine.
+    /// Waits until the node has stopped and none of its threads uses the state machine anymore.
     pub(crate) async fn threads_ended(&self) {
         let mut end = self.shared.end.clone();
-        // The threads own the sender.
+        // The node's threads own the sender, so the channel closes when they exit.
         while end.changed().await.is_ok() {}
         self.shared.readers.finish().await;
     }
 
-    /// Lets a leader's cluster time jump forward. Returns the time of the last applied entry, unless the node has ended.
+    /// Advances the cluster time to `time` if this node is the leader. Returns the time of the last
+    /// applied entry, or `None` if the node has stopped.
     pub(crate) async fn skip_time_to(&self, time: u64) -> Option<u64> {
         let (applied, answer) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::SkipTimeTo(time, applied));
@@ -413,24 +467,26 @@ impl<M> Node<M> {
     }
 }
 
-/// Returns a read without a query. Its answer means that the local state is fresh enough for this
-/// consistency.
+/// Returns a read barrier, which is a read request without a query. It completes when the local
+/// state is recent enough for the given consistency.
 const fn barrier(consistency: Consistency) -> Request {
     Request::Read { query: bytes::Bytes::new(), consistency, wait: None }
 }
 
 impl SharedHandle {
     pub(crate) fn send(&self, request: NodeRequest) {
-        // The node may have ended. Then the channels for the answers are closed.
+        // If the node has stopped, the request is dropped. That closes its reply channel, so the
+        // caller notices.
         let _sent = self.events.send(ReactorEvent::NodeRequest(request));
     }
 
-    /// Passes an operation to the node. If the node has ended, nothing is sent.
+    /// Passes an operation to the node. If the node has stopped, the operation fails with
+    /// [`Outcome::NotSent`].
     fn submit(&self, submission: Submission) {
         let request = ReactorEvent::NodeRequest(NodeRequest::Submit(submission));
         let Err(unsent) = self.events.send(request) else { return };
         if let ReactorEvent::NodeRequest(NodeRequest::Submit(refused)) = unsent.0 {
-            let error = ClientError::new(Outcome::NotSent, None, "the node has ended");
+            let error = ClientError::new(Outcome::NotSent, None, "the node has stopped");
             // The requester may have stopped waiting.
             let _sent = refused.done.send(Err(error));
         }

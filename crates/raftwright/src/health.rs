@@ -1,6 +1,8 @@
-//! Health checks and metrics of a node, for the HTTP server of its program.
+//! Liveness checks, readiness checks and metrics, for the application to serve over HTTP.
 //!
-//! The timeouts of a node are kept by its event loop, so they do not help if that hangs. These have their own.
+//! The node's event loop enforces the timeouts of ordinary operations, so those timeouts never fire
+//! if the event loop itself hangs. The checks in this module therefore run their own timers on a
+//! separate runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,23 +16,26 @@ use crate::frontend::Frontend;
 use crate::metrics::MetricsPage;
 use crate::{ClientError, Node, Pending, StateMachine};
 
-/// Maximum time for the event loop to answer. It is short, because health checks are repeated anyway.
+/// How long a check waits for the event loop to respond. This can be short because health checks
+/// are repeated.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum time for a read. It waits for round trips and syncs, and a slow cluster must keep its clients.
+/// How long the readiness check waits for its linearizable read. The read needs round trips and
+/// fsyncs, and a cluster that is merely slow must not lose its clients by failing the check.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of requests of one kind that have no answer yet.
+/// Maximum number of outstanding requests of one kind.
 const UNANSWERED_MAX: usize = 64;
 
-/// What the health checks of a node need.
+/// The runtime and the request limits for a node's health checks.
 #[derive(Debug)]
 pub(crate) struct Checks {
-    /// Runs the timeouts of the checks. The event loop may hang, and the program may have no
+    /// Runs the timers of the checks. The event loop may hang, and the application may not have a
     /// runtime.
     pub(crate) runtime: Handle,
     status_requests: BoundedRequests,
-    /// Reads that wait for a quorum must not take the permits of questions for the status.
+    /// Reads have their own limit, so that reads waiting for a quorum cannot starve status
+    /// requests.
     read_requests: BoundedRequests,
 }
 
@@ -45,19 +50,22 @@ impl Checks {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Checks that this node runs. If that fails for a while, restart the process.
+    /// Checks that this node is running and responsive. If the check keeps failing, restart the
+    /// process.
     ///
     /// # Errors
-    /// The node has ended, or does not answer within a second. The text is for people.
+    /// Returns a human-readable reason if the node has stopped or does not respond within 1 s.
     pub async fn liveness(&self) -> Result<(), String> {
         self.checked_status().await.map(drop)
     }
 
-    /// Checks that this node can serve: it is a member, its disk works, and a linearizable read succeeds within five
-    /// seconds. A node that was away is therefore not ready before it has caught up.
+    /// Checks that this node can serve requests.
+    ///
+    /// The node is ready if it is a member, its disk works, and a linearizable read succeeds within
+    /// 5 s. A node that was offline therefore becomes ready only after it has caught up.
     ///
     /// # Errors
-    /// The reason, for people.
+    /// Returns a human-readable reason if the node is not ready.
     pub async fn readiness(&self) -> Result<(), String> {
         let status = self.checked_status().await?;
         if let Some(obstacle) = status.obstacle() {
@@ -70,28 +78,33 @@ impl<M: StateMachine> Node<M> {
         read.map_err(|why| format!("this server has not caught up with a leader: {why}"))
     }
 
-    /// Returns the metrics of this node in the text format of Prometheus, whose content type is
-    /// [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE). It also probes the other members, for the next call.
+    /// Returns this node's metrics in the Prometheus text format. Serve them with the content type
+    /// [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE).
+    ///
+    /// Each call also sends a probe to the other members. The results appear in the next call's
+    /// metrics.
     ///
     /// # Errors
-    /// The same as for [`Node::liveness`].
+    /// Returns the same errors as [`Node::liveness`].
     pub async fn metrics(&self) -> Result<String, String> {
         let status = self.checked_status().await?;
         self.probe_members();
         Ok(MetricsPage::default().with_node(&status, self.budget()).into())
     }
 
-    /// Returns the status of this node. Unlike [`Admin::status`](crate::Admin::status), it does not wait behind
-    /// clients, and ends even if the node hangs.
+    /// Returns this node's status. Unlike [`Admin::status`](crate::Admin::status), this does not
+    /// queue behind client requests, and it times out even if the node hangs.
     ///
     /// # Errors
-    /// The same as for [`Node::liveness`].
+    /// Returns the same errors as [`Node::liveness`].
     pub async fn checked_status(&self) -> Result<NodeStatus, String> {
         let status =
             self.check(&self.checks().status_requests, TIMEOUT, |node| node.status()).await;
-        status.map_err(|why| format!("this server does not answer: {why}"))
+        status.map_err(|why| format!("this server is not responding: {why}"))
     }
 
+    /// Sends the request that `ask` creates with high priority, and waits at most `limit` for the
+    /// response.
     async fn check<T: Send + 'static>(
         &self,
         requests: &BoundedRequests,
@@ -100,15 +113,17 @@ impl<M: StateMachine> Node<M> {
     ) -> Result<T, String> {
         let node = self.urgent().with_timeout(limit);
         let requests = requests.clone();
-        let answer = async move { requests.answer_within(limit, move || ask(&node)).await };
-        let answer = self.checks().runtime.spawn(answer).await.or(Err("the node has ended"))?;
+        let request = async move { requests.answer_within(limit, move || ask(&node)).await };
+        let answer = self.checks().runtime.spawn(request).await.or(Err("the node has stopped"))?;
         answer.map_err(|error| error.what)
     }
 }
 
-/// Sends requests to a node that may hang, and limits how many of them have no answer yet. Clones share the limit.
+/// Limits the number of outstanding requests to a node that may hang. Clones share the limit of 64
+/// requests.
 ///
-/// The limit is 64. A request still counts after its caller has given up, so that requests cannot pile up at the node.
+/// A request counts against the limit until the node responds, even if its caller has timed out.
+/// Requests therefore cannot pile up in a hung node.
 #[derive(Clone, Debug)]
 pub struct BoundedRequests(Arc<Semaphore>);
 
@@ -119,11 +134,14 @@ impl Default for BoundedRequests {
 }
 
 impl BoundedRequests {
-    /// Sends a request with `ask`, and waits at most `limit` for its answer, even if the node hangs. Must be called within
-    /// a tokio runtime with time.
+    /// Calls `ask` to send a request, and waits at most `limit` for the response, even if the node
+    /// hangs.
+    ///
+    /// Use this only for read-only requests, because a timeout is reported as
+    /// [`Outcome::NotApplied`]. It must be called within a tokio runtime that has timers enabled.
     ///
     /// # Errors
-    /// The request has failed, or the time is over. Use this only for requests that change nothing.
+    /// Fails if the request fails or `limit` expires.
     pub async fn answer_within<T: Send + 'static, F>(
         &self,
         limit: Duration,
@@ -144,7 +162,7 @@ impl BoundedRequests {
         if let Ok(Ok(answer)) = timeout(limit, answer).await {
             return answer;
         }
-        let what = format!("no answer within {} ms", limit.as_millis());
+        let what = format!("no response within {} ms", limit.as_millis());
         Err(ClientError::new(Outcome::NotApplied, None, what))
     }
 }

@@ -1,8 +1,16 @@
-//! How a node gets the secret of its cluster, and joins it with a join token.
+//! Obtains the cluster secret at startup, and joins a cluster with a join token.
 //!
-//! A node that other machines can reach needs a secret before it is known whether it will create a cluster or join
-//! one. A join token may replace such a secret, but never that of a cluster. So a copy next to the file marks the
-//! secret as unused, until a node becomes a member with it.
+//! A node that is reachable from other machines needs a secret before it is known whether the node
+//! will create a cluster or join one. A join token may replace a secret that was generated for this
+//! reason, but it must never overwrite the secret of a real cluster. A marker file tells the two
+//! cases apart. For example, with the secret file `secret`:
+//!
+//! 1. A new node starts as the only initial member. It generates a secret, and writes it to both
+//!    `secret.unused` and `secret`. While the two files are equal, the secret counts as unused.
+//! 2. If the node becomes a member with this secret, it deletes `secret.unused`. From then on, a
+//!    join token for a different cluster is an error.
+//! 3. If the operator instead restarts the node with a join token, the node deletes both files and
+//!    stores the secret that it receives for the token in `secret`.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -19,21 +27,24 @@ use crate::notice;
 use crate::security::policy::Security;
 use crate::{Changes, Failure, FailureClass, JoinToken, Membership, Secret};
 
-/// Pause between two attempts to use a join token, or to be added.
+/// Delay between attempts to redeem a join token or to be added to the cluster.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Time limit for one attempt to be added.
+/// Timeout for one attempt to be added to the cluster.
 const ADD_MAX: Duration = Duration::from_secs(30);
 
-/// How a node is to join a cluster.
+/// The settings for joining a cluster with a join token.
 #[derive(Debug)]
 pub(crate) struct Join {
     pub(crate) token: JoinToken,
     pub(crate) as_learner: bool,
 }
 
-/// Fills the secret of a node from its file or with its join token. `is_new` says that it has no data yet, and
-/// `is_alone` that it is the only initial member: then it creates a secret if the file is missing.
+/// Loads the node's secret from its secret file, or fetches it with the join token.
+///
+/// `is_new` means that the node has no data yet, and `is_alone` means that it is the only initial
+/// member. If both are true and the node has no other source for a secret, a missing secret file is
+/// created.
 pub(crate) fn prepare_secret(
     security: &Security,
     join: Option<&Join>,
@@ -59,7 +70,8 @@ pub(crate) fn prepare_secret(
     }
 }
 
-/// Gets the secret of the cluster with a join token. A new node that has one already checks that it is the same.
+/// Fetches the cluster secret with a join token. If a new node already has a secret, checks that
+/// the token belongs to the same cluster.
 fn use_join_token(
     token: &JoinToken,
     secret: &Secret,
@@ -76,24 +88,29 @@ fn use_join_token(
             Some(received_secret)
         }
         None if secret.is_empty() => {
-            let what = "a node with a join token needs a file for the secret of the cluster";
+            let what =
+                "a node with a join token needs a secret file to store the cluster secret in";
             return Err(Failure::usage(what));
         }
-        // The join token may have been used before.
+        // The node already has a secret, so a rejected token is not an error. An earlier startup
+        // may have used it up.
         _ if is_new => match redeem(token, is_cancelled) {
             Err(failure) if failure.class == FailureClass::JoinToken => None,
             redeemed => Some(redeemed?),
         },
         _ => None,
     };
-    if received_secret.is_some_and(|received_secret| !secret.accepts(&received_secret)) {
-        let what = "this user has the secret of another cluster than that of the join token";
+    if let Some(received_secret) = received_secret
+        && !secret.accepts(&received_secret)
+    {
+        let what = "the existing secret and the join token belong to different clusters";
         return Err(Failure::new(FailureClass::OtherSecret, what));
     }
     Ok(())
 }
 
-/// Changes a secret in place, because the program may have a clone for its clients.
+/// Loads `file` into `secret`. The update happens in place, because the application may hold a
+/// clone of the `Secret` for its clients.
 fn read_into(secret: &Secret, file: &Path) -> Result<(), Failure> {
     let read =
         Secret::read_root(file).map_err(|why| file_failure("use the secret in", file, why))?;
@@ -101,13 +118,16 @@ fn read_into(secret: &Secret, file: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stores the secret that a join token gave, unless the file has that of a cluster by now: nodes may share it.
+/// Saves the secret that was received for a join token.
+///
+/// If the file already holds the secret of a cluster, it is left unchanged. That can happen because
+/// several nodes may share one secret file.
 fn store_secret(received_secret: &Secret, file: &Path) -> io::Result<()> {
     if is_unused(file) {
         remove_if_exists(file)?;
         remove_if_exists(&unused_marker_path(file))?;
     }
-    let stored = format!("the secret of the cluster is now in {}", file.display());
+    let stored = format!("saved the cluster secret in {}", file.display());
     match received_secret.save(file) {
         Ok(()) => notice::emit(&Notice::Fact(stored)),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
@@ -116,21 +136,30 @@ fn store_secret(received_secret: &Secret, file: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns `true` if `file` holds a generated secret that no cluster uses yet.
 fn is_unused(file: &Path) -> bool {
-    matches!((Secret::read(unused_marker_path(file)), Secret::read(file)), (Ok(mark), Ok(secret)) if mark == secret)
+    match (Secret::read(unused_marker_path(file)), Secret::read(file)) {
+        (Ok(marker), Ok(secret)) => marker == secret,
+        _ => false,
+    }
 }
 
-/// Makes the secret in this file that of a cluster, which no join token replaces.
+/// Records that a cluster uses the secret in `file`, so that no join token can replace it.
 pub(crate) fn mark_as_used(file: &Path) {
     if let Err(error) = remove_if_exists(&unused_marker_path(file)) {
-        notice::emit(&Notice::Warning(format!("the secret is still marked as unused: {error}")));
+        let marker = unused_marker_path(file);
+        let what = format!(
+            "cannot remove {}, so the secret is still marked as unused: {error}",
+            marker.display()
+        );
+        notice::emit(&Notice::Warning(what));
     }
 }
 
 fn create_unused_secret(file: &Path) -> io::Result<()> {
     let secret = Secret::single(&Secret::create());
     let mark = unused_marker_path(file);
-    // The mark comes first, so that a crash leaves no secret without it.
+    // Write the marker first, so that a crash cannot leave an unused secret without its marker.
     remove_if_exists(&mark)?;
     secret.save(&mark)?;
     secret.save(file)
@@ -156,13 +185,14 @@ pub(crate) fn file_failure(
     Failure::new(FailureClass::SecretFile, what).with_source(why)
 }
 
-/// Uses a join token, as soon as its server can be reached. Returns the secret of the cluster.
+/// Exchanges a join token for the cluster secret. Retries until the server that issued the token is
+/// reachable.
 fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, Failure> {
     let mut is_logged = false;
     let why = loop {
         match redeem_join_token(token) {
             Ok(secret) if secret.user().is_root() => return Ok(secret),
-            Ok(_) => break "it is for a user, and not for a server".into(),
+            Ok(_) => break "it was created for a user, not for a server".into(),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 break error.to_string();
             }
@@ -177,7 +207,7 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
             Err(_) => {}
         }
         if is_cancelled() {
-            let what = "the start was cancelled before the server of the join token answered";
+            let what = "startup was canceled while waiting for the server of the join token";
             return Err(Failure::new(FailureClass::Refused, what));
         }
         thread::sleep(RETRY);
@@ -186,15 +216,17 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
 }
 
 impl Join {
-    /// Asks the server of the join token to add the node at `own`, for as long as that node is new. So one that was
-    /// removed is not added again.
+    /// Asks the server that issued the join token to add the node at address `own`, and retries
+    /// until the node's membership changes.
+    ///
+    /// Does nothing unless the node is new, so that a removed node does not add itself again.
     pub(crate) async fn ask_to_be_added(
         self,
         own: Address,
         options: ClientOptions,
         mut changes: Changes<Membership>,
     ) {
-        // The first membership arrives once the node listens.
+        // The first item arrives once the node is listening.
         if changes.next().await.is_none_or(|first| first.state != MembershipState::New) {
             return;
         }
@@ -211,13 +243,15 @@ impl Join {
                 if let Err(error) = added.await
                     && error.what != logged
                 {
-                    notice::emit(&Notice::Fact(format!("not added yet: {}", error.what)));
+                    let what = format!("not added to the cluster yet, retrying: {}", error.what);
+                    notice::emit(&Notice::Fact(what));
                     logged = error.what;
                 }
                 sleep(RETRY).await;
             }
         };
-        // The leader goes on with a change that has begun.
+        // It is safe to drop the request here, because the leader completes a membership change
+        // that it has started.
         tokio::select! {
             biased;
             _ = changes.next() => {}

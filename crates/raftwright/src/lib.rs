@@ -1,10 +1,18 @@
-//! A replicated state machine as a library.
+//! A library for replicated state machines, based on the [Raft] consensus algorithm.
 //!
-//! Implement [`StateMachine`], and start a member of the cluster with [`node`]. The returned [`Node`]
-//! sends commands to the cluster and reads the state. Every member applies the same commands in the
-//! same order. A write that was acknowledged is on the disks of a majority.
+//! You implement [`StateMachine`], which defines your state and the effect of each command on it.
+//! The library provides the rest: the write-ahead log, networking, encryption, snapshots and
+//! membership changes. It guarantees that:
 //!
-//! This program is a cluster of one member. Each time it runs, it adds one to a counter:
+//! - every member of the cluster applies the same commands in the same order;
+//! - an acknowledged write is on disk on a majority of the voters;
+//! - a write takes effect at most once, even if the library has to resend it to a new leader.
+//!
+//! # Example
+//!
+//! [`node`] configures and starts one member of a cluster. The resulting [`Node`] sends commands to
+//! the cluster and reads the state. This program runs a single-member cluster, and adds one to a
+//! persistent counter each time it runs:
 //!
 //! ```no_run
 //! use std::error::Error;
@@ -42,22 +50,46 @@
 //! }
 //! ```
 //!
-//! In a larger cluster, each member runs with its own address and directory, and
-//! [`Builder::cluster`] gets the addresses of all initial members.
+//! For a larger cluster, give each member its own address and data directory, and pass the
+//! addresses of all initial members to [`Builder::cluster`].
 //!
-//! A node reports its state and its problems, such as a new leader or a full disk, as `tracing`
-//! events with the target `raft`. To print them, call `tracing_subscriber::fmt::init()` before the
-//! node is started. The node waits for its subscriber: one that can block needs a queue, such as
-//! that of `tracing_appender::non_blocking`.
+//! A node runs on its own threads, so the application does not need an async runtime. Use `.await`
+//! on an operation in async code, and [`Pending::wait`] or [`block_on`] elsewhere.
+//!
+//! # Finding your way around
+//!
+//! | Task | API |
+//! |---|---|
+//! | Configure and start a member | [`node`], [`Builder`] |
+//! | Write and read | [`Node::write`], [`Node::write_idempotent`], [`Node::read`] |
+//! | Keep the state in a database | [`DiskStateMachine`], [`Builder::start_on_disk`] |
+//! | Add or remove members | [`Admin`] |
+//! | React to leader and membership changes | [`Node::leadership`], [`Node::membership`] |
+//! | Connect from another process | [`client::TypedClient`], [`client::Client`] |
+//! | Serve health checks and metrics | [`Node::liveness`], [`Node::readiness`], [`Node::metrics`] |
+//! | Back up and restore | [`backup`] |
+//!
+//! # Logging
+//!
+//! A node logs state changes and problems, such as a new leader or a full disk, as `tracing` events
+//! with the target `raft`. To print them, call `tracing_subscriber::fmt::init()` before you start
+//! the node. The node calls the subscriber synchronously. If your subscriber can block, put a queue
+//! in front of it, for example with `tracing_appender::non_blocking`.
 //!
 //! # Features
 //!
-//! - `tls`, on by default: encryption, and with it secrets, join tokens and certificates. It needs a C compiler.
-//!   Without it, a node works on loopback or with [`Builder::insecure`]. It refuses to start with a secret, a join
-//!   token, or a data directory that was created with `tls`. A directory that was created without `tls` works with both.
-//! - `backup`: the continuous [backup] to a directory or to S3, and the restore from it.
-//! - `serde`: `json_codec!`, which encodes commands and responses as JSON.
-//! - `testing`: the module `testing`, which checks a state machine and runs a cluster in a test.
+//! - `tls` (default): encryption, and the authentication that builds on it: cluster secrets, join
+//!   tokens and certificates. It requires a C compiler.
+//! - `backup`: continuous [backup] to a directory or to S3, and point-in-time recovery.
+//! - `serde`: the `json_codec!` macro, which encodes commands and responses as JSON.
+//! - `testing`: the `testing` module, with a determinism check for state machines and an in-process
+//!   test cluster.
+//!
+//! Without `tls`, a node runs only on loopback or with [`Builder::insecure`]. It refuses to start
+//! if it is given a secret, a join token, or a data directory that was created with `tls`. A data
+//! directory that was created without `tls` works with or without the feature.
+//!
+//! [Raft]: https://raft.github.io/raft.pdf
 
 #![warn(clippy::missing_errors_doc)]
 
@@ -126,7 +158,8 @@ pub use security::{
     x509::names::AllowedNames,
 };
 
-/// The checks of certificates, for the other TLS clients of the program `raft`. They are not a stable interface.
+/// Certificate verification, shared with the other TLS clients in the `raft` binary. This is not a
+/// stable interface.
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod x509 {
@@ -135,7 +168,7 @@ pub mod x509 {
     pub use crate::security::x509::trust::TrustedServers;
 }
 
-/// Clients in other processes, which connect to the members of a cluster.
+/// Clients that connect to a cluster over the network, usually from another process.
 pub mod client {
     pub use raftwright_protocol::client_core::ClientNotice;
     pub use raftwright_protocol::{
@@ -152,7 +185,8 @@ pub mod client {
     pub use crate::security::certificates::ClientCertificate;
 }
 
-/// The parts of a [`NodeStatus`], a [`MembersView`](client::MembersView) and a [`ServerReport`](client::ServerReport).
+/// The types that appear inside [`NodeStatus`], [`MembersView`](client::MembersView) and
+/// [`ServerReport`](client::ServerReport).
 pub mod report {
     pub use raftwright_protocol::diagnosis::{
         AppendResult, Asked, ChangeView, PastRefusal, PeerView, ReadRefused, RefusedItem,
@@ -167,7 +201,8 @@ pub mod report {
     };
 }
 
-/// Users and roles, for [`Admin::administer`] and for the permissions of state machines.
+/// Users, roles and permissions. [`Admin::administer`] manages them, and a state machine uses them
+/// to authorize commands and queries.
 pub mod users {
     pub use raftwright_protocol::users::{
         Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,
@@ -176,7 +211,7 @@ pub mod users {
     pub use raftwright_server::users::Users;
 }
 
-/// Optional parts of the interface of state machines.
+/// Optional traits that a state machine can implement, and their supporting types.
 pub mod state_machine {
     pub use raftwright_server::{
         Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
@@ -187,84 +222,92 @@ pub mod state_machine {
     pub use crate::workers::output::{Line, Lines};
 }
 
-/// Reason why a node could not start or had to end, or why a [backup] could not be made or used.
+/// The error returned when a node cannot start or has to stop, or when a [backup] or restore fails.
 ///
-/// [`Error::source`](std::error::Error::source) returns the underlying error, such as that of the file system or of
-/// [`StateMachine::apply`], if there is one. The message includes that error's message.
+/// If there is an underlying error, such as an I/O error or an error from [`StateMachine::apply`],
+/// [`Error::source`](std::error::Error::source) returns it. Its message is already included in this
+/// error's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error("{what}")]
 pub struct Failure {
-    /// Kind of failure, which decides what an operator has to do.
+    /// The kind of failure, which determines what the operator should do.
     pub class: FailureClass,
-    /// The failure and its cause, as text for people.
+    /// A human-readable description of the failure and its cause.
     pub what: String,
     source: Option<ErrorSource>,
 }
 
-/// Classes of node failures, by what an operator has to do about them.
+/// The kinds of [`Failure`], grouped by what the operator has to do about them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FailureClass {
-    /// The settings make no sense.
+    /// The configuration is invalid.
     Usage,
-    /// Other machines can reach the address to listen at, and there is no [`Builder::secret`].
+    /// The listen address is reachable from other machines, but no [`Builder::secret`] is set.
     Exposed,
-    /// The [file of the secret](Builder::secret_file) cannot be read or created.
+    /// The [secret file](Builder::secret_file) cannot be read or created.
     SecretFile,
-    /// The join token is used up or has expired, or its server has restarted. A new one helps.
+    /// The join token is used up or has expired, or the server that issued it has restarted. Create
+    /// a new token.
     JoinToken,
-    /// The node has the secret of another cluster than that of its join token.
+    /// The node's secret and its join token belong to different clusters, or a continuous backup
+    /// requires a different encryption key.
     OtherSecret,
-    /// The node cannot listen at its address, because of an error of this kind.
+    /// The node cannot listen on its address. The value is the kind of I/O error.
     Address(io::ErrorKind),
-    /// The data is damaged. Another start does not help.
+    /// The data is corrupt. Restarting does not help.
     Damaged,
-    /// The data directory cannot be created or opened, or this user may not use its files.
+    /// The data directory cannot be created or opened, or the process lacks permission to access
+    /// its files.
     Directory,
-    /// The disk failed, or a limit of the system is reached. Another start may help, once.
+    /// A disk operation failed, or an operating system limit was reached. One restart may help.
     Disk,
-    /// Another process uses the data directory.
+    /// Another process is using the data directory.
     Locked,
-    /// The directory belongs to another cluster, or contains files of something else.
+    /// The data directory belongs to a different cluster, or contains unrelated files.
     Identity,
-    /// The directory holds the data of a state machine with another [`StateMachine::NAME`].
+    /// The data directory was written by a state machine with a different [`StateMachine::NAME`].
     OtherStateMachine,
-    /// The database of a [`DiskStateMachine`] does not belong to the data directory: it is of another cluster, or
-    /// does not fit the log.
+    /// The database of a [`DiskStateMachine`] does not match the data directory. Either it belongs
+    /// to a different cluster, or it is inconsistent with the log.
     OtherDatabase,
-    /// The directory belongs to the only voter of a cluster, which has another address than the node. See
-    /// [`Builder::bind`].
+    /// The data directory belongs to the only voter of a cluster, and the node was started with a
+    /// different address than that voter's. See [`Builder::bind`].
     OtherAddress,
-    /// The initial members were started with different lists, or with the same address.
+    /// The initial members were started with different member lists, or two of them have the same
+    /// address.
     InitialMembers,
-    /// The data was written by version 0.4.0 or earlier, in a format that this version cannot read. Nothing was changed.
+    /// The data was written by version 0.4.0 or earlier, in a format that this version cannot read.
+    /// Nothing was changed.
     TooOld,
-    /// The data was written by a newer version.
+    /// The data was written by a newer version, in a format that this version cannot read.
     TooNew,
-    /// The state machine returned an error or panicked, or cannot restore an intact snapshot. The data is unchanged:
-    /// the next start tries again, and may need a fixed program.
+    /// The state machine returned an error, panicked, or could not restore an intact snapshot. The
+    /// data is unchanged and the node tries again at the next startup, but you may have to fix the
+    /// application first.
     StateMachine,
-    /// The file or directory for a [backup] or a recovery does not exist.
+    /// The file or directory named for a [backup] or a recovery does not exist.
     NotFound,
-    /// A [backup] or a recovery was refused, and nothing was changed.
+    /// A [backup] or a recovery was rejected. Nothing was changed.
     Refused,
 }
 
 impl Failure {
-    /// Creates a failure of this class.
+    /// Creates a failure with the given class and message.
     #[must_use]
     pub fn new(class: FailureClass, what: impl Into<String>) -> Self {
         Self { class, what: what.into(), source: None }
     }
 
-    /// Returns this failure with an underlying error.
+    /// Attaches the underlying error, which [`Error::source`](std::error::Error::source) will
+    /// return.
     #[must_use]
     pub fn with_source(self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self { source: Some(ErrorSource::new(source)), ..self }
     }
 
-    /// Creates a failure that has the message of `error`, and `error` as its source.
+    /// Wraps `error` in a failure with the same message.
     fn from_error(
         class: FailureClass,
         error: impl std::error::Error + Send + Sync + 'static,
@@ -276,23 +319,23 @@ impl Failure {
         Self::new(FailureClass::Usage, what)
     }
 
-    /// Returns a function that turns an error of the system into a failure. `doing` names the action that failed.
+    /// Returns a function for `map_err` that reports an I/O error as "cannot `doing`: error".
     fn cannot(doing: &str) -> impl FnOnce(io::Error) -> Self {
         move |error| {
             Self::new(FailureClass::Disk, format!("cannot {doing}: {error}")).with_source(error)
         }
     }
 
-    /// Returns the failure of an action on a data directory.
+    /// Creates the failure for an I/O error on the data directory. `action` is a verb such as
+    /// "create".
     fn of_directory(action: &str, dir: &Path, error: io::Error) -> Self {
         let what = format!("cannot {action} the data directory {}: {error}", dir.display());
         Self::new(FailureClass::Directory, what).with_source(error)
     }
 
-    /// Returns the failure of a node whose thread panicked.
+    /// Creates the failure that is reported when one of the node's threads panics.
     fn for_panicked_thread() -> Self {
-        let what = "this server stopped because of an error in the program: the message above has \
-                    the details";
+        let what = "this server stopped because a thread panicked; see the panic message above";
         Self::new(FailureClass::Damaged, what)
     }
 }

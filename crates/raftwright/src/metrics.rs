@@ -1,7 +1,10 @@
-//! Metrics for Prometheus, in its text format. [`Node::metrics`](crate::Node::metrics) returns those of a node.
+//! Metrics in the Prometheus text format.
 //!
-//! The format is written by hand, because the server itself counts, and a metrics library would only have
-//! to print.
+//! [`Node::metrics`](crate::Node::metrics) returns the standard metrics of a node. Use
+//! [`MetricsPage`] to change their names or to add your own metrics.
+//!
+//! This module writes the format directly. The node already maintains its own counters, so a
+//! metrics library would only be needed for formatting.
 
 use std::fmt::{Display, Write};
 
@@ -11,11 +14,13 @@ use raftwright_protocol::stats::{BUCKETS_US, Usage};
 
 use crate::budget::Budget;
 
-/// Content type of the text format.
+/// The HTTP content type of the Prometheus text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Metrics while they are written; [`String::from`] returns the text. Each name may be used once, and by default gets the
-/// prefix `raft_`.
+/// Builds a page of metrics in the Prometheus text format. Convert it with [`String::from`] to get
+/// the text.
+///
+/// Use each metric name only once per page. By default, all names get the prefix `raft_`.
 #[derive(Debug)]
 pub struct MetricsPage {
     text: String,
@@ -42,38 +47,42 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     );
     page.gauge(
         "problems",
-        "Problems of this server, as its status names them.",
+        "Number of problems listed in this server's status.",
         stats.problems.len(),
     );
     page.gauge(
         "state_differs",
-        "Whether a comparison has found that another member has another state: 1 or 0.",
+        "Whether verification found a state hash mismatch with another member: 1 or 0.",
         u8::from(status.state_differs_at.is_some()),
     );
     page.gauge(
         "diverged",
-        "Whether this member has stopped serving, because its log or its state differs: 1 or 0.",
+        "Whether this member stopped serving because its log or state diverged: 1 or 0.",
         u8::from(status.diverged_at.is_some()),
     );
     add_damage_metrics(status, page);
     page.gauge(
         "conflicting_clusters",
-        "Other clusters that have a member at the address of this member, or of one of its peers.",
+        "Number of other clusters that claim the address of this member or of one of its peers.",
         status.conflicting_clusters(),
     );
     page.gauge(
         "insecure",
-        "Whether everybody who reaches the server may use it, without encryption: 1 or 0.",
+        "Whether the server accepts any client, without encryption or authentication: 1 or 0.",
         u8::from(stats.insecure),
     );
     if let Some(left) = stats.certificate_seconds {
         page.gauge(
             "certificate_valid_seconds",
-            "Time until the first certificate of this server expires; negative afterwards.",
+            "Time until the earliest expiry of this server's certificates; negative once expired.",
             left,
         );
     }
-    page.write_header("info", "gauge", "Always 1; the labels say what runs.");
+    page.write_header(
+        "info",
+        "gauge",
+        "Always 1; the labels give the version, address and cluster ID.",
+    );
     let cluster = status.cluster.map(|id| format!("{id:032x}")).unwrap_or_default();
     page.write_sample(
         &format!(
@@ -87,70 +96,82 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 
 fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let is_damaged = status.damage.is_some() || status.lost_entries.is_some();
-    page.gauge("damaged", "Whether this member has damaged files or has lost entries, and waits for a leader: 1 or 0.", u8::from(is_damaged));
+    page.gauge(
+        "damaged",
+        "Whether this member has corrupt files or lost entries and awaits a leader: 1 or 0.",
+        u8::from(is_damaged),
+    );
     page.gauge(
         "repairs",
-        "Repairs of this member whose damaged files are in its data directory.",
+        "Number of past repairs whose corrupt files are still kept in the data directory.",
         status.stats.repairs,
     );
 }
 
 fn add_backup_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let backup = status.stats.backup.as_ref();
-    let help = "Whether this server has a target for the continuous backup: 1 or 0.";
+    let help = "Whether a continuous backup target is configured on this server: 1 or 0.";
     page.gauge("backup_configured", help, u8::from(backup.is_some()));
     let Some(backup) = backup else { return };
     if let Some(lag_ms) = backup.lag_ms {
-        let help = "A restore would have all changes that are older. Only the leader reports it.";
+        let help = "The backup contains all changes older than this. Reported only by the leader.";
         page.gauge("backup_lag_seconds", help, micros_to_seconds(lag_ms * 1000));
     }
-    let help = "Whether the last attempt to write the backup has failed: 1 or 0.";
+    let help = "Whether the last attempt to write the backup failed: 1 or 0.";
     page.gauge("backup_failing", help, u8::from(!backup.error.is_empty()));
-    let help = "Times that entries left the log before they were uploaded.";
+    let help = "Number of times that entries were removed from the log before they were uploaded.";
     page.counter("backup_gaps_total", help, backup.gaps);
     let help = "Bytes that were uploaded to the backup, after compression.";
     page.counter("backup_uploaded_bytes_total", help, backup.uploaded_bytes);
-    let help = "Uploads, downloads, listings and removals at the target of the backup.";
+    let help = "Number of upload, download, list and delete calls to the backup target.";
     page.counter("backup_calls_total", help, backup.calls);
 }
 
 fn add_budget_metrics(budget: &Budget, page: &mut MetricsPage) {
     let (clients, unauthenticated) = budget.connection_counts();
-    page.gauge("client_memory_bytes", "Memory that clients hold.", budget.bytes());
-    page.gauge("client_memory_limit_bytes", "Memory that clients may hold.", budget.bytes_max());
-    page.gauge("authenticated_connections", "Connections that have proved who they are.", clients);
+    page.gauge("client_memory_bytes", "Memory currently used for clients.", budget.bytes());
+    page.gauge(
+        "client_memory_limit_bytes",
+        "Limit on the memory used for clients.",
+        budget.bytes_max(),
+    );
+    page.gauge("authenticated_connections", "Number of authenticated connections.", clients);
     page.gauge(
         "unauthenticated_connections",
-        "Connections that have not, and can be displaced.",
+        "Number of unauthenticated connections, which may be closed to make room for new ones.",
         unauthenticated,
     );
 }
 
 fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let last = status.last_log_id.index.0;
-    let own = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
+    let is_leader = status.id.is_some() && status.leader.as_ref().map(|(id, _)| *id) == status.id;
     page.gauge(
         "has_leader",
         "Whether a leader is known: 1 or 0.",
         u8::from(status.leader.is_some()),
     );
-    page.gauge("is_leader", "Whether this server leads: 1 or 0.", u8::from(own));
+    page.gauge("is_leader", "Whether this server is the leader: 1 or 0.", u8::from(is_leader));
     page.gauge("term", "The current term.", status.term.0);
-    page.gauge("last_index", "The last entry of the log.", last);
-    page.gauge("durable_index", "The last entry that is on this disk.", status.durable_index.0);
+    page.gauge("last_index", "Index of the last log entry.", last);
+    page.gauge(
+        "durable_index",
+        "Index of the last log entry that is durable on this server's disk.",
+        status.durable_index.0,
+    );
     page.counter(
         "proposals_committed_total",
-        "Entries committed since the cluster began.",
+        "Number of entries committed since the cluster was created.",
         status.commit_index.0,
     );
     page.counter(
         "proposals_applied_total",
-        "Entries applied since the cluster began.",
+        "Number of entries applied since the cluster was created.",
         status.applied_index.0,
     );
     page.gauge(
         "proposals_pending",
-        "Entries in the log that are not committed yet.",
+        "Number of log entries that are not committed yet.",
         last.saturating_sub(status.commit_index.0),
     );
 }
@@ -158,23 +179,23 @@ fn add_consensus_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 fn add_log_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let stats = &status.stats;
     let syncs = [(String::new(), stats.sync_durations)];
-    page.histograms("wal_fsync_duration_seconds", "How long syncs of the log took.", syncs);
+    page.histograms("wal_fsync_duration_seconds", "Latency of WAL fsyncs.", syncs);
     page.gauge(
         "wal_write_pending_seconds",
-        "How long the write to the log that is under way has taken so far; 0 if there is none.",
+        "Time spent so far on the WAL write in progress; 0 if there is none.",
         micros_to_seconds(stats.log_write_ms * 1000),
     );
     page.gauge(
         "wal_free_bytes",
-        "Bytes of log for which there is room already.",
+        "Preallocated WAL space that is still unused.",
         stats.free_log_bytes,
     );
-    page.gauge("data_dir_bytes", "Bytes that the data directory takes.", stats.disk_used);
-    // An unknown size must not raise the alert for a full disk.
+    page.gauge("data_dir_bytes", "Disk space used by the data directory.", stats.disk_used);
+    // Report unknown free space as NaN, because zero would trigger disk-full alerts.
     let free = stats.disk_free.map_or_else(|| "NaN".to_owned(), |bytes| bytes.to_string());
     page.gauge(
         "disk_free_bytes",
-        "Bytes that its file system has left; NaN if that is unknown.",
+        "Free space on the file system of the data directory; NaN if unknown.",
         free,
     );
 }
@@ -186,23 +207,33 @@ fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "How long the state machine took to apply a batch of entries.",
         applies,
     );
-    let mut each = |name: &str, help: &str, of: fn(&Usage) -> u64| {
+    let mut usage_gauge = |name: &str, help: &str, of: fn(&Usage) -> u64| {
         page.write_header(name, "gauge", help);
         for usage in &status.stats.usage {
             page.write_sample(&format!("{{what=\"{}\"}}", escape_label(&usage.what)), of(usage));
         }
     };
-    each("state_bytes", "Bytes of a part of the state.", |usage| usage.bytes);
-    each("state_max_bytes", "Bytes at which it takes no more.", |usage| usage.bytes_max);
+    usage_gauge("state_bytes", "Size of each part of the state.", |usage| usage.bytes);
+    usage_gauge("state_max_bytes", "Size limit of each part of the state.", |usage| {
+        usage.bytes_max
+    });
 }
 
 fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let peers =
         || status.stats.probes.iter().map(|(id, probes)| (format!("To=\"{id:x}\""), probes));
     let failures = peers().map(|(to, probes)| (to, probes.failures));
-    page.counters("peer_probe_failures_total", "Probes that found no connection.", failures);
+    page.counters(
+        "peer_probe_failures_total",
+        "Number of probes that failed because the peer was not connected.",
+        failures,
+    );
     let round_trips = peers().map(|(to, probes)| (to, probes.round_trips));
-    page.histograms("peer_round_trip_seconds", "How long probes took.", round_trips);
+    page.histograms(
+        "peer_round_trip_seconds",
+        "Round-trip time of probes to the peer.",
+        round_trips,
+    );
 }
 
 fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
@@ -210,7 +241,7 @@ fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     page.write_header(
         "client_request_duration_seconds",
         "summary",
-        "How long requests took at the leader in the last minute.",
+        "Latency of client requests at the leader, over the last minute.",
     );
     for (quantile, micros) in [("0.5", stats.request_p50_us), ("0.99", stats.request_p99_us)] {
         let labels = format!("{{quantile=\"{quantile}\"}}");
@@ -218,7 +249,7 @@ fn add_load_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     }
     page.counter(
         "processor_seconds_total",
-        "What the server's process has worked, all its threads together.",
+        "CPU time used by the server process, summed over all threads.",
         micros_to_seconds(stats.processor_us),
     );
 }
@@ -241,13 +272,14 @@ impl From<MetricsPage> for String {
 }
 
 impl MetricsPage {
-    /// Returns an empty page on which `full_name` gives each metric its name, such as `shop_term` for `term`.
+    /// Returns an empty page that passes every metric name through `full_name`, for example to turn
+    /// `term` into `shop_term`.
     #[must_use]
     pub fn with_names(full_name: fn(&str) -> String) -> Self {
         Self { text: String::new(), full_name, current: String::new() }
     }
 
-    /// Adds the metrics of the node that has this status and this budget.
+    /// Adds the standard metrics of a node, given its status and its budget.
     #[must_use]
     pub fn with_node(mut self, status: &NodeStatus, budget: &Budget) -> Self {
         add_consensus_metrics(status, &mut self);
@@ -268,7 +300,8 @@ impl MetricsPage {
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    /// Writes a sample of the metric of the last header. `suffix` follows its name, and has the labels.
+    /// Writes a sample of the current metric. `suffix` is appended to the metric's name, and
+    /// includes any labels.
     fn write_sample(&mut self, suffix: &str, value: impl Display) {
         let _ = writeln!(self.text, "{}{suffix} {value}", self.current);
     }
@@ -285,7 +318,7 @@ impl MetricsPage {
         self.write_sample("", value);
     }
 
-    /// Writes a counter for each set of labels, such as `a="1",b="2"`.
+    /// Writes a counter with one sample per label set. A label set has the form `a="1",b="2"`.
     pub fn counters(&mut self, name: &str, help: &str, all: impl Iterator<Item = (String, u64)>) {
         self.write_header(name, "counter", help);
         for (labels, count) in all {
@@ -293,7 +326,8 @@ impl MetricsPage {
         }
     }
 
-    /// Writes a histogram for each set of labels, which may be empty.
+    /// Writes a histogram for each label set. A label set has the form `a="1",b="2"`, and may be
+    /// empty.
     pub fn histograms(
         &mut self,
         name: &str,
@@ -302,18 +336,21 @@ impl MetricsPage {
     ) {
         self.write_header(name, "histogram", help);
         for (labels, durations) in all {
-            let (before, alone) = match labels.is_empty() {
-                true => Default::default(),
-                false => (format!("{labels},"), format!("{{{labels}}}")),
+            let (prefix, braced) = if labels.is_empty() {
+                (String::new(), String::new())
+            } else {
+                (format!("{labels},"), format!("{{{labels}}}"))
             };
+
+            // Prometheus buckets are cumulative.
             let bounds = BUCKETS_US.into_iter().map(micros_to_seconds).chain(["+Inf".into()]);
             let mut count = 0;
-            for (bound, more) in bounds.zip(durations.buckets) {
-                count += more;
-                self.write_sample(&format!("_bucket{{{before}le=\"{bound}\"}}"), count);
+            for (bound, in_bucket) in bounds.zip(durations.buckets) {
+                count += in_bucket;
+                self.write_sample(&format!("_bucket{{{prefix}le=\"{bound}\"}}"), count);
             }
-            self.write_sample(&format!("_sum{alone}"), micros_to_seconds(durations.total_us));
-            self.write_sample(&format!("_count{alone}"), count);
+            self.write_sample(&format!("_sum{braced}"), micros_to_seconds(durations.total_us));
+            self.write_sample(&format!("_count{braced}"), count);
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Accounting of the load by client: a node tells a [`Monitor`] about the writes and reads that arrive on its sockets.
+//! Per-client load accounting. A node reports the writes and reads that arrive on its sockets to a
+//! [`Monitor`].
 //!
-//! Only the program knows what its commands mean, so it names them and keeps the sums. `raft top` is built on this.
+//! Only the application knows what its commands mean, so the monitor labels each request and
+//! aggregates the statistics. `raft top` is built on this interface.
 
 use std::fmt::Debug;
 use std::net::IpAddr;
@@ -11,63 +13,73 @@ use raftwright_protocol::UserId;
 #[doc(no_inline)]
 pub use serde_json::Value;
 
-/// Bytes of a key that a [`Call`] keeps.
+/// Maximum number of bytes of a key that a [`Call`] stores.
 pub const KEY_BYTES: usize = 96;
 
-/// Receiver of a node's measurements; see [`Frontend::set_monitor`](crate::frontend::Frontend::set_monitor).
+/// Receives measurements of client requests from a node. Install it with
+/// [`Frontend::set_monitor`](crate::frontend::Frontend::set_monitor).
 ///
-/// The event loop of the node calls these methods, so they must not block, and should take less than a microsecond
-/// for each call.
+/// These methods run on the node's event loop. They must not block, and should take less than a
+/// microsecond per request.
 pub trait Monitor: Debug + Send + Sync {
-    /// Sets the name and the key of a call from its command or query, which may be malformed.
+    /// Sets the name and key of `call` from its encoded command or query. `bytes` comes from the
+    /// client and may be malformed.
     fn describe(&self, call: &mut Call, bytes: &Bytes, is_query: bool);
 
-    /// Records calls of one client that were just answered, or whose connection has ended.
+    /// Records one client's requests that have just completed, or whose connection has closed.
     fn record(&self, user: UserId, address: IpAddr, calls: &[Call]);
 
-    /// Records that this many requests of busy clients had to wait for their turn.
+    /// Records that `requests` requests from busy clients were delayed by fair scheduling.
     fn record_delays(&self, requests: u64);
 
-    /// Passes a report about the last seconds to `done`, now or later, on any thread. An administrator has asked for
-    /// it, and gets it as [`ServerReport::top`](crate::client::ServerReport::top). It may have 450 KiB as JSON.
+    /// Builds a report on the last `seconds` seconds, and passes it to `done`.
+    ///
+    /// You can call `done` immediately or later, from any thread. The administrator who requested
+    /// the report receives it as [`ServerReport::top`](crate::client::ServerReport::top). The
+    /// report is limited to 450 KiB of JSON.
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>);
 
-    /// Passes the result of the program's own checks to `done`, in the same way; `null` if it makes none. The
-    /// administrator gets it as [`ServerReport::inspection`](crate::client::ServerReport::inspection).
+    /// Runs the application's own checks, and passes the result to `done` in the same way as
+    /// [`Self::report`].
+    ///
+    /// The administrator receives the result as
+    /// [`ServerReport::inspection`](crate::client::ServerReport::inspection). The default
+    /// implementation runs no checks and passes `null`.
     fn inspect(&self, done: Box<dyn FnOnce(Value) + Send>) {
         done(Value::Null);
     }
 }
 
-/// One request of a client. It holds no memory of the request.
+/// The measurements for one client request. A `Call` does not keep the request's buffers alive.
 #[derive(Clone, Debug)]
 pub struct Call {
     /// Name of the operation, such as `Put`.
     pub name: &'static str,
-    /// Time of its arrival; `None` if it waits by design, so that its duration says nothing about the server.
+    /// When the request arrived. This is `None` for a request that waits by design, such as a long
+    /// poll, because its duration says nothing about the server's performance.
     pub began: Option<Instant>,
-    /// Bytes of the request.
+    /// Size of the request in bytes.
     pub received: usize,
-    /// Bytes of the response.
+    /// Size of the response in bytes.
     pub sent: usize,
     key: [u8; KEY_BYTES],
     key_length: usize,
 }
 
 impl Call {
-    /// Creates a call without a key and without bytes.
+    /// Creates a call with an empty key and both sizes set to zero.
     #[must_use]
     pub const fn new(name: &'static str, began: Option<Instant>) -> Self {
         Self { name, began, received: 0, sent: 0, key: [0; KEY_BYTES], key_length: 0 }
     }
 
-    /// Sets the key that the call is about. Only [`KEY_BYTES`] of it are kept.
+    /// Sets the key that the request accesses, truncated to [`KEY_BYTES`] bytes.
     pub fn set_key(&mut self, key: &[u8]) {
         self.key_length = key.len().min(KEY_BYTES);
         self.key[..self.key_length].copy_from_slice(&key[..self.key_length]);
     }
 
-    /// Returns the beginning of the key; it is empty if there is none.
+    /// Returns the possibly truncated key, or an empty slice if no key was set.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.key[..self.key_length]

@@ -1,4 +1,5 @@
-//! Notices of a node, as `tracing` events with the target `raft`.
+//! Logs a node's notices, its messages for the operator, as `tracing` events with the target
+//! `raft`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,15 +10,20 @@ use raftwright_server::notice::{Notice, Remedy, escaped};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, debug, dispatcher, error, info, warn};
 
-/// Maximum number of different refusals that are reported. More would not help the reader.
+/// Maximum number of distinct handshake rejections to log. Logging more would not help the
+/// operator.
 const REFUSALS_MAX: usize = 256;
 
-/// Maximum number of other different messages about servers and clients that are reported.
+/// Maximum number of distinct access denials to log, and likewise of other messages about servers
+/// and clients.
 const MESSAGES_MAX: usize = 64;
 
-/// Emits a notice for the operator as a `tracing` event. Its field `remedy` names the method of `Admin` or `Builder`
-/// that helps, and `server`, `member`, `replaces` and `contact` have the arguments. The program puts that into its own
-/// words. Changes of the leader have the fields `leader` and `term`.
+/// Logs a notice as a `tracing` event.
+///
+/// If the operator can fix the problem, the `remedy` field names the `Admin` or `Builder` method to
+/// use, and the fields `server`, `member`, `replaces` and `contact` hold its arguments. The
+/// application can turn these fields into a hint in its own terms, such as a command line. Leader
+/// changes carry the fields `leader` and `term`.
 pub(crate) fn emit(notice: &Notice) {
     let text = notice.to_string();
     let text = escaped(&text);
@@ -55,15 +61,16 @@ pub(crate) fn emit(notice: &Notice) {
     }
 }
 
-/// Emits one of the recent events of the status, such as a vote or a lost connection.
+/// Logs one of the recent events that the status lists, such as a vote or a lost connection, at
+/// debug level.
 pub(crate) fn emit_event(kind: &str, text: &str) {
     debug!(target: "raft", kind, "{}", escaped(text));
 }
 
-/// Starts a thread whose `tracing` events go to the subscriber of the current thread.
+/// Spawns a named thread whose `tracing` events go to the current thread's subscriber.
 ///
 /// # Errors
-/// The operating system cannot provide another thread.
+/// Fails if the operating system cannot create a thread.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     run: impl FnOnce() -> T + Send + 'static,
@@ -71,15 +78,16 @@ pub fn spawn<T: Send + 'static>(
     let subscriber = dispatcher::get_default(Dispatch::clone);
     thread::Builder::new().name(name.into()).spawn(move || {
         if subscriber.is::<NoSubscriber>() {
-            // The program may still set a global subscriber, which then receives the events.
+            // Do not pin the empty subscriber, because the application may still install a global
+            // one.
             return run();
         }
         dispatcher::with_default(&subscriber, run)
     })
 }
 
-/// Messages about other servers and clients that were reported already. Other servers retry for
-/// ever, and would cause the same messages again.
+/// The messages about other servers and clients that have already been logged. Other servers retry
+/// forever, and would otherwise flood the log with duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     refusals: BTreeSet<String>,
@@ -88,11 +96,11 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    /// Remembers a refusal. Returns `true` if it is to be reported: the refusal is new, and the limit
-    /// is not reached.
+    /// Records a handshake rejection. Returns `true` if it should be logged, that is, if it is new
+    /// and the limit has not been reached.
     pub(crate) fn insert_refusal(&mut self, refused: &HelloRefused) -> bool {
-        // The expected server was added again under another id. A dialler of the old id is about to
-        // receive the new configuration.
+        // Do not log the rejection if the expected server has been added again under a new ID. The
+        // member that dialed the old ID is about to receive the new configuration.
         if let HelloReason::WrongNode { believed } = &refused.reason
             && [refused.refuser.incarnation, refused.refused.incarnation]
                 .iter()
@@ -103,13 +111,14 @@ impl Reported {
         self.refusals.len() < REFUSALS_MAX && self.refusals.insert(refused.to_string())
     }
 
-    /// Remembers a denial of access. Returns `true` if it is new and within the limit. Unknown
-    /// peers can cause any number of denials, so they have a limit of their own.
+    /// Records an access denial. Returns `true` if it is new and the limit has not been reached.
+    ///
+    /// Denials have a separate limit because unknown peers can cause any number of them.
     pub(crate) fn insert_denial(&mut self, text: &str) -> bool {
         self.denials.len() < MESSAGES_MAX && self.denials.insert(text.to_owned())
     }
 
-    /// Remembers a message. Returns `true` if it is new and within the limit.
+    /// Records a message. Returns `true` if it is new and the limit has not been reached.
     pub(crate) fn insert_message(&mut self, text: &str) -> bool {
         self.messages.len() < MESSAGES_MAX && self.messages.insert(text.to_owned())
     }

@@ -1,4 +1,7 @@
-//! Counters and recent events of a node. Counting costs an addition, and never waits for a reader.
+//! Collects the counters, latencies and recent events that appear in a node's status.
+//!
+//! Counters are atomic integers, so incrementing one is a single addition and never waits for a
+//! reader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{self, Path, PathBuf};
@@ -15,17 +18,18 @@ use raftwright_protocol::stats::{Counters, Durations, Stats};
 
 use crate::threads::lock;
 
-/// Events that are kept, and bytes that are kept of the text of each.
+/// Maximum number of recent events that are kept.
 const EVENTS_MAX: usize = 512;
+/// The text of an event is truncated to this many bytes.
 const EVENT_BYTES_MAX: usize = 1024;
 
-/// Bytes of event text in one answer, which has to fit into a report.
+/// Maximum total size of the event texts in one response, so that they fit into a report.
 const ANSWER_BYTES_MAX: usize = 24 * 1024;
 
-/// Length of a window. Latencies are reported for the current and the previous one.
+/// Length of a latency window. Percentiles cover the current window and the previous one.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// Number of syncs below which no 99th percentile is reported.
+/// Minimum number of fsyncs that are needed to report a 99th percentile.
 const PERCENTILE_MIN: u64 = 100;
 
 /// Upper limit of recorded latencies: an hour, in microseconds.
@@ -36,25 +40,26 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 pub(crate) struct Observed {
     started_at: Instant,
     pub(crate) counters: Arc<AtomicCounters>,
-    /// Size of the data directory, and free space of its file system, in bytes at the last check.
+    /// The size of the data directory at the last disk check, in bytes.
     pub(crate) disk_used: AtomicU64,
+    /// The free space on the data directory's file system at the last disk check, in bytes.
     pub(crate) disk_free: AtomicU64,
     pub(crate) repairs: AtomicU64,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
     pub(crate) apply_durations: Durations<AtomicU64>,
-    /// Start of the current write to the log, in microseconds since the node started; zero if there
-    /// is none.
+    /// When the current WAL write began, in microseconds since the node started. Zero if no write
+    /// is in progress.
     log_write_since_us: AtomicU64,
     events: Mutex<Events>,
     /// The data directory, as an absolute path.
     pub(crate) dir: PathBuf,
-    /// Numbers that the program reports, by name.
+    /// Gauges that the application has set, by name.
     gauges: Mutex<BTreeMap<String, u64>>,
 }
 
-/// Counters since the start of the node.
+/// Counters that accumulate from the node's startup.
 pub(crate) type AtomicCounters = Counters<AtomicU64>;
 
 /// Adds one to a counter of the node.
@@ -67,7 +72,7 @@ pub(crate) fn add(counter: &AtomicU64, amount: u64) {
     counter.fetch_add(amount, Ordering::Relaxed);
 }
 
-/// Durations of requests or disk syncs in the last minute, for percentiles.
+/// Request or fsync latencies over the last minute, from which percentiles are computed.
 #[derive(Debug)]
 pub(crate) struct Latencies(Mutex<Windows>);
 
@@ -79,7 +84,7 @@ struct Windows {
     before: Histogram<u64>,
 }
 
-/// Percentiles of the recorded durations, and their number.
+/// Percentiles of the recorded durations, and the number of samples.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Summary {
     p50_us: u64,
@@ -130,7 +135,7 @@ impl Latencies {
 }
 
 impl Windows {
-    /// Begins a new time window of durations when the current one is over.
+    /// Starts a new window if the current one has expired.
     fn rotate_windows(&mut self) {
         if self.since.elapsed() >= WINDOW {
             let stale = self.since.elapsed() >= 2 * WINDOW;
@@ -144,10 +149,10 @@ impl Windows {
     }
 }
 
-/// Returns an empty histogram of durations. Its error of one percent is small enough; its range
-/// grows as needed.
+/// Returns an empty histogram with two significant digits, which keeps the error within 1%. Its
+/// range grows as needed.
 fn histogram() -> Histogram<u64> {
-    Histogram::new(2).expect("2 digits are allowed")
+    Histogram::new(2).expect("2 significant digits is a valid precision")
 }
 
 impl Observed {
@@ -156,7 +161,7 @@ impl Observed {
             started_at: Instant::now(),
             counters: Arc::default(),
             disk_used: AtomicU64::new(0),
-            // Until the first check of the disk, no shortage is assumed.
+            // Assume that there is enough space until the first disk check.
             disk_free: AtomicU64::new(Space::Unknown.as_limit()),
             repairs: AtomicU64::new(0),
             syncs: Latencies::new(),
@@ -175,17 +180,17 @@ impl Observed {
         u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Records that the log's thread begins to work on the disk.
+    /// Records that the WAL thread has started a write.
     pub(crate) fn record_log_write_start(&self) {
         self.log_write_since_us.store(self.now_us().max(1), Ordering::Relaxed);
     }
 
-    /// Records that the log's thread waits for more work, or for space on the disk.
+    /// Records that the WAL thread is idle, waiting either for more work or for free disk space.
     pub(crate) fn record_log_write_end(&self) {
         self.log_write_since_us.store(0, Ordering::Relaxed);
     }
 
-    /// Adds what the server has counted since the last call.
+    /// Adds the counts that the `Server` has accumulated since the last call.
     pub(crate) fn add_counts(&self, counts: &Counters) {
         for ((.., counter), (.., amount)) in self.counters.iter().zip(counts.iter()) {
             if *amount > 0 {
@@ -194,7 +199,7 @@ impl Observed {
         }
     }
 
-    /// Records the duration of a sync of the log.
+    /// Records the duration of a WAL fsync.
     pub(crate) fn record_sync(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_durations.record(took);
@@ -220,7 +225,7 @@ impl Observed {
         }
     }
 
-    /// Returns the node's events after the one with this number, as many as fit into one answer.
+    /// Returns the events that follow event `number`, as many as fit into one response.
     pub(crate) fn events_after(&self, number: u64) -> Vec<RecentEvent> {
         let events = lock(&self.events);
         let mut room = ANSWER_BYTES_MAX;
@@ -271,7 +276,7 @@ impl Observed {
     }
 }
 
-/// Returns the processor time that this process has used, in microseconds.
+/// Returns the CPU time that this process has used, in microseconds.
 fn processor_us() -> u64 {
     let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(spent).map_or(0, |spent| spent.as_micros() as u64)
@@ -281,29 +286,33 @@ fn processor_us() -> u64 {
 mod tests {
     use super::*;
 
-    /// Other servers choose part of the text. However long it is, all events can be read in the
-    /// end.
+    /// Other servers control part of an event's text. However long the texts are, a client must be
+    /// able to page through all events.
     #[test]
-    fn long_events_are_told_one_answer_after_the_other() {
+    fn long_events_are_split_across_responses() {
         let observed = Observed::new(Path::new("data"));
-        (0..EVENTS_MAX).for_each(|_| observed.record_event("link", "ä".repeat(10_000), None));
+        for _ in 0..EVENTS_MAX {
+            observed.record_event("link", "ä".repeat(10_000), None);
+        }
         let mut last = 0;
-        let mut told = 0;
+        let mut received = 0;
         loop {
             let events = observed.events_after(last);
             let Some(event) = events.last() else { break };
             last = event.number;
-            told += events.len();
+            received += events.len();
             let bytes: usize = events.iter().map(|event| event.text.len()).sum();
             assert!(bytes <= ANSWER_BYTES_MAX, "{bytes}");
         }
-        assert_eq!(told, EVENTS_MAX);
+        assert_eq!(received, EVENTS_MAX);
     }
 
     #[test]
     fn fewer_than_100_syncs_have_no_99th_percentile() {
         let observed = Observed::new(Path::new("data"));
-        (1..100).for_each(|_| observed.record_sync(Duration::from_millis(70)));
+        for _ in 0..99 {
+            observed.record_sync(Duration::from_millis(70));
+        }
         let stats = observed.stats();
         assert_eq!((stats.syncs, stats.sync_p99_us), (99, 0));
         assert!(stats.sync_p50_us > 69_000 && stats.sync_max_us > 69_000, "{stats:?}");
@@ -312,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn latencies_are_told_as_they_were() {
+    fn percentiles_match_the_recorded_latencies() {
         let latencies = Latencies::new();
         assert_eq!(latencies.summary(), Summary::default());
         latencies.record((1..=100).map(|millis| millis * 1000));

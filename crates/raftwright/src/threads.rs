@@ -1,4 +1,4 @@
-//! Small tools for the threads of nodes and clients.
+//! Threading helpers that nodes and clients share.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,34 +6,41 @@ use std::thread::JoinHandle;
 
 use tokio::runtime::{Builder, Runtime};
 
-/// Locks a mutex, even after a panic: no thread leaves a value of this crate half changed.
+/// Locks a mutex, ignoring poisoning. This is safe because no code in this crate leaves a guarded
+/// value half updated when it panics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A thread whose end a drop waits for. Fields are dropped in order, so the one that ends the thread comes before it.
+/// Joins a thread when dropped.
+///
+/// Struct fields are dropped in declaration order. Declare this field after the field whose drop
+/// tells the thread to exit, such as a channel sender.
 #[derive(Debug)]
 pub(crate) struct JoinOnDrop(pub(crate) Option<JoinHandle<()>>);
 
 impl Drop for JoinOnDrop {
     fn drop(&mut self) {
-        // A panic was reported by the thread itself.
-        let _ended = self.0.take().map(JoinHandle::join);
+        if let Some(thread) = self.0.take() {
+            // If the thread panicked, it has already printed the panic message.
+            let _ended = thread.join();
+        }
     }
 }
 
-/// A runtime whose drop does not wait for blocking work, such as the lookup of a host name. So async code may drop it.
+/// A tokio runtime whose drop does not wait for blocking tasks such as DNS lookups. Unlike a plain
+/// `Runtime`, it can be dropped in async code.
 #[derive(Debug)]
 pub(crate) struct DetachedRuntime(pub(crate) Option<Runtime>);
 
 impl DetachedRuntime {
-    /// Creates a runtime with sockets and timers, for one thread.
+    /// Creates a single-threaded runtime with I/O and timers enabled.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self(Some(Builder::new_current_thread().enable_io().enable_time().build()?)))
     }
 
     pub(crate) const fn get(&self) -> &Runtime {
-        self.0.as_ref().expect("only the drop takes the runtime")
+        self.0.as_ref().expect("the runtime is present until drop")
     }
 }
 

@@ -150,8 +150,11 @@ fn errors_of_unknown_connections_are_reported_once() {
     }
     block_on(running.node.shutdown()).expect("a clean end");
     let told: Vec<String> =
-        running.notices.iter().filter(|line| line.contains("cut off")).collect();
-    assert_eq!(told, ["somebody who dialled was cut off: a Request frame has no place there"]);
+        running.notices.iter().filter(|line| line.contains("after a protocol error")).collect();
+    assert_eq!(
+        told,
+        ["disconnected an unidentified caller after a protocol error: unexpected Request frame"]
+    );
 }
 
 /// A member stores a term before it stores entries of that term. If the term is missing, so is the

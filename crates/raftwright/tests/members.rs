@@ -155,7 +155,7 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
     // The start does not even need the member that created the token.
     block_on(first.shutdown()).expect("a clean end");
     let (second, notices) = with_messages(|| start(b.builder().join(token)));
-    assert!(notices.try_iter().any(|line| line.starts_with("the join token adds nobody")));
+    assert!(notices.try_iter().any(|line| line.starts_with("the join token is ignored")));
     assert!(is_removed(&block_on(second.membership().next()).expect("the present state")));
 }
 
@@ -276,7 +276,7 @@ fn health_and_metrics_follow_the_state_of_a_node() {
 
     let waiting = start(b.with_secret_of(&a));
     check_until(|| waiting.liveness(), Result::is_ok).expect("live");
-    let has_no_cluster = Err("this server belongs to no cluster yet".into());
+    let has_no_cluster = Err("this server does not belong to a cluster yet".into());
     let _not_ready = check_until(|| waiting.readiness(), |ready| *ready == has_no_cluster);
     block_on(waiting.shutdown()).expect("a clean end");
     assert!(block_on(waiting.liveness()).is_err() && block_on(waiting.metrics()).is_err());

@@ -1,18 +1,24 @@
-//! Backups, and new clusters from the data of lost ones.
+//! Backup, restore and disaster recovery.
 //!
-//! | to | use |
+//! | Task | API |
 //! |---|---|
-//! | lose only the last second | `Builder::backup`, and later [`Builder::restore`] with `Source::backup`; they need the feature `backup` |
-//! | make a backup as one file | [`Node::save_snapshot`](crate::Node::save_snapshot); without a node, [`save_newest_snapshot`] |
-//! | start again from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
-//! | go on with the last member of a cluster | [`Builder::restore`] with [`Source::survivor`] |
-//! | move in from another system | [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import) |
+//! | Back up continuously, losing only about the last second | `Builder::backup` (feature `backup`) |
+//! | Restore from a continuous backup | [`Builder::restore`] with `Source::backup` (feature `backup`) |
+//! | Save a backup as a single file | [`Node::save_snapshot`](crate::Node::save_snapshot), or [`save_newest_snapshot`] if you have no `Node` |
+//! | Restore from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
+//! | Recover from quorum loss with one surviving member | [`Builder::restore`] with [`Source::survivor`] |
+//! | Migrate from another system | [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import) |
 //!
-//! The result is always a new cluster with another id, so that members of the old one can never join it. The
-//! first step only reads and checks. The second writes a new `member/` in the data directory under another name, and
-//! renames it. So any writable directory will do, also a mount point. Both steps block.
+//! A restore always creates a new cluster with a new ID, so that members of the old cluster can
+//! never join it. It has two steps, both of which block:
 //!
-//! If root does this in a directory of another user, the process acts as that user meanwhile: see [`AsOwner`].
+//! 1. [`Builder::restore`] reads and validates the source. It does not write the data directory.
+//! 2. [`Restore::create`] writes the member's files under a temporary name inside the data
+//!    directory, and then renames them to `member/`. Any writable directory therefore works as the
+//!    data directory, including a mount point.
+//!
+//! If root restores into a directory that another user owns, the process temporarily acts as that
+//! user. See [`AsOwner`].
 
 #[cfg(feature = "backup")]
 pub(crate) mod continuous;
@@ -46,27 +52,29 @@ pub use save::{Saved, save_newest_snapshot};
 pub use source::{Progress, Source};
 pub use survivor::Survivor;
 
-/// The cluster that a [`Restore`] creates, and one of its members.
+/// Describes the cluster that a [`Restore`] creates, and this node's place in it.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 #[display("member n{member_id} {address} of the new cluster {id:032x}")]
 pub struct NewCluster {
-    /// Id of the cluster. All its members must show the same one.
+    /// The cluster ID. It must be the same on all members of the new cluster.
     pub id: u128,
-    /// Addresses of its initial members.
+    /// The addresses of the initial members.
     pub members: Vec<String>,
-    /// Last entry that is taken from the old cluster.
+    /// The last log entry that is carried over from the old cluster.
     pub at: LogId,
-    /// `false` if the cluster begins with [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
+    /// Whether the cluster keeps the revisions of the old one. If `false`, it starts by calling
+    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
     pub keeps_revisions: bool,
-    /// Id of this member.
+    /// The ID of this member.
     pub member_id: u64,
-    /// Address of this member.
+    /// The address of this member.
     pub address: String,
-    /// Data directory of this member.
+    /// The data directory of this member.
     pub dir: PathBuf,
-    /// Where [`Restore::create`] has put the old files of a [survivor](Source::survivor), normally
-    /// `DIR/member/before-recovery`. It is `None` before that call, and for other sources.
+    /// The directory to which [`Restore::create`] moved the old files of a
+    /// [survivor](Source::survivor), normally `DIR/member/before-recovery`. This is `None` before
+    /// that call, and for all other sources.
     pub old_files: Option<PathBuf>,
 }
 
@@ -87,16 +95,19 @@ impl NewCluster {
 }
 
 impl Builder {
-    /// Lets a restored or recovered cluster go on with the numbers that its state has, without
-    /// [`StateMachine::bump_revision`](crate::StateMachine::bump_revision). This is right only if no write is
-    /// missing, as in a planned move.
+    /// Makes a restored or recovered cluster continue with the revision numbers in its state,
+    /// instead of calling [`StateMachine::bump_revision`](crate::StateMachine::bump_revision).
+    ///
+    /// This is safe only if the restored state contains every acknowledged write, for example in a
+    /// planned migration.
     #[must_use]
     pub const fn keep_revisions(mut self, keep: bool) -> Self {
         self.revisions = if keep { Revisions::Keep } else { Revisions::Bump };
         self
     }
 
-    /// Returns the full path of the data directory, also if the user has named the `member/` in it.
+    /// Returns the canonical path of the data directory, even if the user passed the path of its
+    /// `member/` subdirectory.
     fn canonical_dir(&self) -> PathBuf {
         let mut dir = self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
         if dir.ends_with(MEMBER_DIR) && member_dir(&dir) == dir {
@@ -105,7 +116,8 @@ impl Builder {
         dir
     }
 
-    /// Returns a machine that has applied no entry, and shows no lines.
+    /// Wraps `state` in a `Machine` for use without a running node. The machine has applied no
+    /// entries, and does not print output lines.
     fn offline_machine(
         &self,
         state: impl DynStateMachine + 'static,
@@ -120,7 +132,8 @@ impl Builder {
     }
 }
 
-/// Returns a token for a cluster of one, whose id no other member has to derive.
+/// Returns a random restore token for a single-member cluster. No other member has to derive the
+/// same cluster ID, so any token works.
 fn random_token() -> String {
     rand::random::<u128>().to_string()
 }

@@ -1,4 +1,5 @@
-//! A new `member/` under a temporary name, so that no node ever starts with an incomplete one.
+//! Builds a new `member/` directory under a temporary name, and renames it when it is complete. A
+//! node can therefore never start from a partially restored directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,10 +15,12 @@ use raftwright_server::storage::recovery::{FirstState, InitialMembers, create_me
 use super::{AsOwner, NewCluster};
 use crate::Failure;
 
-/// Place of the old files after a recovery. It is below `member/`, so that whoever deletes that has an empty directory.
+/// The subdirectory that keeps the old files after a recovery. It is inside `member/`, so that
+/// deleting `member/` leaves the data directory empty.
 const BEFORE_RECOVERY: &str = "before-recovery";
 
-/// The complete files of a member, beside their final path. They are removed on drop, unless they were put there.
+/// A complete member directory that still has its temporary name. It is deleted on drop unless it
+/// was moved into place.
 pub(super) struct NewDataDir<'a> {
     temporary: PathBuf,
     /// The data directory.
@@ -25,8 +28,10 @@ pub(super) struct NewDataDir<'a> {
 }
 
 impl<'a> NewDataDir<'a> {
-    /// Creates the files, with the state of `machine`. If root does this, they belong to the owner of the old files,
-    /// or else of the data directory, or else of its parent.
+    /// Creates the member's files, with the state of `machine`.
+    ///
+    /// If the process runs as root, the files get the owner of the first of these directories that
+    /// exists: the old `member/`, the data directory, or its parent.
     pub(super) fn create(
         new: &'a NewCluster,
         members: &InitialMembers,
@@ -51,14 +56,15 @@ impl<'a> NewDataDir<'a> {
         Ok(new_dir)
     }
 
-    /// Gives the files their final path, where there must be nothing but an empty directory.
+    /// Renames the directory to `member/`, which must be absent or empty.
     pub(super) fn put_in_place(self) -> Result<(), Failure> {
-        let put = fs::rename(&self.temporary, self.dir.join(MEMBER_DIR));
-        let put = put.and_then(|()| File::open(self.dir)?.sync_all());
-        put.map_err(|error| Failure::of_directory("create", self.dir, error))
+        let failed = |error| Failure::of_directory("create", self.dir, error);
+        fs::rename(&self.temporary, self.dir.join(MEMBER_DIR)).map_err(failed)?;
+        File::open(self.dir).and_then(|dir| dir.sync_all()).map_err(failed)
     }
 
-    /// Replaces the old files, whose lock the caller holds. Returns the path where they are kept.
+    /// Replaces the existing `member/`, and returns the path where the old files are kept. The
+    /// caller must hold the lock on the old directory.
     pub(super) fn replace_old(self) -> Result<PathBuf, Failure> {
         self.swap().map_err(|error| Failure::of_directory("replace", self.dir, error))?;
         let old = self.dir.join(NEW_MEMBER_DIR);
@@ -69,7 +75,7 @@ impl<'a> NewDataDir<'a> {
     fn swap(&self) -> io::Result<()> {
         let new = self.dir.join(NEW_MEMBER_DIR);
         if new.exists() {
-            // An interrupted recovery or import has left it. It is kept with the old files.
+            // This is left over from an interrupted recovery or import. Keep it with the old files.
             let kept = format!("interrupted-{}", rand::random::<u32>());
             fs::rename(&new, self.dir.join(MEMBER_DIR).join(kept))?;
         }
@@ -80,8 +86,9 @@ impl<'a> NewDataDir<'a> {
 
 impl Drop for NewDataDir<'_> {
     fn drop(&mut self) {
-        // Nothing needs the directory, and it is gone already if it was put in place.
-        drop(fs::remove_dir_all(&self.temporary));
+        // Ignore errors. Nothing depends on the temporary directory, and it no longer exists if it
+        // was moved into place.
+        let _removed = fs::remove_dir_all(&self.temporary);
     }
 }
 

@@ -1,5 +1,7 @@
-//! Root repairs the directories of a service that runs as another user. The files that it creates there must
-//! belong to this user, or the service cannot start.
+//! Lets root create files as the owner of a directory.
+//!
+//! Operators often run a restore as root, while the service runs as another user. The new files
+//! must belong to that user, or the service cannot start.
 
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -8,20 +10,27 @@ use std::path::Path;
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid};
 use rustix::fs::{Mode, OFlags, open};
 
-/// Root acts as another user until this value is dropped, in all threads of the process. Unlike a later `chown`, this gives a user who changes
-/// the directory meanwhile no way to other people's files.
+/// A guard that switches a root process to another effective user until it is dropped. The switch
+/// affects all threads of the process.
+///
+/// This is safer than creating files as root and calling `chown` afterwards. A user who modifies
+/// the directory at the same time, for example by planting a symbolic link, cannot gain access to
+/// other users' files.
 #[derive(Debug)]
 pub struct AsOwner {
-    /// Group to return to.
+    /// The effective group ID to restore on drop.
     group: Gid,
 }
 
 impl AsOwner {
-    /// Acts as the owner of `path`, or of the nearest directory above it that exists. That user first gets the
-    /// directory `dir_to_chown`. Does nothing unless this process is root, and the owner is not.
+    /// Switches to the owner of `path`, or to the owner of its nearest existing ancestor if `path`
+    /// does not exist.
+    ///
+    /// If `dir_to_chown` is given, that directory is first assigned to the same owner. Returns
+    /// `None` and does nothing if the process is not running as root, or if the owner is root.
     ///
     /// # Errors
-    /// The system refuses the change.
+    /// Fails if the operating system rejects the change of owner or user.
     pub fn of(path: &Path, dir_to_chown: Option<&Path>) -> io::Result<Option<Self>> {
         let found = std::path::absolute(path)?.ancestors().find_map(|path| path.metadata().ok());
         let Some(metadata) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
@@ -44,7 +53,7 @@ impl AsOwner {
 
 impl Drop for AsOwner {
     fn drop(&mut self) {
-        // If this fails, the next step that needs root reports its error.
+        // If this fails, the next operation that needs root reports an error.
         let _returned = seteuid(Uid::from_raw(0)).and_then(|()| setegid(self.group));
     }
 }

@@ -1,4 +1,7 @@
-//! A new cluster from the data of an old one, or from the state of another system.
+//! Creates a new cluster from the data of an old cluster, or from the state of another system.
+//!
+//! [`Builder::restore`] reads and validates the source, and returns a [`Restore`].
+//! [`Restore::create`] then writes the data directory.
 
 use std::fs;
 use std::io::{self, Read};
@@ -26,45 +29,58 @@ use crate::{
     Snapshot, StateMachine,
 };
 
-/// A state that was read and checked, for a member of a new cluster. No data directory is changed yet.
+/// A state that has been read and validated, and is ready to become a member of a new cluster. The
+/// data directory is not modified until you call [`Self::create`].
 #[derive(Debug)]
 #[must_use = "nothing is restored before `create`"]
 pub struct Restore {
-    /// The cluster that [`Self::create`] makes.
+    /// The cluster that [`Self::create`] will create.
     pub new: NewCluster,
-    /// What was restored from a [continuous backup](Source::backup); `None` for other sources.
+    /// Details of what was restored from a [continuous backup](Source::backup). `None` for other
+    /// sources.
     #[cfg(feature = "backup")]
     pub report: Option<super::RestoreReport>,
-    /// What a [survivor](Source::survivor) knows of its lost cluster; `None` for other sources.
+    /// What a [survivor](Source::survivor) knows about its old cluster. `None` for other sources.
     pub survivor: Option<Survivor>,
     initial_members: InitialMembers,
     machine: Machine,
-    /// File from which the state is copied, if the machine has not loaded it.
+    /// The snapshot file to copy the state from, if the state was not loaded into `machine`.
     unloaded: Option<SnapshotReader>,
-    /// File for a new secret. A member that has data never creates one at its start.
+    /// The file in which to create a new secret. The restore has to create it, because a member
+    /// that already has data never creates a secret at startup.
     secret_file: Option<PathBuf>,
-    /// The directory that is replaced. Callers can change `survivor`, so the safety checks do not rely on that.
+    /// The survivor's directory, which will be replaced. The safety checks use this field because
+    /// callers can modify the public `survivor` field.
     pub(super) old_dir: Option<OldDir>,
 }
 
 impl Builder {
-    /// Reads and checks `source`, to make this node a member of a new cluster with that state. [`Restore::create`] then
-    /// writes the data directory, and the node starts as usual. `create` is the same as for [`Self::start`].
+    /// Reads and validates `source`, in preparation for making this node a member of a new cluster
+    /// with that state.
     ///
-    /// To begin with several members, restore the same file or backup on each member in [`Self::cluster`], with the same
-    /// list and [token](Source::token). Members that differ in one of them refuse each other. Without a list, this node
-    /// is the only member.
+    /// Call [`Restore::create`] on the result to write the data directory, and then start the node
+    /// as usual. The `create` argument returns an empty state machine, as for [`Self::start`].
     ///
-    /// Restore when an operator asks for it, never at each start. A member that has lost its data while its cluster
-    /// works is replaced, not restored.
+    /// To restore a cluster with several members, restore the same file or backup on every member,
+    /// with the same [`Self::cluster`] list and the same [token](Source::token). Members that
+    /// differ in source, list or token reject each other. If no list is set, this node becomes the
+    /// only member.
+    ///
+    /// Restore only when an operator requests it, never automatically at startup. If a single
+    /// member has lost its data and the cluster still works, use
+    /// [`Admin::replace_member`](crate::Admin::replace_member) instead.
     ///
     /// # Errors
-    /// Nothing was changed. The source is missing, corrupt, too new or of another state machine, or:
-    /// - [`FailureClass::Usage`]: the list lacks this node, or several members have no token;
-    /// - [`FailureClass::Identity`]: the directory is not empty, or the survivor was removed from its cluster;
-    /// - [`FailureClass::Locked`]: the survivor still runs;
-    /// - [`FailureClass::Refused`]: the continuous backup does not have the point;
-    /// - [`FailureClass::OtherSecret`]: the continuous backup needs another key.
+    /// Nothing is changed if this call fails. It fails if the source is missing, corrupt, too new
+    /// or from a different state machine, and in these cases:
+    ///
+    /// - [`FailureClass::Usage`]: the member list does not include this node, or it has several
+    ///   members and no token is set.
+    /// - [`FailureClass::Identity`]: the directory is not empty, or the survivor was removed from
+    ///   its cluster.
+    /// - [`FailureClass::Locked`]: the survivor is still running.
+    /// - [`FailureClass::Refused`]: the continuous backup does not contain the requested point.
+    /// - [`FailureClass::OtherSecret`]: the continuous backup requires a different key.
     pub fn restore<M: StateMachine>(
         &self,
         source: Source<'_>,
@@ -79,12 +95,15 @@ impl Builder {
         }
     }
 
-    /// Like [`Self::restore`], for [`Self::start_on_disk`]. Each [`Source`] says what it does to the database. Open the
-    /// database again for the first start.
+    /// Like [`Self::restore`], for a node that you start with [`Self::start_on_disk`].
+    ///
+    /// The documentation of each [`Source`] describes its effect on the database. This call
+    /// consumes `machine`, so reopen the database before you start the node.
     ///
     /// # Errors
-    /// The same as for [`Self::restore`]; [`FailureClass::OtherDatabase`] if the database is not new, or does not
-    /// belong to the survivor's directory.
+    /// Returns the same errors as [`Self::restore`]. Also fails with
+    /// [`FailureClass::OtherDatabase`] if the database is not new or, for a survivor, does not
+    /// belong to the data directory.
     pub fn restore_on_disk<M: DiskStateMachine>(
         &self,
         source: Source<'_>,
@@ -120,6 +139,8 @@ impl Builder {
         Ok(finish(machine.with_users(users), origin)?)
     }
 
+    /// Reads and validates a snapshot file. Also returns the reader, from which the caller can copy
+    /// the state later.
     fn read_file(
         &self,
         file: &Path,
@@ -134,23 +155,31 @@ impl Builder {
         Ok((finish(machine, origin)?, reader))
     }
 
-    /// Checks all that needs no state, because reading one takes long. Returns the function that adds the state.
+    /// Validates the settings and the data directory before the state is read, because reading it
+    /// can take a long time.
+    ///
+    /// Returns a function that builds the [`Restore`] once the state is available.
     pub(super) fn begin_restore(
         &self,
         token: &str,
     ) -> Result<impl FnOnce(Machine, Origin) -> Result<Restore, Failure>, Failure> {
         let usage = |what: &str| Failure::usage(what);
-        let not_listed = move || usage("the initial members must include the address to listen at");
+        let not_listed =
+            move || usage("the initial members must include this node's listen address");
         let own = self.own_address()?;
         let all = if self.cluster.is_empty() { vec![own.clone()] } else { self.cluster.clone() };
         let all = AddressList::new(all).map_err(|error| usage(&error.to_string()))?.into_vec();
         let own = all.iter().find(|one| one.is_same_address(own)).ok_or_else(not_listed)?;
 
-        // The token tells this restore from others of the same state. Only several members have to agree on it.
+        // The token distinguishes this restore from other restores of the same state. A single
+        // member can pick a random token, but several members have to agree on one.
         let token = match (all.len(), token) {
             (1, _) => random_token(),
             (_, "") => {
-                return Err(usage("several members need a token: a new word, the same for all"));
+                return Err(usage(
+                    "restoring several members requires a token; choose a word that no earlier \
+                     restore has used, and pass it to all members",
+                ));
             }
             _ => token.to_owned(),
         };
@@ -191,35 +220,48 @@ impl Restore {
         }
     }
 
-    /// Asks the state that was read: see [`query`](crate::state_machine::Queries::query). The answer is empty for a
-    /// state on disk that comes from a file.
+    /// Runs an encoded [query](crate::state_machine::Queries::query) against the restored state.
+    ///
+    /// The result is empty if a [`DiskStateMachine`] is restored from a file, because its state is
+    /// not loaded in that case.
     #[must_use]
     pub fn query(&self, query: &[u8]) -> Bytes {
         self.machine.query(query)
     }
 
-    /// Changes the state before the cluster begins with it, for example to undo a mistake. All members must make the
-    /// same change, so let their token name it. Returns `None` if the state is not an `M`, or is a state on disk
-    /// that comes from a file.
+    /// Modifies the restored state before the new cluster starts with it, for example to undo a
+    /// mistake.
+    ///
+    /// All members must make exactly the same change. Include a description of the change in the
+    /// [token](Source::token), so that members with different changes reject each other.
+    ///
+    /// Returns `None` if the state is not of type `M`, or if a [`DiskStateMachine`] is restored
+    /// from a file.
     pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
         self.machine.edit(edit)
     }
 
-    /// Allows [`Self::create`] to replace the data directory of a [survivor](Source::survivor).
+    /// Confirms that [`Self::create`] may replace the data directory of a
+    /// [survivor](Source::survivor).
     ///
-    /// `old_id` is the id of the lost cluster in 32 hexadecimal digits. Let the operator supply it: then a setting
-    /// that is left behind cannot split the recovered cluster at a later start. Show the [warnings](Survivor::warnings)
-    /// only to an operator who has named no id yet, because after a recovery they contain that of the healthy cluster.
+    /// `old_id` is the ID of the lost cluster, as 32 hexadecimal digits. Have the operator supply
+    /// it. The recovered cluster has a different ID, so a recovery setting that is accidentally
+    /// left in place cannot split that cluster at a later startup.
+    ///
+    /// Show the [warnings](Survivor::warnings) only if the operator has not supplied an ID yet.
+    /// After a recovery, the warnings contain the ID of the healthy new cluster, which the operator
+    /// might then confirm by mistake.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`] for another id, or another source. Nothing was changed.
+    /// Fails with [`FailureClass::Refused`] if the ID does not match or the source is not a
+    /// survivor. Nothing is changed in that case.
     pub fn confirm(mut self, old_id: &str) -> Result<Self, Failure> {
         match &mut self.old_dir {
             Some(old) if old_id == format!("{:032x}", old.cluster) => old.is_confirmed = true,
             _ => {
                 let what = format!(
-                    "{}: does not belong to the cluster {old_id:?}; nothing was changed. If it is recovered \
-                     already, start it as usual",
+                    "{} does not belong to the cluster {old_id:?}; nothing was changed. If this \
+                     member has already been recovered, start it as usual",
                     self.new.dir.display()
                 );
                 return Err(Failure::new(FailureClass::Refused, what));
@@ -228,12 +270,19 @@ impl Restore {
         Ok(self)
     }
 
-    /// Creates the data directory, or replaces that of a survivor. For a cluster of one member from a file or a backup,
-    /// also creates a missing [`Builder::secret_file`].
+    /// Writes the data directory of the new member. For a survivor, this replaces the existing
+    /// files.
+    ///
+    /// When a single-member cluster is restored from a file or a continuous backup, this also
+    /// creates the [`Builder::secret_file`] if it is missing.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`] for a survivor that is not [confirmed](Self::confirm). The directory cannot be written,
-    /// or now has a member's files. The new files are then either absent or complete, and a survivor's are kept.
+    /// Fails with [`FailureClass::Refused`] if the source is a survivor and the restore was not
+    /// [confirmed](Self::confirm). Also fails if the directory cannot be written, or if a member's
+    /// files have appeared in it since the source was read.
+    ///
+    /// After a failure, the new files are either absent or complete, and a survivor's old files
+    /// still exist.
     pub fn create(self) -> Result<NewCluster, Failure> {
         let Self { new, initial_members, machine, unloaded, secret_file, old_dir, .. } = self;
         if let Some(old) = old_dir {
@@ -241,9 +290,13 @@ impl Restore {
             return Ok(NewCluster { old_files: Some(old_files), ..new });
         }
 
-        // It is opened now, because the owner of the directory may have no access to it.
+        // Open the snapshot before switching to the directory's owner, who may not have permission
+        // to read it.
         let mut contents = unloaded.as_ref().map(SnapshotReader::contents).transpose()?;
-        let state = contents.as_mut().map_or(FirstState::Snapshot, |from| FirstState::Copy(from));
+        let state = match &mut contents {
+            Some(from) => FirstState::Copy(from),
+            None => FirstState::Snapshot,
+        };
         let new_dir = NewDataDir::create(&new, &initial_members, &machine, new.at.term, state)?;
         if let Some(file) = secret_file {
             let failed = |error| file_failure("create", &file, error);
@@ -255,7 +308,7 @@ impl Restore {
     }
 }
 
-/// Opens a saved snapshot. It is public only for `raft backup inspect`.
+/// Opens a saved snapshot. This is public only for `raft backup inspect`.
 #[doc(hidden)]
 pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     let name = file_name(file)?;
@@ -270,7 +323,7 @@ pub fn open_saved(file: &Path) -> Result<SnapshotReader, Failure> {
     Ok(Snapshots::open_saved(Arc::new(disk), name)?)
 }
 
-/// Returns an error if a database has data.
+/// Fails if the database already contains data.
 fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
     let unreadable = |error: io::Error| {
         Failure::new(FailureClass::StateMachine, format!("cannot read the database: {error}"))
@@ -278,13 +331,13 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
     };
     if machine.committed().map_err(unreadable)?.is_some() {
         let what =
-            "the database has data, and a restored member needs a new one; nothing was changed";
+            "the database is not empty, but a restore needs a new database; nothing was changed";
         return Err(Failure::new(FailureClass::OtherDatabase, what));
     }
     Ok(())
 }
 
-/// Returns an error if the directory has the files of a member.
+/// Fails if the directory already contains a member's files.
 fn check_unused(dir: &Path) -> Result<(), Failure> {
     raftwright_log::layout::refuse_older_format(dir)?;
     let files = member_dir(dir);
@@ -300,7 +353,8 @@ fn check_unused(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Takes the place of `M` to check a snapshot without loading its state.
+/// A stand-in for `M` that discards the snapshot data. It is used to validate a snapshot without
+/// loading its state.
 struct Skipper<M>(PhantomData<fn() -> M>);
 
 impl<M: StateMachine> StateMachine for Skipper<M> {

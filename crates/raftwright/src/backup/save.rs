@@ -1,4 +1,5 @@
-//! Saving a snapshot as a single file.
+//! Saves a snapshot as a single backup file, either through a running node or directly from a data
+//! directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,21 +15,25 @@ use super::new_dir::parent_of;
 use crate::threads::lock;
 use crate::{ClientError, Failure, FailureClass, Node, StateMachine};
 
-/// A snapshot that was saved.
+/// Describes the snapshot that [`save_newest_snapshot`] saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved {
-    /// Last entry that it contains.
+    /// The last log entry that the snapshot includes.
     pub at: LogId,
-    /// Reasons why newer snapshots were unusable.
+    /// The reasons why any newer snapshots were skipped as unusable.
     pub skipped: Vec<String>,
 }
 
-/// Copies the newest intact snapshot of a data directory to a file, also while its node runs. The file gets its name
-/// when it is complete and durable. Returns `None` if the directory has no snapshot.
+/// Copies the newest intact snapshot in the data directory `dir` to `file`. Returns `None` if the
+/// directory has no snapshot.
+///
+/// This works while a node is using the directory. The copy is written under a temporary name, and
+/// is renamed to `file` only when it is complete and durable.
 ///
 /// # Errors
-/// [`FailureClass::Refused`] if the file exists, and `overwrite` is not set. No file was changed.
+/// Fails with [`FailureClass::Refused`] if `file` exists and `overwrite` is not set. No file is
+/// changed in that case.
 pub fn save_newest_snapshot(
     dir: &Path,
     file: &Path,
@@ -45,7 +50,7 @@ fn save(
     overwrite: bool,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Option<Saved>, Failure> {
-    // Two calls for the same file would share its temporary name.
+    // Run one save at a time, because two saves to the same file would use the same temporary name.
     static SAVING: Mutex<()> = Mutex::new(());
     let _guard = lock(&SAVING);
     let (disk, name) = open_target(file, overwrite)?;
@@ -57,23 +62,29 @@ fn save(
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Saves a backup for [`Builder::restore`](crate::Builder::restore), and returns its last entry. It contains all
-    /// writes that were acknowledged before the call, on any member. The file gets its name when it is complete and
-    /// durable. Commands go on meanwhile, and the time limit does not count the writing.
+    /// Saves a backup to `file`, for use with [`Builder::restore`](crate::Builder::restore).
+    /// Returns the last log entry that the backup includes.
+    ///
+    /// The backup contains every write that any member acknowledged before the call. It is written
+    /// under a temporary name, and is renamed to `file` only when it is complete and durable. The
+    /// node keeps applying commands in the meantime. The time spent on writing does not count
+    /// against the handle's timeout.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`]: the file exists, there is no majority, the node's disk is full, the state cannot be encoded,
-    /// or this handle acts
-    /// for a user who is no administrator. No backup was made, and the node goes on.
+    /// Fails with [`FailureClass::Refused`] if the file exists, there is no quorum, the node's disk
+    /// is full, the state cannot be encoded, or the handle acts as a user who is not an
+    /// administrator. No backup is made in these cases, and the node keeps running.
     pub async fn save_snapshot(&self, file: impl Into<PathBuf>) -> Result<LogId, Failure> {
         let file = file.into();
         let refused =
             |why: &str| Failure::new(FailureClass::Refused, format!("no backup was made: {why}"));
-        // The snapshot must have the writes that other members have acknowledged.
+        // Catch up first, so that the snapshot includes the writes that other members have
+        // acknowledged.
         let failed = |error: ClientError| refused(&error.what).with_source(error);
         self.ready().await.map_err(failed)?;
         let (at, ..) = self.snapshot().await.map_err(failed)?;
-        let snapshots = self.snapshot_files().await.ok_or_else(|| refused("the node has ended"))?;
+        let snapshots =
+            self.snapshot_files().await.ok_or_else(|| refused("the node has stopped"))?;
 
         let (done, result) = oneshot::channel();
         let save = move || done.send(save_at_least(at, &snapshots, &file));
@@ -83,23 +94,23 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
-/// Saves a snapshot that contains the entry `at`.
+/// Saves a snapshot that includes at least the entry `at`.
 fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId, Failure> {
-    // The node does not remove an open snapshot.
+    // Keep the snapshot open, because the node does not delete open snapshots.
     let _open_snapshot = snapshots.open(at);
     let why = match save(snapshots, file, false, &mut |_| {})? {
         Some(saved) if saved.at.index >= at.index => return Ok(saved.at),
         Some(older) => {
-            // Remove the file: it would pass for a backup, but lacks acknowledged writes.
-            drop(fs::remove_file(file));
+            // Delete the file. It looks like a valid backup, but lacks acknowledged writes.
+            let _removed = fs::remove_file(file);
             older.skipped.join("; ")
         }
-        None => "it is gone".into(),
+        None => "it no longer exists".into(),
     };
     Err(Failure::new(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
 }
 
-/// Opens the data directory of a present or former member, read-only.
+/// Opens the data directory of a current or former member in read-only mode.
 pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots), Failure> {
     raftwright_log::layout::refuse_older_format(dir)?;
     let disk: Arc<dyn Disk> =
@@ -114,7 +125,7 @@ pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots),
     Ok(snapshots_of(&disk)?)
 }
 
-/// Opens the directory in which a file is to be saved. Also returns the file's name in it.
+/// Opens the directory in which `file` will be saved. Also returns the file name.
 fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure> {
     let parent = parent_of(file);
     let name = file_name(file)?;
@@ -135,7 +146,8 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
     Ok((disk, name))
 }
 
-/// Returns the name of a file in its directory.
+/// Returns the last component of `file`. Fails if the path is a directory or the name is not valid
+/// UTF-8.
 pub(super) fn file_name(file: &Path) -> Result<&str, Failure> {
     let name = file.file_name().and_then(|name| name.to_str()).filter(|_| !file.is_dir());
     name.ok_or_else(|| Failure::usage(format!("'{}' is not a file name", file.display())))

@@ -1,4 +1,5 @@
-//! Where a restore gets its state.
+//! The sources that a restore can read from: a snapshot file, a continuous backup, or a surviving
+//! member.
 
 use std::path::Path;
 
@@ -24,54 +25,75 @@ pub(super) enum SourceKind<'a> {
     Survivor,
 }
 
-/// How far a restore has come.
+/// The progress of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// It reads the checkpoint of a continuous backup, or the log of a survivor. The numbers are bytes.
+    /// The restore is reading the checkpoint of a continuous backup, or the log of a survivor. The
+    /// counts are in bytes.
     Reading(ReadProgress),
-    /// It applies the entries of a continuous backup. The numbers are entries, and it may need fewer than all.
+    /// The restore is applying the log entries of a continuous backup. The counts are in entries.
+    /// The restore may finish before it reaches the total.
     Applying(ReadProgress),
 }
 
 impl<'a> Source<'a> {
-    /// A file from [`Node::save_snapshot`](crate::Node::save_snapshot). The data directory must have no member's files.
+    /// Restores from a file that [`Node::save_snapshot`](crate::Node::save_snapshot) wrote. The
+    /// data directory must not contain a member's files.
     ///
-    /// A database must be new. The state is then copied without being held in memory, and the first start fills the
-    /// database from that copy.
+    /// For a [`DiskStateMachine`](crate::DiskStateMachine), the database must be new. The restore
+    /// copies the snapshot into the data directory without loading it into memory, and the node
+    /// fills the database from that copy when it first starts.
     pub fn file(file: &'a (impl AsRef<Path> + ?Sized)) -> Self {
         Self::new(SourceKind::File(file.as_ref()))
     }
 
-    /// A point of a [continuous backup](crate::Builder::backup). The data directory must have no member's files.
+    /// Restores a [continuous backup](crate::Builder::backup) to the point given by `until`. The
+    /// data directory must not contain a member's files.
     ///
-    /// The restore downloads a checkpoint to the volume of the data directory, and applies the entries after it. It
-    /// never gives an earlier state than the one asked for. To verify a backup, look at
-    /// [`Restore::report`](super::Restore::report), and drop the restore. Members that restore different points refuse
-    /// each other, so name the point if the old cluster still runs.
+    /// The restore downloads a checkpoint to the volume of the data directory, and applies the log
+    /// entries that follow it. It never falls back to an earlier state than the one that you
+    /// requested.
     ///
-    /// A database must be new, and is filled at once. Remove it after an error.
+    /// Members that restore different points reject each other. If the old cluster is still running
+    /// and extending the backup, specify an exact point.
+    ///
+    /// To verify a backup without restoring it, inspect
+    /// [`Restore::report`](super::Restore::report), and then drop the `Restore`.
+    ///
+    /// For a [`DiskStateMachine`](crate::DiskStateMachine), the database must be new, and is filled
+    /// while the backup is read. Delete the database if the restore fails.
     #[cfg(feature = "backup")]
     pub fn backup(backup: &'a Backup, until: Until) -> Self {
         Self::new(SourceKind::Backup(backup, until))
     }
 
-    /// The data directory of this stopped member, whose cluster has lost its quorum for good. The member becomes the only
-    /// voter of a new cluster, at the same address, and the others join it without their data. Use only one member, the
-    /// one with the longest log. Writes that only the others had are lost.
+    /// Recovers from permanent quorum loss, using the data directory of this member, which must be
+    /// stopped.
     ///
-    /// The restore must be [confirmed](super::Restore::confirm), and then replaces the directory. A database gets the
-    /// end of the log applied to it, so copy it first if you want a way back to the old cluster.
+    /// The member becomes the only voter of a new cluster, at the same address. The other members
+    /// then join that cluster with empty data directories. Recover only one member, and choose the
+    /// one with the longest log. Writes that only the other members had are lost.
+    ///
+    /// You must [confirm](super::Restore::confirm) the restore before it can replace the data
+    /// directory.
+    ///
+    /// For a [`DiskStateMachine`](crate::DiskStateMachine), the restore applies the remaining log
+    /// entries to the existing database. Copy the database first if you want to be able to return
+    /// to the old cluster.
     pub fn survivor() -> Self {
         Self::new(SourceKind::Survivor)
     }
 
-    /// Sets the token that the members of a new cluster with several members need: any word that no other restore has
-    /// used, such as the date. It is ignored if this node is the only member.
+    /// Sets the restore token, which is required if the new cluster has several members.
+    ///
+    /// Use the same token on all members. It can be any word that no other restore has used, such
+    /// as the current date. The token is ignored if this node is the only member.
     pub const fn token(self, token: &'a str) -> Self {
         Self { token, ..self }
     }
 
-    /// Sets a function that is told the progress while a continuous backup or a survivor is read.
+    /// Sets a callback that receives progress updates while a continuous backup or a survivor's log
+    /// is read.
     pub const fn progress(self, progress: &'a dyn Fn(Progress)) -> Self {
         Self { progress, ..self }
     }

@@ -1,7 +1,12 @@
-//! A new cluster from one member of a cluster that lost its majority for good.
+//! Recovers from permanent quorum loss by creating a new cluster from one surviving member.
 //!
-//! The new cluster keeps all entries in that member's log, even those not known to be committed, because the members
-//! that could confirm them are gone.
+//! The new cluster keeps every entry in the survivor's log, including entries that the survivor
+//! does not know to be committed. Those entries may have been acknowledged, and the members that
+//! could tell are gone.
+//!
+//! For example, if the survivor's log ends at index 120 and it knows that index 118 is committed,
+//! the new cluster starts with the state after entry 120. If the other members committed entry 121
+//! without the survivor, that write is lost.
 
 use std::path::{Path, PathBuf};
 use std::process;
@@ -18,22 +23,25 @@ use super::new_dir::NewDataDir;
 use super::save::open_member_dir;
 use super::{NewCluster, Progress, ReadProgress, Restore, random_token};
 use crate::runtime::stopping;
-use crate::{Builder, Failure, FailureClass};
+use crate::{Address, Builder, Failure, FailureClass};
 
-/// What the [survivor](super::Source::survivor) of a cluster knows. It is displayed as its warnings.
+/// What a [survivor](super::Source::survivor) knows about its old cluster. `Display` prints the
+/// warnings, one per line.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 #[display("{}", warnings.join("\n"))]
 pub struct Survivor {
-    /// Id of the lost cluster.
+    /// The ID of the lost cluster.
     pub old_id: u128,
-    /// Addresses of its other voters.
+    /// The addresses of the other voters of the lost cluster.
     pub other_voters: Vec<String>,
-    /// Index up to which the entries are known to be committed.
+    /// The highest log index that is known to be committed.
     pub committed: Index,
-    /// The other members have contradicted a committed entry of this one, so their cluster may still run.
+    /// Whether this member's log has diverged, meaning that the other members contradicted one of
+    /// its committed entries. If so, the old cluster may still be running.
     pub has_diverged: bool,
-    /// What an operator must know before the confirmation: whose data this is, what is lost, and what must not be done.
+    /// What an operator must know before confirming the recovery: which member and cluster the data
+    /// belongs to, what will be lost, and what to avoid afterwards.
     pub warnings: Vec<String>,
 }
 
@@ -56,8 +64,10 @@ impl Builder {
         stopping::wait_for(&self.dir);
         let dir = self.canonical_dir();
         let locked = lock_member_dir(&dir, state.name())?;
-        let absent =
-            || Failure::new(FailureClass::NotFound, format!("{}: no member", dir.display()));
+        let absent = || {
+            let what = format!("{} does not contain a member's data", dir.display());
+            Failure::new(FailureClass::NotFound, what)
+        };
         let snapshots = locked.snapshots().ok_or_else(absent)?;
         let inspection =
             inspect_survivor(&dir, &locked, &mut |read| progress(Progress::Reading(read)))?;
@@ -69,18 +79,26 @@ impl Builder {
         let revisions = machine.revisions_of_new_cluster(self.revisions);
         let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };
         let (_, membership) = machine.final_membership();
-        // The directory learns of a new address only at the start after the change. The caller may know it already.
-        let listed = membership.members.get(&old.id).map(|member| &member.address);
-        let is_named = |listed: &&String| {
-            let named = self.own_address().ok().zip(listed.parse().ok());
-            named.is_some_and(|(own, listed)| own.is_same_address(&listed))
+        // After an address change, the identity in the data directory keeps the old address until
+        // the next startup. Use the address from the configuration if the caller has set the same
+        // one.
+        let address = if let Some(member) = membership.members.get(&old.id)
+            && let Ok(own) = self.own_address()
+            && let Ok(listed) = member.address.parse::<Address>()
+            && own.is_same_address(&listed)
+        {
+            &member.address
+        } else {
+            &old.address
         };
-        let address = listed.filter(is_named).unwrap_or(&old.address);
         let alone = std::slice::from_ref(address);
-        let initial_members = InitialMembers::of(address, alone, &random_token(), &origin);
-        let initial_members = initial_members.ok_or_else(absent)?;
-        let others = membership.members.iter();
-        let others = others.filter(|(id, _)| **id != old.id && membership.voters.contains(id));
+        let initial_members =
+            InitialMembers::of(address, alone, &random_token(), &origin).ok_or_else(absent)?;
+
+        let others = membership
+            .members
+            .iter()
+            .filter(|(id, _)| **id != old.id && membership.voters.contains(id));
         let survivor = Survivor {
             old_id: old.cluster,
             other_voters: others.map(|(_, member)| member.address.clone()).collect(),
@@ -103,7 +121,8 @@ impl Builder {
 }
 
 impl OldDir {
-    /// Replaces the directory with that of the new cluster. Returns the path where the old files are kept.
+    /// Replaces the member's files with those for the new cluster. Returns the path where the old
+    /// files are kept.
     pub(super) fn replace(
         self,
         new: &NewCluster,
@@ -112,8 +131,8 @@ impl OldDir {
     ) -> Result<PathBuf, Failure> {
         if !self.is_confirmed {
             let what = format!(
-                "{}: the recovery is not confirmed, so nothing was changed; call Restore::confirm with the id \
-                 of the lost cluster",
+                "{}: the recovery is not confirmed, so nothing was changed; call Restore::confirm \
+                 with the ID of the lost cluster",
                 new.dir.display()
             );
             return Err(Failure::new(FailureClass::Refused, what));
@@ -123,15 +142,16 @@ impl OldDir {
     }
 }
 
-/// Locks a member's directory.
+/// Locks a member's data directory.
 fn lock_member_dir(dir: &Path, name: &'static str) -> Result<DataDir, Failure> {
     layout::settle(dir)?;
-    // Opening for writing changes the directory: first make sure that it is a member's.
+    // Opening the directory for writing modifies it, so first check read-only that it belongs to a
+    // member.
     let (me, _) = open_member_dir(dir)?;
     if layout::member_dir(dir) == dir {
         let what = format!(
-            "{} has the files of a member, but a recovery needs them in a directory named `member`; nothing was \
-             changed. Move it to DIR/member, and recover DIR",
+            "{} contains a member's files, but a recovery needs them in a directory named \
+             `member`; nothing was changed. Move it to DIR/member, and recover DIR",
             dir.display()
         );
         return Err(Failure::usage(what));
@@ -147,7 +167,7 @@ fn lock_member_dir(dir: &Path, name: &'static str) -> Result<DataDir, Failure> {
     Ok(DataDir::open_with(Arc::new(disk), holder, expected)?)
 }
 
-/// Reads a log, and checks that it is fit to begin a cluster.
+/// Reads the survivor's log, and checks that a new cluster can be created from it.
 fn inspect_survivor(
     dir: &Path,
     locked: &DataDir,
@@ -156,10 +176,12 @@ fn inspect_survivor(
     let mut inspection = inspect(locked.disk(), progress)?;
     inspection.log.diverged_at =
         locked.diverged_at().map_err(|error| Failure::of_directory("read", dir, error))?;
-    // A contradicted member may have the only copy of some writes, also after its removal.
+    // Reject a removed member, unless its log has diverged. In that case, it may hold the only copy
+    // of some writes.
     if let (Some(at), None) = (inspection.removed_at, inspection.log.diverged_at) {
         let what = format!(
-            "{}: was removed from its cluster at index {at}, and lacks all later entries",
+            "{}: this member was removed from its cluster at index {at}, and lacks all later \
+             entries",
             dir.display()
         );
         return Err(Failure::new(FailureClass::Identity, what));
@@ -170,6 +192,7 @@ fn inspect_survivor(
     Ok(inspection)
 }
 
+/// Builds the text for [`Survivor::warnings`].
 fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> Vec<String> {
     let me = &inspection.identity;
     let (_, membership) = machine.final_membership();
@@ -182,31 +205,33 @@ fn warnings(inspection: &Inspection, machine: &Machine, notices: &[Notice]) -> V
     let mut facts = vec![
         format!("{} {} of cluster {:032x}, members: {members}", me.id, me.address, me.cluster),
         describe_uncertain_entries(inspection.log.commit_hint, last),
-        format!("lost: all writes that the other members acknowledged after index {last}"),
+        format!("all writes that the other members acknowledged after index {last} will be lost"),
     ];
     if !membership.voters.contains(&me.id) {
-        facts.push("it is a learner, which may lack more writes than a voter".into());
+        facts.push("this member is a learner, so it may lack more writes than a voter".into());
     } else if membership.members.len() == 1 {
         facts.push(
-            "it is the only member, so it can start as usual; it may be recovered already".into(),
+            "this is the only member of its cluster, so it can start without a recovery; it may \
+             have been recovered already"
+                .into(),
         );
     }
     facts.extend(notices.iter().map(Notice::to_string));
     facts.push(match inspection.log.diverged_at {
         Some(at) => format!(
-            "the other members have another history since entry {at}, and may run on. Recover only a \
-             copy of this directory, to read its data"
+            "this member's log diverges from the other members' logs at entry {at}, and their \
+             cluster may still be running. To read its data, recover only a copy of this directory"
         ),
-        None => "continue only if a majority of the members is permanently lost. Never start the other \
-                 members again with their old data directories: a majority of them would continue the \
-                 old cluster"
+        None => "continue only if a majority of the members is permanently lost. Never restart \
+                 the other members with their old data directories, because a majority of them \
+                 would revive the old cluster"
             .into(),
     });
     facts
 }
 
-/// Describes the entries that are not known to be committed. Their clients may have received no
-/// answer, or one that the outcome is unknown.
+/// Describes the entries that are not known to be committed. The clients that wrote them may have
+/// received no response, or an error with an unknown outcome.
 fn describe_uncertain_entries(committed: Index, last: Index) -> String {
     match last.0.saturating_sub(committed.0) {
         0 => "all its entries are known to be committed".into(),
@@ -224,11 +249,11 @@ mod tests {
 
     #[test]
     fn what_may_not_be_committed_is_named_by_index() {
-        let told = [(120, 120), (119, 120), (118, 120), (0, 2)];
-        let told =
-            told.map(|(committed, last)| describe_uncertain_entries(Index(committed), Index(last)));
+        let cases = [(120, 120), (119, 120), (118, 120), (0, 2)];
+        let descriptions = cases
+            .map(|(committed, last)| describe_uncertain_entries(Index(committed), Index(last)));
         assert_eq!(
-            told,
+            descriptions,
             [
                 "all its entries are known to be committed",
                 "not known to be committed: entry 120. The new cluster keeps it",

@@ -1,4 +1,4 @@
-//! The limits of this process, from which the budget follows.
+//! Reads the process's limits on memory and open files, from which the client budget is derived.
 
 use std::fs;
 use std::path::Path;
@@ -7,46 +7,52 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::system;
 
-/// Descriptors for the log, for snapshots and for dials. The log needs two for each segment.
+/// File descriptors reserved for the log, snapshots and outbound connections. The log needs two per
+/// segment.
 const KEPT_FOR_SERVER: usize = 64;
 
-/// Returns how many of `files` descriptors are kept free of connections, for the server and for the files of its state.
+/// Returns how many descriptors are reserved for the server and the state machine's files, given a
+/// limit of `files`. Inbound connections cannot use them.
 pub(super) fn reserved_files(files: usize) -> usize {
     (files / 8).max(2 * KEPT_FOR_SERVER)
 }
 
-/// Returns the number of files that a state machine can keep open, however many clients connect.
+/// Returns the number of files that a state machine can safely keep open, no matter how many
+/// clients connect.
 #[must_use]
 pub fn state_files_max() -> usize {
     reserved_files(open_files()) - KEPT_FOR_SERVER
 }
 
-/// Further file descriptors that are kept free of clients. Without connections to the other
-/// members, a member drops out of the cluster, however many clients it serves.
+/// Additional file descriptors that clients cannot use, because they are reserved for connections
+/// between members. Without them, a flood of clients could isolate a member from its cluster.
 pub const KEPT_FOR_MEMBERS: usize = 64;
 
-/// Returns the default number of bytes for clients.
+/// Returns the default memory budget for clients, in bytes.
 pub(super) fn client_memory() -> usize {
     (available_memory() / 8).clamp(32 << 20, 1 << 30) as usize
 }
 
-/// Returns the number of files that this process may have open.
+/// Returns the process's soft limit on open files.
 pub(super) fn open_files() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
 }
 
-/// Raises this process's limit on open files to the highest that is allowed. Each connection and each state file needs
-/// one, and macOS begins with 256. Call it before a node starts.
+/// Raises the process's soft limit on open files as far as the OS allows. Call this before starting
+/// a node.
+///
+/// Every connection and every state machine file needs a descriptor, and the default limit on macOS
+/// is only 256.
 pub fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let highest = maximum.or(system::OPEN_FILES_MAX);
     let current = current.zip(highest).map(|(current, highest)| current.max(highest));
-    // If this fails, the old limit stays, and the server reports when it is reached.
+    // If this fails, the old limit remains, and the server logs a warning when it is reached.
     let _raised = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
-/// Returns the memory that this process may use, in bytes: the limit of its control groups, or the
-/// machine's memory.
+/// Returns the memory available to this process in bytes: its cgroup limit or the machine's total
+/// memory, whichever is lower.
 #[must_use]
 pub fn available_memory() -> u64 {
     let all = system::machine_memory();
@@ -54,11 +60,14 @@ pub fn available_memory() -> u64 {
     cgroup_memory_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(all, |limit| limit.min(all))
 }
 
-/// Returns the lowest memory limit of the control groups in `/proc/self/cgroup` and their parents.
-/// In a container, the path may be the one outside of it, while the container's own group is at the
-/// root.
+/// Returns the lowest memory limit among the process's cgroups and their ancestors. `groups` is the
+/// content of `/proc/self/cgroup`, and `root` is the cgroup mount point.
+///
+/// Groups that do not exist under `root` are skipped. Inside a container, the listed path may be
+/// the host's path, while the container's own group is mounted at `root` itself.
 fn cgroup_memory_limit(groups: &str, root: &Path) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
+        // Each line is `ID:CONTROLLERS:PATH`. The controller list is empty for cgroup v2.
         let (kinds, path) = line.split_once(':')?.1.split_once(':')?;
         let (root, file) = match kinds {
             "" => (root.to_owned(), "memory.max"),

@@ -1,7 +1,20 @@
-//! Charges for memory.
+//! Per-connection memory accounting.
 //!
-//! A connection may hold as much as is free after its charge: the dynamic threshold of Choudhury and Hahne. So one
-//! greedy client gets half of the budget, ten get an eleventh each, and a client that holds little always finds room.
+//! A fixed share per connection would be too small for a single busy client, or too large for
+//! thousands of clients. Instead, a charge succeeds only if the connection then holds no more than
+//! the memory that remains free. This is the dynamic threshold scheme of Choudhury and Hahne. For
+//! example, if three greedy clients arrive one after another at a budget of 120 MiB:
+//!
+//! ```text
+//! client  can hold  still free
+//! A       60 MiB    60 MiB
+//! B       30 MiB    30 MiB
+//! C       15 MiB    15 MiB
+//! ```
+//!
+//! As greedy clients release memory and ask again, their shares even out. Ten of them get one
+//! eleventh of the budget each. Some memory always remains free for a client that needs only a
+//! little.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,15 +22,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::Budget;
 
-/// Bytes that a connection may hold before it is authenticated: enough for a few logins.
+/// Maximum bytes that an unauthenticated connection may hold. This is enough for a few login
+/// requests.
 const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes beyond its share that a connection may hold in small charges. So a connection that gets no more calls can
-/// still send the messages of those it has, such as renewals of leases.
+/// Extra bytes that a connection may hold beyond its share, in small charges only. A connection
+/// whose new calls are being rejected can then still send messages on its existing calls, such as
+/// lease renewals.
 const RESERVE_BYTES: usize = 128 * 1024;
+/// The largest request, in bytes, that may use the reserve.
 const SMALL_BYTES_MAX: usize = 512;
 
-/// The memory that one connection holds.
+/// Tracks the memory that one connection holds.
 #[derive(Debug)]
 pub struct Account {
     pub(super) budget: Arc<Budget>,
@@ -25,7 +41,7 @@ pub struct Account {
     pub(super) is_authenticated: AtomicBool,
 }
 
-/// Bytes that count towards the budget until this value is dropped.
+/// An amount of memory that counts against the budget until this value is dropped.
 #[derive(Debug)]
 #[must_use = "the bytes are released when the charge is dropped"]
 pub struct Charge {
@@ -33,18 +49,19 @@ pub struct Charge {
     bytes: usize,
 }
 
-/// A connection asked for more than its share of the memory.
+/// The error returned when a connection requests more than its share of the memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OverBudget {
     held_bytes: usize,
     requested_bytes: usize,
-    /// Bytes of the whole budget; `None` if the limit for unauthenticated connections applies.
+    /// Size of the whole budget in bytes, or `None` if the limit for unauthenticated connections
+    /// was exceeded.
     budget: Option<usize>,
 }
 
 impl Budget {
-    /// Opens an account that belongs to no connection.
+    /// Creates an account that is not tied to a connection. It counts as authenticated.
     #[must_use]
     pub fn account(self: &Arc<Self>) -> Arc<Account> {
         Account::new(self, true)
@@ -60,35 +77,37 @@ impl Account {
         })
     }
 
-    /// Returns the budget to which this account belongs.
+    /// Returns the budget that this account belongs to.
     #[must_use]
     pub const fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
-    /// Returns `true` once the connection has proved who its client is.
+    /// Returns `true` once the connection's client has proved its identity.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
-    /// Charges bytes to this account.
+    /// Charges `bytes` to this account until the returned value is dropped.
     ///
     /// # Errors
-    /// The account would hold more than its share.
+    /// Fails if the account would exceed its share of the budget.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, OverBudget> {
         let mut charge = self.empty_charge();
         charge.resize(bytes)?;
         Ok(charge)
     }
 
-    /// Returns a charge of no bytes, which can grow later.
+    /// Returns a charge of zero bytes, which can be resized later.
     pub fn empty_charge(self: &Arc<Self>) -> Charge {
         Charge { account: Arc::clone(self), bytes: 0 }
     }
 
-    /// Checks that the account may hold more. Threads that check at the same time may all pass, but each for at most
-    /// half of what is free.
+    /// Checks that the account may hold `requested_bytes` more.
+    ///
+    /// The check and the charge are not atomic, so concurrent requests may all pass. The overshoot
+    /// is bounded, because each of them gets at most half of the free memory.
     fn check(&self, requested_bytes: usize) -> Result<(), OverBudget> {
         let held_bytes = self.bytes.load(Ordering::Relaxed);
         let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());
@@ -112,16 +131,16 @@ impl Account {
 }
 
 impl Charge {
-    /// Returns the number of bytes.
+    /// Returns the size of the charge in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes the number of bytes. A smaller number always succeeds.
+    /// Changes the size of the charge to `bytes`. Shrinking always succeeds.
     ///
     /// # Errors
-    /// The account would hold more than its share. The charge is unchanged.
+    /// Fails if the account would exceed its share of the budget. The charge is then unchanged.
     pub fn resize(&mut self, bytes: usize) -> Result<(), OverBudget> {
         if bytes > self.bytes {
             self.account.check(bytes - self.bytes)?;
@@ -130,17 +149,19 @@ impl Charge {
         Ok(())
     }
 
-    /// Adds bytes.
+    /// Increases the charge by `bytes`.
     ///
     /// # Errors
-    /// The account would hold more than its share. The charge is unchanged.
+    /// Fails if the account would exceed its share of the budget. The charge is then unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), OverBudget> {
         self.resize(self.bytes.saturating_add(bytes))
     }
 
-    /// Changes the number of bytes without a check, for memory that is taken already and has another bound.
+    /// Changes the size of the charge without checking the limit. Use this for memory that is
+    /// already allocated and is bounded by some other limit.
     pub fn set(&mut self, bytes: usize) {
-        // If the charge shrinks, the difference wraps around, and adding it lowers the sums.
+        // If the charge shrinks, the difference wraps around, and the wrapping addition below
+        // subtracts it.
         let more = bytes.wrapping_sub(self.bytes);
         self.bytes = bytes;
         if more != 0 {
@@ -157,7 +178,8 @@ impl Drop for Charge {
 }
 
 impl OverBudget {
-    /// Returns `true` if the connection is not authenticated, and would have room otherwise.
+    /// Returns `true` if the charge exceeded the lower limit that applies to unauthenticated
+    /// connections.
     #[must_use]
     pub const fn is_unauthenticated(&self) -> bool {
         self.budget.is_none()
@@ -170,9 +192,15 @@ impl fmt::Display for OverBudget {
         let requested_kib = self.requested_bytes.div_ceil(1024);
         write!(f, "this connection holds {held_kib} KiB and needs {requested_kib} KiB more, ")?;
         match self.budget {
-            Some(bytes) => write!(f, "above its share of the {} MiB for clients", bytes >> 20),
+            Some(bytes) => {
+                write!(f, "which exceeds its share of the {} MiB for clients", bytes >> 20)
+            }
             None => {
-                write!(f, "but has only {} KiB before a login", UNAUTHENTICATED_BYTES_MAX >> 10)
+                write!(
+                    f,
+                    "but is limited to {} KiB until it authenticates",
+                    UNAUTHENTICATED_BYTES_MAX >> 10
+                )
             }
         }
     }

@@ -1,8 +1,11 @@
-//! The budget for clients: the memory and the connections that they may take, over all listeners of a node.
+//! Limits the memory and the connections that clients can use, across all listeners of a node.
 //!
-//! A listener gets a [`ConnectionPermit`] for each connection. The connection is *unauthenticated* until it has
-//! proved who its client is. Such connections share a few permits, and a new one displaces an old one. Whatever a
-//! connection makes the server hold is a [`Charge`] to its [`Account`].
+//! A listener obtains a [`ConnectionPermit`] for each connection that it accepts. The connection is
+//! *unauthenticated* until its client has proved its identity. Unauthenticated connections share a
+//! small pool of permits. When the pool is empty, a new connection displaces an old one.
+//!
+//! Each connection also has an [`Account`]. Any memory that the server holds on behalf of the
+//! connection is a [`Charge`] to that account.
 
 mod limits;
 mod memory;
@@ -17,29 +20,33 @@ pub use limits::{KEPT_FOR_MEMBERS, available_memory, raise_open_files_limit, sta
 pub use memory::{Account, Charge, OverBudget};
 pub use permits::{ConnectionLimit, ConnectionPermit};
 
-/// Memory and connections for all clients of a node.
+/// The limits on memory and connections that all clients of a node share.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
-    /// Sum of all charges.
+    /// Bytes in use: the sum of all charges, plus the fixed overhead of each connection.
     bytes: AtomicUsize,
-    /// Number of file descriptors that the process may have open.
+    /// The process's limit on open file descriptors.
     files: usize,
+    /// Size of the pool of permits for unauthenticated connections.
     unauthenticated_max: usize,
-    /// Free permits for unauthenticated connections.
+    /// The permits for unauthenticated connections that are currently available.
     unauthenticated_permits: Arc<Semaphore>,
     connections: Mutex<permits::Connections>,
 }
 
 impl Budget {
-    /// Creates a budget from the limits of this process: an eighth of its memory, between 32 MiB and 1 GiB, unless
-    /// `bytes_max` is given.
+    /// Creates a budget from this process's resource limits.
+    ///
+    /// `bytes_max` is the memory for clients in bytes. It defaults to one eighth of the memory
+    /// available to the process, clamped to between 32 MiB and 1 GiB.
     #[must_use]
     pub fn of_process(bytes_max: Option<usize>) -> Arc<Self> {
         Self::new(bytes_max.unwrap_or_else(limits::client_memory), limits::open_files())
     }
 
-    /// Creates a budget of this many bytes, for a process that may open this many files.
+    /// Creates a budget with `bytes_max` bytes of client memory, for a process that may have
+    /// `files` open files.
     #[must_use]
     pub fn new(bytes_max: usize, files: usize) -> Arc<Self> {
         let unauthenticated_max = permits::unauthenticated_max(bytes_max, files);
@@ -53,13 +60,13 @@ impl Budget {
         })
     }
 
-    /// Returns the bytes that clients hold now.
+    /// Returns the number of bytes that clients are currently using.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that clients may hold.
+    /// Returns the maximum number of bytes that clients may use.
     #[must_use]
     pub const fn bytes_max(&self) -> usize {
         self.bytes_max

@@ -1,4 +1,19 @@
-//! Permits for connections.
+//! Admission control for connections.
+//!
+//! Clients must not use up the file descriptors that the log and the other members need, and idle
+//! connections that never authenticate must not lock out real clients. For example, with a limit of
+//! 1,024 open files and 128 MiB of client memory, the descriptors are divided as follows:
+//!
+//! ```text
+//! 128  reserved for the log, snapshots and the state machine's files
+//!  64  reserved for connections from other members
+//! 128  unauthenticated connections
+//! 704  authenticated clients, of which one IP address can take at most 663
+//! ```
+//!
+//! A new connection starts out unauthenticated. If all 128 of those permits are taken, it displaces
+//! the oldest unauthenticated connection of the IP address that has the most, once that connection
+//! is 128 ms old. After authenticating, a connection is never displaced.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,45 +29,51 @@ use super::limits::reserved_files;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
-/// Memory that an unauthenticated connection may take, with its buffers, its TLS handshake and its charges.
+/// Memory assumed for each unauthenticated connection, in bytes, including its buffers, its TLS
+/// handshake and its charges.
 const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
 
-/// Time for which an unauthenticated connection is not displaced, for each permit of that kind. So a flood
-/// displaces at most 1,000 connections a second, and the others wait in the order of their arrival.
+/// An unauthenticated connection cannot be displaced during a grace period, which is this duration
+/// times the number of permits in the pool.
+///
+/// A flood can therefore displace at most 1,000 connections per second. Further connections wait in
+/// arrival order.
 const GRACE_PER_PERMIT: Duration = Duration::from_millis(1);
 
-/// One machine may have this many times the permits that are free.
+/// An IP address gets another client permit only while it holds fewer than this many times the
+/// number of free permits. This keeps one machine from taking them all.
 const MACHINE_SHARE: usize = 16;
 
-/// Permission for one connection to be open.
+/// Allows one connection to stay open. Dropping the permit releases its share of the budget.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     account: Arc<Account>,
     peer: IpAddr,
     number: u64,
-    /// Memory of the connection itself.
+    /// Fixed memory overhead of the connection, in bytes.
     bytes: usize,
     is_displaced: watch::Receiver<bool>,
 }
 
-/// There is no permit for another client.
+/// The error returned when no permit is available for another client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error(
-    "too many connections are open: {clients}, and this process may have {files} open files; let clients \
-     share connections, or raise the limit (ulimit -n) and the memory for clients"
+    "too many connections: {clients} are open, and this process is limited to {files} open files; \
+     let clients share connections, or raise the file limit (ulimit -n) and the memory for clients"
 )]
 pub struct ConnectionLimit {
     clients: usize,
     files: usize,
 }
 
-/// The open connections, by the machine of their client.
+/// The open connections, grouped by the client's IP address.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     last_number: u64,
-    /// Unauthenticated connections by their numbers, so the oldest comes first.
+    /// Unauthenticated connections, keyed by a sequence number so that the oldest comes first.
     unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Unauthenticated>>,
+    /// Number of authenticated connections from each IP address.
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
     client_bytes: usize,
@@ -65,22 +86,25 @@ struct Unauthenticated {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Returns the number of permits for unauthenticated connections.
+/// Returns the size of the pool of permits for unauthenticated connections.
 pub(super) fn unauthenticated_max(bytes_max: usize, files: usize) -> usize {
     (bytes_max / 8 / UNAUTHENTICATED_BYTES).min(files / 8).clamp(8, 1024)
 }
 
 impl Budget {
-    /// Returns a permit for a new connection, which itself takes `bytes` of memory. Waits if an older
-    /// unauthenticated one has to go first. Returns `None` if the process has used up its file descriptors in
-    /// another way.
+    /// Returns a permit for a newly accepted connection from `peer`. `bytes` is the fixed memory
+    /// overhead of the connection.
+    ///
+    /// If all permits for unauthenticated connections are taken, this displaces an older connection
+    /// and waits for it to close. Returns `None` if the process is so short of file descriptors
+    /// that the socket occupies a reserved one. The caller must then close the socket.
     pub async fn admit(
         self: &Arc<Self>,
         socket: &impl AsRawFd,
         peer: IpAddr,
         bytes: usize,
     ) -> Option<ConnectionPermit> {
-        // The system assigns the lowest free number, so all lower ones are in use.
+        // The OS assigns the lowest free descriptor, so all lower descriptors are in use.
         if socket.as_raw_fd() as usize + reserved_files(self.files) >= self.files {
             return None;
         }
@@ -104,7 +128,7 @@ impl Budget {
         })
     }
 
-    /// Returns the numbers of authenticated and of unauthenticated connections.
+    /// Returns the number of open connections as `(authenticated, unauthenticated)`.
     #[must_use]
     pub fn connection_counts(&self) -> (usize, usize) {
         let unauthenticated =
@@ -112,7 +136,7 @@ impl Budget {
         (lock(&self.connections).client_count, unauthenticated)
     }
 
-    /// Returns the number of files that the process may have open.
+    /// Returns the limit on open files that this budget is based on.
     #[must_use]
     pub const fn files(&self) -> usize {
         self.files
@@ -136,8 +160,8 @@ impl Budget {
 }
 
 impl Connections {
-    /// Displaces the oldest unauthenticated connection of the machine with the most of them, if its grace is over.
-    /// Returns the time of the next attempt.
+    /// Finds the IP address with the most unauthenticated connections, and displaces its oldest
+    /// connection if that connection's grace period is over. Returns when to try again.
     fn displace_oldest(&mut self, now: Instant, grace: Duration) -> Instant {
         let busiest = self.unauthenticated.values().max_by_key(|of_machine| of_machine.len());
         let mut by_age = busiest.into_iter().flat_map(BTreeMap::values);
@@ -169,7 +193,9 @@ impl Connections {
         }
     }
 
-    /// Returns `true` if the connection may get the permit of a client. All connections may take half of the memory.
+    /// Returns `true` if this connection can be upgraded to a client permit. This depends on the
+    /// free file descriptors, on the share of its IP address, and on memory: the fixed overhead of
+    /// all client connections may use at most half of the budget.
     fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
         let unavailable_files =
             reserved_files(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
@@ -182,16 +208,18 @@ impl Connections {
 }
 
 impl ConnectionPermit {
-    /// Returns the account for the memory of this connection.
+    /// Returns this connection's memory account.
     #[must_use]
     pub const fn account(&self) -> &Arc<Account> {
         &self.account
     }
 
-    /// Gives the connection the permit of a client, who has proved who it is. It is then never displaced.
+    /// Upgrades this permit to a client permit. Call this once the client has proved its identity.
+    /// Afterwards, the connection is never displaced.
     ///
     /// # Errors
-    /// There is no such permit. The connection remains unauthenticated.
+    /// Fails if no client permit is available, or if the connection has already been displaced. The
+    /// connection then remains unauthenticated.
     pub fn authenticate(&self) -> Result<(), ConnectionLimit> {
         if self.account.is_authenticated() {
             return Ok(());
@@ -201,7 +229,8 @@ impl ConnectionPermit {
         if *self.is_displaced.borrow() || !connections.has_room(self, budget) {
             return Err(ConnectionLimit { clients: connections.client_count, files: budget.files });
         }
-        // Another thread may have authenticated the connection before this one got the lock.
+        // Another thread may have authenticated the connection while this thread waited for the
+        // lock.
         if !self.account.is_authenticated.swap(true, Ordering::Relaxed) {
             connections.remove_unauthenticated(self);
             connections.client_count += 1;
@@ -211,7 +240,8 @@ impl ConnectionPermit {
         Ok(())
     }
 
-    /// Completes when the connection must be closed at once, because a newer one waits for its permit.
+    /// Completes when a newer connection has displaced this one. The caller must then close the
+    /// connection immediately, because the newer connection is waiting for its permit.
     pub async fn displaced(&self) {
         if self.is_displaced.clone().wait_for(|is_displaced| *is_displaced).await.is_err() {
             // The sender was dropped on authentication, so this connection is never displaced.
@@ -224,9 +254,10 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let budget = &self.account.budget;
         budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        match self.account.is_authenticated() {
-            true => lock(&budget.connections).remove_client(self),
-            false => lock(&budget.connections).remove_unauthenticated(self),
+        if self.account.is_authenticated() {
+            lock(&budget.connections).remove_client(self);
+        } else {
+            lock(&budget.connections).remove_unauthenticated(self);
         }
     }
 }

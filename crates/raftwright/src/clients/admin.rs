@@ -1,4 +1,8 @@
-//! The requests that a [`Node`](crate::Node) and a [`Client`](crate::client::Client) have in common.
+//! [`Admin`], the administrative requests that are available on both [`Node`](crate::Node) and
+//! [`Client`](crate::client::Client).
+//!
+//! `Admin` also holds the per-handle settings, such as the timeout and the user, and submits every
+//! operation of a handle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,49 +21,54 @@ use tokio::sync::{mpsc, oneshot};
 use crate::batch::{Call, Submission, next_id};
 use crate::clients::pending::Pending;
 
-/// Time limit of a node's operation, unless its handle has another.
+/// Default timeout for the operations of a node handle.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of the client that the program itself is.
+/// The client ID that the application itself uses on its own node.
 pub(crate) const PROGRAM: u64 = 1;
 
 /// Longest timeout in milliseconds. It is practically unlimited, but can be added to a clock
 /// without overflow.
 const TIMEOUT_MAX: u64 = 1 << 50;
 
-/// Inspects and administers a cluster. [`Node`](crate::Node) and [`Client`](crate::client::Client)
-/// dereference to it. The contacted server of a node is the node itself. A clone keeps the node or
-/// the client running.
+/// Inspects and administers a cluster.
 ///
-/// If an operation fails, [`ClientError::outcome`] says if it may have been
-/// carried out. Dropping a result does not cancel the operation.
+/// [`Node`](crate::Node) and [`Client`](crate::client::Client) dereference to `Admin`, so you can
+/// call these methods on either. A clone of an `Admin` keeps its node or client running.
+///
+/// Some methods act on the *contacted server*. For a `Node`, that is the node itself. For a
+/// `Client`, it is the endpoint that the client is connected to.
+///
+/// If an operation fails, [`ClientError::outcome`] tells you whether it may have taken effect.
+/// Dropping the returned [`Pending`] does not cancel the operation.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Admin")]
 pub struct Admin {
     submit: Arc<dyn Fn(Submission) + Send + Sync>,
-    /// Queue of the thread's batches, which takes the place of `submit`.
+    /// If the handle uses batching, operations go to this queue instead of to `submit`.
     pub(crate) batches: Option<mpsc::UnboundedSender<Call>>,
     pub(crate) timeout: Duration,
     pub(crate) user: UserId,
-    /// Number of the client at the node's own server.
+    /// The client ID under which the node schedules this handle's operations.
     pub(crate) client: u64,
-    /// An error with an unknown outcome carries a token for [`Self::result`].
+    /// Whether an error with an unknown outcome should carry a token for [`Self::result`].
     pub(crate) wants_token: bool,
     /// The remote client, if this handle relays requests from a tunnel.
     pub(crate) relayed_for: Option<ClientId>,
 }
 
-/// Servers that handled a client's request.
+/// The servers that handled a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Served {
-    /// Endpoint that received the request.
+    /// The endpoint that received the request.
     pub contacted: String,
-    /// Leader, if the endpoint forwarded the request to it.
+    /// The leader's address, if the endpoint forwarded the request to the leader.
     pub forwarded_to: Option<String>,
 }
 
-/// Returns a function that takes the result of an operation from an answer of the expected kind.
+/// Builds a closure that extracts an operation's result from the server's response. The closure
+/// returns an error if the response does not match the `$answer` pattern.
 macro_rules! take {
     ($answer:pat, $served:pat => $result:expr) => {
         |success: raftwright_protocol::client_core::Success| {
@@ -80,14 +89,19 @@ impl Admin {
         self.send(Request::STATUS, take!(Answer::Report(report), _ => report.status))
     }
 
-    /// Returns the status of the contacted server, and these other sections of its report.
+    /// Returns a report with the status of the contacted server and the requested additional
+    /// sections.
     pub fn report(&self, sections: Sections) -> Pending<ServerReport> {
         self.send(Request::Report(sections), take!(Answer::Report(report), _ => *report))
     }
 
-    /// Returns the cluster time in milliseconds, as the contacted server knows it; zero outside of a cluster. It is for
-    /// display, such as the rest of a lease: it lags at a follower, and may step back with a new leader. Decisions
-    /// need [`Entry::time_ms`](crate::Entry::time_ms).
+    /// Returns the contacted server's view of the cluster time in milliseconds, or zero if the
+    /// server is not a member of a cluster.
+    ///
+    /// The cluster time is the replicated clock that the leader writes into log entries. Use this
+    /// value only for display, for example to show the remaining time of a lease. It lags on a
+    /// follower, and can jump back after a leader change. A state machine must base its decisions
+    /// on [`Entry::time_ms`](crate::Entry::time_ms).
     pub fn cluster_time(&self) -> Pending<u64> {
         let take = take!(Answer::Report(report), _ => report.status.stats.cluster_time_ms);
         self.send(Request::STATUS, take)
@@ -98,33 +112,45 @@ impl Admin {
         self.send(Request::Members, take!(Answer::Members(view), _ => *view))
     }
 
-    /// Creates a new cluster with the contacted server as its only member, and returns the id of the
-    /// cluster. A node waits for this if [`Builder::cluster`](crate::Builder::cluster) names only itself,
-    /// and other machines can reach it. A client should have this one endpoint only.
+    /// Bootstraps a new cluster with the contacted server as its only member, and returns the
+    /// cluster ID.
     ///
-    /// Call it when an operator asks for it, never at each start: a node that has lost its data would create a
-    /// second cluster. A node that has just started first listens for the members of an existing cluster, for
-    /// an election timeout and two seconds.
+    /// A node waits for this call if it is the only member in
+    /// [`Builder::cluster`](crate::Builder::cluster) and is reachable from other machines. If you
+    /// call this through a client, give the client only that one endpoint.
+    ///
+    /// Call this only when an operator requests it, never automatically at startup. Otherwise, a
+    /// node that has lost its data would create a second cluster. As a precaution, a node that has
+    /// just started first waits for one election timeout plus 2 s, in case members of an existing
+    /// cluster connect to it.
     ///
     /// # Errors
-    /// [`Reason::CannotInit`](raftwright_protocol::Reason::CannotInit): the node has a cluster, was started to join
-    /// one, or is dialled by the members of one.
+    /// Fails with [`Reason::CannotInit`](raftwright_protocol::Reason::CannotInit) if the node
+    /// already belongs to a cluster, was started to join one, or is being contacted by the members
+    /// of one.
     pub fn init(&self) -> Pending<u128> {
         self.send(Request::Init, take!(Answer::Initialized { cluster }, _ => cluster))
     }
 
-    /// Adds the server at this address to the cluster. Completes when it has a vote. Start it before,
-    /// without [`Builder::cluster`](crate::Builder::cluster). [`Changed::Undone`] says that it did not catch up.
+    /// Adds the server at `address` to the cluster, and completes when it has become a voter.
+    ///
+    /// Start the new server first, without [`Builder::cluster`](crate::Builder::cluster). If it
+    /// fails to catch up with the leader, the change is rolled back and the result is
+    /// [`Changed::Undone`].
     ///
     /// # Errors
-    /// [`Reason::AddressTaken`](raftwright_protocol::Reason::AddressTaken): a member with another data directory
-    /// has this address; see [`Admin::replace_member`].
+    /// Fails with [`Reason::AddressTaken`](raftwright_protocol::Reason::AddressTaken) if a member
+    /// with a different data directory already has this address. Use [`Admin::replace_member`] in
+    /// that case.
     pub fn add_member(&self, address: &Address) -> Pending<(Changed, Served)> {
         self.change_members(MemberChange::Add(address.to_string()))
     }
 
-    /// Adds the server at this address as a learner: it gets the log and serves clients, but has no vote. Start it
-    /// before, like one for [`Admin::add_member`]. Completes when it is in the configuration, with [`Changed::Added`].
+    /// Adds the server at `address` as a learner. A learner replicates the log and serves clients,
+    /// but does not vote.
+    ///
+    /// Start the new server first, as for [`Admin::add_member`]. The operation completes with
+    /// [`Changed::Added`] when the learner is in the configuration.
     pub fn add_learner(&self, address: &Address) -> Pending<(Changed, Served)> {
         let take = take!(Answer::Changed(Changed::Demoted { id, address }), served => {
             (Changed::Added { id, address }, served)
@@ -132,107 +158,142 @@ impl Admin {
         self.submit(Op::Change(MemberChange::AddLearner(address.to_string())), take)
     }
 
-    /// Gives a learner a vote, as soon as it has caught up. This is the same request as [`Admin::add_member`].
+    /// Promotes a learner to a voter as soon as it has caught up. This sends the same request as
+    /// [`Admin::add_member`].
     pub fn promote(&self, learner: &Address) -> Pending<(Changed, Served)> {
         self.add_member(learner)
     }
 
-    /// Replaces a voter by the running server at `new`, in one step. For a member that has lost its disk, start it
-    /// empty and give its address twice.
+    /// Replaces the voter at `old` with the running server at `new`, in a single membership change.
+    ///
+    /// If a member has lost its disk, restart it with an empty data directory, and pass its address
+    /// as both `old` and `new`.
     pub fn replace_member(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
         let old = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Replace { old, new: new.to_string() })
     }
 
-    /// Changes the address at which the others dial a member. Start it there with its data directory, before or after
-    /// this call. If too many members have moved for a quorum, pass all new addresses to
-    /// [`Builder::cluster`](crate::Builder::cluster) at each member instead.
+    /// Changes the address at which the other members connect to a member.
+    ///
+    /// Restart the member at the new address with its existing data directory, either before or
+    /// after this call. If so many members have moved that there is no quorum, pass all the new
+    /// addresses to [`Builder::cluster`](crate::Builder::cluster) on every member instead.
     pub fn change_address(&self, old: &Address, new: &Address) -> Pending<(Changed, Served)> {
         let member = MemberName::Address(old.to_string());
         self.change_members(MemberChange::Update { member, address: new.to_string() })
     }
 
-    /// Removes the member with this address. Completes when the member is removed.
+    /// Removes the member at `address` from the cluster, and completes when it has been removed.
     pub fn remove_member(&self, address: &Address) -> Pending<(Changed, Served)> {
         self.change_members(MemberChange::Remove(MemberName::Address(address.to_string())))
     }
 
-    /// Changes the members of the cluster. Completes when the change is done.
+    /// Performs any membership change, and completes when the change is done. The other membership
+    /// methods are shortcuts for this one.
     pub fn change_members(&self, change: MemberChange) -> Pending<(Changed, Served)> {
         self.submit(Op::Change(change), take!(Answer::Changed(end), served => (end, served)))
     }
 
-    /// Hands leadership over to this member, or to the most suitable one. Returns the new leader's
-    /// address.
+    /// Transfers leadership to the member at `to`, or to the most suitable member if `to` is
+    /// `None`. Returns the address of the new leader.
     pub fn transfer(&self, to: Option<&Address>) -> Pending<(String, Served)> {
         let request = Request::Transfer { to: to.map(ToString::to_string) };
         self.send(request, take!(Answer::Transferred { to }, served => (to, served)))
     }
 
-    /// Takes a snapshot at the contacted server. Returns its last entry, and its size on the disk
-    /// in bytes, which is zero if nothing had to be written.
+    /// Takes a snapshot on the contacted server.
+    ///
+    /// Returns the last log entry that the snapshot includes, and the snapshot's size on disk in
+    /// bytes. The size is zero if nothing had to be written.
     pub fn snapshot(&self) -> Pending<(LogId, u64, Served)> {
         let take = take!(Answer::Snapshot { at, bytes }, served => (at, bytes, served));
         self.send(Request::Snapshot, take)
     }
 
-    /// Compares a hash of the state at one index on all members. A member stops serving if a majority of the voters
-    /// has another hash: see [`Self::resync`]. Each member encodes its whole state for this, on the thread for
-    /// snapshots. Members that do not answer delay the result by ten seconds or more; the time limit does not run
-    /// meanwhile.
+    /// Checks that all members have the same state, by comparing a hash of the state at one log
+    /// index.
+    ///
+    /// If a majority of the voters agrees on a hash, any member with a different hash stops
+    /// serving. Use [`Self::resync`] to bring that member back.
+    ///
+    /// To compute the hash, each member encodes its entire state on a background thread. An
+    /// unresponsive member delays the result by 10 s or more, and that wait does not count against
+    /// the timeout.
     ///
     /// # Errors
-    /// There is no leader that can commit the result. Differences are no errors.
+    /// Fails if there is no leader that can commit the result. A hash mismatch is not an error, and
+    /// is reported in the returned [`Verification`].
     pub fn verify(&self) -> Pending<Verification> {
         self.send(Request::Verify, take!(Answer::Verified(result), _ => *result))
     }
 
-    /// Gives a member that has stopped after [`Self::verify`] a new snapshot of the leader. It keeps its id and its
-    /// vote. Completes with the last entry of the snapshot, when the member has it on disk and serves again.
+    /// Resyncs a member from a new snapshot of the leader, after [`Self::verify`] made it stop
+    /// serving.
+    ///
+    /// The member keeps its ID and remains a voter if it was one. The operation completes when the
+    /// member has the snapshot on disk and is serving again, and returns the last log entry that
+    /// the snapshot includes.
     ///
     /// # Errors
-    /// The member has not stopped, is not connected, or has no room for the snapshot.
+    /// Fails if the member has not stopped serving, is not connected, or has no disk space for the
+    /// snapshot.
     pub fn resync(&self, member: &Address) -> Pending<LogId> {
         let request = Request::Resync { member: member.to_string() };
         self.send(request, take!(Answer::Resynced { at }, _ => at))
     }
 
-    /// Lets the contacted member vote and campaign without its [lost entries](crate::NodeStatus::lost_entries).
-    /// **Acknowledged writes among them can be lost.** Use it only if there is no leader, and the members that may have
-    /// those entries will not return.
+    /// Allows the contacted member to vote and stand for election without its [lost
+    /// entries](crate::NodeStatus::lost_entries), which are log entries that it lost to disk
+    /// corruption.
+    ///
+    /// **This can lose acknowledged writes.** Use it only if the cluster has no leader, and the
+    /// members that may still have those entries will never return.
     ///
     /// # Errors
-    /// The member has a leader, and so gets the entries anyway.
+    /// Fails if the member has a leader, because it will then receive the lost entries from that
+    /// leader.
     pub fn accept_loss(&self) -> Pending<()> {
         self.send(Request::AcceptLoss, take!(Answer::LossAccepted, _ => ()))
     }
 
-    /// Returns the result of a write whose outcome is unknown. If it is not applied yet, it never will be. Any node
-    /// or client may ask, with the token in [`ClientError::request`](crate::ClientError::request). That token opens
-    /// the responses to all writes of the same sender, so keep it from untrusted clients.
+    /// Finds out what happened to a write that failed with an unknown outcome.
     ///
-    /// Until this call has answered, the write can still be applied, also after later ones of its sender.
-    /// The sender may go on writing: it leaves the session of that write, and opens another. The result is
-    /// [`WriteResult::Expired`] once it has left 64 more, or the cluster has 16,384 newer sessions or 64 MiB of responses.
+    /// Pass the token from [`ClientError::request`](crate::ClientError::request), on any node or
+    /// client. The result is final: if the write has not been applied yet, it never will be. Until
+    /// this call returns, the write can still be applied, even after later writes from the same
+    /// sender.
+    ///
+    /// The token gives access to the responses to all writes from the same sender, so do not share
+    /// it with untrusted clients.
+    ///
+    /// The sender can keep writing in the meantime. It abandons the client session of the failed
+    /// write, and opens a new session. The result becomes [`WriteResult::Expired`] after the sender
+    /// has abandoned 64 more sessions, or when the cluster holds 16,384 newer sessions or 64 MiB of
+    /// responses.
     ///
     /// # Errors
-    /// Whatever the error says, the outcome of the write is still unknown.
+    /// If this call fails for any reason, the outcome of the write is still unknown.
     pub fn result(&self, request: &RequestToken) -> Pending<(WriteResult, Served)> {
         let take = take!(Answer::WriteResult(result), served => (result, served));
         self.send(Request::Result(*request), take)
     }
 
-    /// Lets the cluster use the newest format version, and with it the newest version of the commands.
-    /// Afterwards, no member can go back to an older program. Returns the format version.
+    /// Finishes a rolling upgrade by switching the cluster to the newest format version, which
+    /// includes the newest [commands version](crate::Builder::commands_version). Returns the format
+    /// version.
+    ///
+    /// After this call, no member can be downgraded to an older release.
     ///
     /// # Errors
-    /// A member is not connected, or runs an older program: the error names it.
+    /// Fails if a member is disconnected or still runs an older release. The error names that
+    /// member.
     pub fn finish_upgrade(&self) -> Pending<(u32, Served)> {
         let take = take!(Answer::UpgradeFinished { format }, served => (format, served));
         self.send(Request::FinishUpgrade, take)
     }
 
-    /// Changes the users and roles. Returns the reason if nothing was changed.
+    /// Changes users or roles. If the command changed nothing, the inner `Result` is an `Err` with
+    /// the reason.
     pub fn administer(&self, command: AdminCommand) -> Pending<(Result<(), String>, Served)> {
         let take = take!(Answer::Written { response, .. }, served => match &*response {
             [] => (Ok(()), served),
@@ -241,7 +302,8 @@ impl Admin {
         self.submit(Op::Administer(command), take)
     }
 
-    /// Returns the leader's users and roles, and at most this many of the last audit records.
+    /// Returns the leader's users and roles, together with up to `audit_records` of the most recent
+    /// audit records.
     pub fn list_users(&self, audit_records: u32) -> Pending<UsersView> {
         self.send(Request::Users { audit_records }, take!(Answer::Users(view), _ => *view))
     }
@@ -267,14 +329,15 @@ impl Admin {
         self.submit(Op::Send(request), take)
     }
 
-    /// Begins an operation. `take` extracts the result from the answer.
+    /// Starts an operation. `take` extracts the result from the server's response.
     pub(crate) fn submit<T>(
         &self,
         op: Op,
         take: fn(Success) -> Result<T, ClientError>,
     ) -> Pending<T> {
         let id = next_id();
-        // A change of members must go on, even if its caller does not wait for the end.
+        // Dropping the result cancels only writes, reads and relayed requests. A membership change
+        // must continue even if its caller stops waiting.
         let may_cancel = self.relayed_for.is_some()
             || matches!(op, Op::Write(_) | Op::KeyedWrite(..) | Op::Send(Request::Read { .. }));
         let Self { client, user, wants_token, relayed_for, .. } = *self;
@@ -288,13 +351,14 @@ impl Admin {
             (self.submit)(submission);
             return Pending { result, take, cancel: None };
         };
-        // If the thread has ended, the channel for the result is closed.
+        // If the batching task has exited, the submission is dropped, which closes the result
+        // channel.
         let _sent = batches.send(Call::Submit(submission, Vec::new()));
         Pending { result, take, cancel: may_cancel.then(|| (id, batches.clone())) }
     }
 }
 
-/// Converts a timeout to milliseconds.
+/// Converts a timeout to milliseconds, capped at [`TIMEOUT_MAX`].
 pub(crate) fn timeout_ms(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).min(TIMEOUT_MAX)
 }

@@ -1,4 +1,9 @@
-//! The driver of a client: provides sockets and a clock for [`ClientCore`].
+//! The event loop of a remote client.
+//!
+//! [`ClientCore`] contains the client's logic, such as sessions, retries and the choice of
+//! endpoint, but does no I/O. The driver passes it new operations, received frames and the current
+//! time. The driver then executes the core's outputs by connecting, sending requests and delivering
+//! results.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,20 +34,21 @@ use crate::net::dial::{DialError, dial_and_handshake, parse};
 use crate::net::handshake_socket::HandshakeSocket;
 use crate::security::policy::Security;
 
-/// Number of a client's attempt to connect to a server, and its result.
+/// The number of a connection attempt, and its result.
 type DialResult = (u64, Result<Dialled, DialError>);
 
+/// An established connection to a server, either direct or through a [`Tunnel`].
 enum Dialled {
     Socket(Box<(HandshakeSocket, Welcome)>),
     Tunnel(Arc<dyn TunnelConnection>),
 }
 
-/// Runs the operations of a [`Client`](crate::client::Client): provides the connection and the clock for
-/// the client logic.
+/// Runs the operations of a [`Client`](crate::client::Client) by connecting its [`ClientCore`] to
+/// the network and the clock.
 pub(crate) struct Driver {
     core: ClientCore,
     endpoints: Vec<String>,
-    /// Identity that the client sends in each hello.
+    /// The identity that the client sends in each handshake.
     identity: PeerIdentity,
     time_limit: Duration,
     security: Arc<Security>,
@@ -53,17 +59,19 @@ pub(crate) struct Driver {
     dial_sender: mpsc::UnboundedSender<DialResult>,
     dial_results: mpsc::UnboundedReceiver<DialResult>,
     event_sender: mpsc::UnboundedSender<ReactorEvent>,
-    /// Events from the tasks of the connection.
+    /// Events from the connection's I/O tasks.
     events: mpsc::UnboundedReceiver<ReactorEvent>,
-    /// Number of the last dial or connection. Events of earlier ones are ignored.
+    /// The number of the current connection or connection attempt. Events from earlier ones are
+    /// ignored.
     attempt: u64,
     connection: Option<Arc<Connection>>,
     tunnel: Option<Arc<dyn Tunnel>>,
-    /// Takes the place of `connection`. Each of its exchanges is a task, which ends with it.
+    /// The open tunnel connection, which is used instead of `connection`.
     tunnelled: Option<Arc<dyn TunnelConnection>>,
+    /// One task per request or ping in flight on `tunnelled`. Closing the connection aborts them.
     exchanges: JoinSet<Result<Frame, DialError>>,
     started_at: Instant,
-    /// Outputs of `core` that this cycle has yet to carry out.
+    /// Outputs of `core` that have not been executed yet.
     outputs: Vec<Output>,
 }
 
@@ -121,8 +129,8 @@ impl Driver {
 
     /// Runs the client's operations until the client is dropped.
     pub(crate) async fn run(mut self) {
-        // One timer serves all deadlines. It is reset only when it has expired or must fire
-        // earlier, because most deadlines are cancelled before they are due.
+        // All deadlines share one timer. Most deadlines are canceled before they are due, so the
+        // timer is reset only if it has expired or has to fire earlier.
         let mut timer = pin!(sleep_until(self.started_at));
         loop {
             let deadline = self.core.next_deadline();
@@ -146,7 +154,8 @@ impl Driver {
         self.close_connection();
     }
 
-    /// Takes everything else that has arrived, so that all resulting requests share one write to the socket.
+    /// Processes all other pending events and submissions before it flushes the connection, so that
+    /// the resulting requests share one write to the socket.
     fn run_cycle(&mut self) {
         while let Ok(incoming) = self.events.try_recv() {
             self.handle_event(incoming);
@@ -173,14 +182,14 @@ impl Driver {
         Time(u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Passes a new operation of the client to the client logic.
+    /// Passes a new operation to the core.
     fn handle_submission(&mut self, submission: Submission) {
         let Operation { id, op, .. } = submission.operation;
         self.result_senders.insert(id, submission.done);
         self.core.submit(self.now(), id, op, &mut self.outputs);
     }
 
-    /// Handles an event of the client's connection.
+    /// Handles an event from the client's connection.
     fn handle_event(&mut self, incoming: ReactorEvent) {
         let now = self.now();
         match incoming {
@@ -196,7 +205,8 @@ impl Driver {
                 self.close_connection();
                 self.core.disconnected(now, &mut self.outputs);
             }
-            // On a slow connection, a long answer or request delays pings and pongs.
+            // On a slow connection, a large request or response delays pings and pongs. Progress in
+            // either direction also shows that the server is alive.
             ReactorEvent::Arriving { connection } if connection.0 == self.attempt => {
                 self.core.arriving(now, &mut self.outputs);
             }
@@ -205,7 +215,7 @@ impl Driver {
             {
                 self.core.heard(now, &mut self.outputs);
             }
-            // An event of an earlier connection, or one that does not concern clients.
+            // The event belongs to an earlier connection, or does not concern clients.
             _ => {}
         }
     }
@@ -220,6 +230,7 @@ impl Driver {
         }
     }
 
+    /// Handles the result of a request or ping that was sent through the tunnel.
     fn handle_exchange(&mut self, answer: Result<Frame, DialError>) {
         match answer {
             Ok(frame) => self.handle_frame(self.now(), frame),
@@ -266,7 +277,7 @@ impl Driver {
         }
     }
 
-    /// Carries out one output of the client logic.
+    /// Executes one output of the core.
     fn execute_output(&mut self, output: Output) {
         match output {
             Output::Dial(position) => self.dial(position),
@@ -298,8 +309,8 @@ impl Driver {
         }
     }
 
-    /// Closes the client's connection. Later events of it, or of an attempt to connect that is
-    /// under way, are ignored.
+    /// Closes the connection. Later events from it, or from a connection attempt in progress, are
+    /// ignored.
     fn close_connection(&mut self) {
         self.attempt += 1;
         self.tunnelled = None;
@@ -309,13 +320,13 @@ impl Driver {
         }
     }
 
-    /// Starts to connect to the server at this position in the client's list.
+    /// Starts connecting to the endpoint at index `position` in the endpoint list.
     fn dial(&mut self, position: usize) {
         self.close_connection();
         let attempt = self.attempt;
         let Some(address) = self.endpoints.get(position).cloned() else { return };
         let time_limit = self.time_limit;
-        let answer = self.dial_sender.clone();
+        let dial_sender = self.dial_sender.clone();
         let security = Arc::clone(&self.security);
         let from = self.identity.clone();
         let tunnel = self.tunnel.clone();
@@ -333,14 +344,14 @@ impl Driver {
             };
             let result = match tunnel {
                 Some(tunnel) => match open_tunnel(&*tunnel, &address, time_limit).await {
-                    // The address may be the port of the members.
+                    // The endpoint may be a member's native port, so try a direct connection.
                     Err(error @ DialError::NoTunnel(_)) => socket.await.or(Err(error)),
                     result => result,
                 },
                 None => socket.await,
             };
-            // The driver may have ended.
-            let _sent = answer.send((attempt, result));
+            // The driver may have exited.
+            let _sent = dial_sender.send((attempt, result));
         });
     }
 }
@@ -354,7 +365,8 @@ async fn open_tunnel(
     connected.map_err(io::Error::from)?.map(Dialled::Tunnel)
 }
 
-/// Sends a request or a ping through a tunnel, and returns the frame that a socket would have brought.
+/// Sends a request or a ping through a tunnel, and converts the response into the frame that a
+/// direct connection would have delivered.
 async fn exchange(
     connection: Arc<dyn TunnelConnection>,
     secret: u128,
@@ -366,7 +378,7 @@ async fn exchange(
     let answer = connection.send(secret, frame.to_bytes()).await;
     let reply = match answer.map(|bytes| Frame::from_bytes(&bytes)) {
         Ok(Some(Frame::Reply { reply, .. })) => reply,
-        Ok(_) => return Err(DialError::Failed("the answer is no reply".into())),
+        Ok(_) => return Err(DialError::Failed("the tunnel returned an invalid reply".into())),
         Err(DialError::Denied(reason)) => {
             Reply { answer: Refusal::not_applied(reason).into(), forwarded_to: None }
         }

@@ -1,4 +1,7 @@
-//! Encodes the commands of a caller and decodes their responses, with errors that say if the command was applied.
+//! Encodes typed commands and decodes their responses.
+//!
+//! Each codec error is converted into a [`ClientError`] whose outcome tells the caller whether the
+//! command was applied.
 
 use bytes::Bytes;
 use raftwright_protocol::client_core::{ClientError, Op, Success};
@@ -35,18 +38,19 @@ impl Admin {
     }
 }
 
-/// Returns the error of a command or a query that cannot be encoded.
+/// Creates the error for a command or query that cannot be encoded.
 pub(super) fn invalid_request(error: CodecError) -> ClientError {
     ClientError::refused(Reason::Invalid(error.to_string())).with_source(error)
 }
 
-/// Decodes the response in the answer to a write.
+/// Extracts the state machine's response from the reply to a write, and decodes it.
 pub(crate) fn take_response<T: Codec>(success: Success) -> Result<T, ClientError> {
     let Answer::Written { response, .. } = success.answer else { return Err(unexpected_answer()) };
     response_of_applied(&response)
 }
 
-/// Decodes the response of a command that is applied.
+/// Decodes the response of a command that has been applied. An error has the outcome
+/// [`Outcome::Applied`].
 pub(super) fn response_of_applied<T: Codec>(response: &Bytes) -> Result<T, ClientError> {
     decode_response(response).map_err(|error| {
         let what = format!("the command took effect, but its response is unavailable: {error}");
@@ -54,11 +58,11 @@ pub(super) fn response_of_applied<T: Codec>(response: &Bytes) -> Result<T, Clien
     })
 }
 
-/// Decodes the answer to a query.
+/// Extracts the result from the reply to a query, and decodes it.
 pub(super) fn take_answer<T: Codec>(success: Success) -> Result<T, ClientError> {
     let Answer::Read(answer) = success.answer else { return Err(unexpected_answer()) };
     decode_response(&answer.response).map_err(|error| {
-        let what = format!("the answer to the query is unavailable: {error}");
+        let what = format!("the result of the query is unavailable: {error}");
         ClientError::new(Outcome::NotApplied, None, what).with_source(error)
     })
 }

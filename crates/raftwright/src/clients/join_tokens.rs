@@ -1,4 +1,5 @@
-//! The client's side of join tokens: it asks a server for one, or exchanges one for a secret.
+//! The client side of join tokens: requesting a token from a server, and exchanging a token for a
+//! secret.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -14,15 +15,18 @@ use crate::security::policy::{Purpose, Security};
 use crate::security::secret::Secret;
 use crate::threads::DetachedRuntime;
 
-/// Time for an exchange about a join token, at most.
+/// Timeout for creating or redeeming a join token, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Asks a server for a join token with which this many machines or people can get the secret of a user.
-/// A server needs the secret of the cluster, which is that of [`UserId::ROOT`]. Blocks for up to 15 seconds.
-/// A join token is valid for a second at least, and for a year at most. A server keeps the last 100.
+/// Asks a server to create a join token, which can be exchanged `uses` times for the secret of
+/// `user`. Blocks for up to 15 s.
+///
+/// To create a token for a new member, pass [`UserId::ROOT`], whose secret is the cluster secret.
+/// `valid` is clamped to between one second and one year. A server keeps only its 100 most recent
+/// tokens.
 ///
 /// # Errors
-/// The server cannot be reached, does not accept this user, or has no secret itself.
+/// Fails if the server is unreachable, denies access, or has no secret.
 pub fn create_join_token(
     server: &Address,
     options: &ClientOptions,
@@ -43,31 +47,38 @@ pub fn create_join_token(
     Ok(join_token)
 }
 
-/// Uses a join token at the server that created it, and returns the secret that it gives. Blocks for up to five
-/// seconds. A node needs only [`Builder::join`](crate::Builder::join).
+/// Exchanges a join token for a secret at the server that issued the token. Blocks for up to 15 s.
+///
+/// You do not need this function to add a node, because [`Builder::join`](crate::Builder::join)
+/// redeems the token itself.
 ///
 /// # Errors
-/// The join token is not valid any more (`PermissionDenied`), or the server cannot be reached.
+/// Fails with [`ErrorKind::PermissionDenied`] if the token is no longer valid, and with another
+/// error if the server is unreachable.
 pub fn redeem_join_token(join_token: &JoinToken) -> io::Result<Secret> {
     let security = Security { secret: join_token.secret.clone(), ..Security::default() };
     let text = exchange(join_token.server(), security, Purpose::RedeemJoinToken, UserId::ROOT)?;
     Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
 }
 
-/// Asks a server for a text. It has a thread of its own, because the caller may be inside of a runtime.
+/// Sends one join token request to a server, and returns the text of the response.
+///
+/// The request runs on a separate thread, because the caller may already be inside an async
+/// runtime.
 fn exchange(
     server: &Address,
     security: Security,
-    about: Purpose,
+    purpose: Purpose,
     user: UserId,
 ) -> io::Result<String> {
     let server = server.to_string();
-    let talk = async move {
+    let request = async move {
         let (stream, _) = dial::connect(&server, TIMEOUT).await?;
-        security.ask_for_text(&stream, about, user).await
+        security.ask_for_text(&stream, purpose, user).await
     };
     let thread = notice::spawn("raft-token", || {
-        let text = DetachedRuntime::new()?.get().block_on(async { timeout(TIMEOUT, talk).await });
+        let text =
+            DetachedRuntime::new()?.get().block_on(async { timeout(TIMEOUT, request).await });
         text.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
     })?;
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -1,4 +1,8 @@
-//! The two clients: the one inside a node, and the one for other processes.
+//! The client side of the API.
+//!
+//! A `Node` submits operations to its own event loop, whereas a `Client` sends them over the
+//! network through a `Driver`. Both are built on `Admin`, which submits the operations, and on
+//! `Pending`, which delivers their results.
 
 pub(crate) mod admin;
 pub(crate) mod driver;

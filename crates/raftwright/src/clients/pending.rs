@@ -1,4 +1,4 @@
-//! Handle of a client's operation until it ends.
+//! The futures that operations return, and [`block_on`] to wait for them without an async runtime.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -13,30 +13,34 @@ use tokio::task::coop::unconstrained;
 
 use crate::batch::Call;
 
-/// A client's operation under way. Await it as a future, or block on it with [`Pending::wait`].
+/// An operation in progress. Use `.await` to get its result, or block on it with [`Pending::wait`].
+///
+/// The operation has already been submitted, so it runs even if this future is never polled.
 #[derive(derive_more::Debug)]
 #[must_use = "the result says if the operation succeeded"]
 #[debug("Pending")]
 pub struct Pending<T> {
     pub(super) result: oneshot::Receiver<Result<Success, ClientError>>,
     pub(super) take: fn(Success) -> Result<T, ClientError>,
-    /// The operation, and the queue for its cancellation, if dropping this value cancels it.
+    /// If dropping this value cancels the operation, the operation's ID and the queue to send the
+    /// cancellation to.
     pub(super) cancel: Option<(OpId, mpsc::UnboundedSender<Call>)>,
 }
 
 impl<T> Pending<T> {
-    /// Returns an operation that has failed before it began.
+    /// Returns an operation that has already failed without being submitted.
     pub(crate) fn failed(error: ClientError) -> Self {
         let (done, result) = oneshot::channel();
-        // The receiver is still here.
+        // This cannot fail, because the receiver is still alive.
         let _sent = done.send(Err(error));
         Self { result, take: |_| Err(unexpected_answer()), cancel: None }
     }
 
-    /// Blocks this thread until the client's operation ends.
+    /// Blocks the current thread until the operation completes.
     ///
     /// # Errors
-    /// The error says what may be concluded about the operation, and why.
+    /// The error gives the reason for the failure, and [`ClientError::outcome`] tells you whether
+    /// the operation may have taken effect.
     pub fn wait(self) -> Result<T, ClientError> {
         block_on(self)
     }
@@ -48,7 +52,7 @@ impl<T> Future for Pending<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.result).poll(context));
         self.cancel = None;
-        let success = result.map_err(|_| ended_error("the node or client has ended"))??;
+        let success = result.map_err(|_| ended_error("the node or client has stopped"))??;
         Poll::Ready((self.take)(success))
     }
 }
@@ -56,17 +60,20 @@ impl<T> Future for Pending<T> {
 impl<T> Drop for Pending<T> {
     fn drop(&mut self) {
         if let Some((id, batches)) = self.cancel.take() {
-            // The thread may have ended.
+            // The batching task may have exited.
             let _sent = batches.send(Call::Cancel(id));
         }
     }
 }
 
-/// Blocks this thread until the future is ready. For programs without a runtime: inside of one, it blocks
-/// a worker thread.
+/// Blocks the current thread until `future` completes.
+///
+/// This is meant for applications without an async runtime. Inside a runtime, it blocks a worker
+/// thread.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Arc::new(Unpark(thread::current())).into();
-    // A task of tokio that has used up its budget is woken only by its runtime, which this call blocks.
+    // Opt out of tokio's cooperative scheduling. A task that has used up its budget is woken only
+    // by its runtime, and this call may be blocking that runtime.
     let mut future = pin!(unconstrained(future));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -85,17 +92,19 @@ impl Wake for Unpark {
     }
 }
 
-/// A read of a node's state. Await it as a future, or block on it with [`Reading::wait`]. It begins only then.
+/// A read of a node's state. Use `.await` to get its result, or block on it with [`Reading::wait`].
+///
+/// Unlike a [`Pending`] operation, the read does not start until you await it or wait for it.
 #[derive(derive_more::Debug)]
 #[must_use = "nothing is read until this is awaited"]
 #[debug("Reading")]
 pub struct Reading<T>(pub(crate) Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>);
 
 impl<T> Reading<T> {
-    /// Blocks this thread until the state is read.
+    /// Blocks the current thread until the read completes.
     ///
     /// # Errors
-    /// Those of [`Node::read`](crate::Node::read).
+    /// Returns the errors described for [`Node::read`](crate::Node::read).
     pub fn wait(self) -> Result<T, ClientError> {
         block_on(self)
     }
@@ -109,12 +118,12 @@ impl<T> Future for Reading<T> {
     }
 }
 
-/// Returns the error of an operation whose node or client has ended.
+/// Creates the error for an operation whose node or client stopped before the result was known.
 pub(crate) fn ended_error(what: &str) -> ClientError {
     ClientError::new(Outcome::Unknown, None, what)
 }
 
-/// Returns the error of an operation whose answer is of the wrong kind.
+/// Creates the error for a response whose type does not match the request.
 pub(crate) fn unexpected_answer() -> ClientError {
-    ClientError::new(Outcome::Unknown, None, "the server answered something else than was asked")
+    ClientError::new(Outcome::Unknown, None, "the server's response does not match the request")
 }

@@ -1,4 +1,5 @@
-//! The client: passes each operation to its driver, and returns the result.
+//! [`Client`], which connects to a cluster over the network. It passes each operation to a
+//! [`Driver`], which does the I/O.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -24,32 +25,37 @@ use crate::security::policy::PeerTrust;
 use crate::security::secret::Secret;
 use crate::threads::{DetachedRuntime, JoinOnDrop};
 
-/// Settings of a [`Client`]. Begin with the default, and assign the fields that differ.
+/// The settings of a [`Client`]. Start from `ClientOptions::default()`, and set the fields that you
+/// need.
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Time limit of an operation, including all its attempts. Five seconds by default.
+    /// The timeout for an operation, including all retries. The default is 5 s.
     pub timeout: Duration,
-    /// Uses a one-shot session, for a client that sends a single write. Such a session competes
-    /// only with others of its kind.
+    /// Uses a one-shot session, which is meant for a client that sends a single write. The cluster
+    /// limits one-shot sessions separately, so they never evict the sessions of long-lived clients.
     pub one_shot: bool,
-    /// Ends the operations as soon as an attempt to connect fails, with its error as their text. For
-    /// a client that watches one server.
+    /// Fails all pending operations with the connection error as soon as a connection attempt
+    /// fails, instead of retrying. This is useful for a client that monitors a single server.
     pub fail_fast: bool,
-    /// Function that receives notices for the user while operations run.
+    /// A callback that receives progress notices, which you can show to the user while operations
+    /// are pending.
     pub notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
-    /// Secret of the cluster or of a user, for servers on other machines.
+    /// The cluster secret or a user's secret, to authenticate with servers on other machines.
     pub cluster_secret: Secret,
-    /// Certificate with which the client logs in, instead of a secret.
+    /// A certificate to authenticate with, instead of a secret.
     pub certificate: Option<ClientCertificate>,
-    /// Uses servers on other machines without encryption and without a secret. They must run with
-    /// [`Builder::insecure`](crate::Builder::insecure).
+    /// Connects to servers on other machines without encryption or authentication. The servers must
+    /// run with [`Builder::insecure`](crate::Builder::insecure).
     pub insecure: bool,
-    /// For a member that asks the others for their status: see [`Frontend::peers`](crate::frontend::Frontend::peers).
+    /// Lets a member authenticate as a peer when it queries the status of other members. Set it to
+    /// the value of [`Frontend::peers`](crate::frontend::Frontend::peers).
     pub peers: PeerTrust,
-    /// [Name](crate::StateMachine::NAME) of the state machine whose commands and queries the client sends.
-    /// Servers of another one refuse the client. By default, any server is used.
+    /// The [name](crate::StateMachine::NAME) of the state machine that the client expects. Servers
+    /// that run a different state machine reject the client. By default, the client accepts any
+    /// server.
     pub state_machine: Option<&'static str>,
-    /// Reaches the servers over another protocol, which brings its own encryption and login.
+    /// Connects to the servers through another protocol, which provides its own encryption and
+    /// authentication.
     pub tunnel: Option<Arc<dyn Tunnel>>,
 }
 
@@ -76,32 +82,35 @@ impl fmt::Debug for ClientOptions {
     }
 }
 
-/// A client of a cluster. Any number of operations may run at the same time. Each write takes
-/// effect once, however often it had to be sent.
+/// A network client for a cluster, which sends commands and queries as raw bytes. For a typed
+/// interface, see [`TypedClient`](crate::client::TypedClient).
 ///
-/// [`Admin`] has its requests about the cluster itself. Dropping the client does not wait for operations that are under way.
+/// Any number of operations can run concurrently. Each write takes effect only once, even if the
+/// client has to resend it. Dropping the client does not wait for operations in progress.
+///
+/// `Client` dereferences to [`Admin`], which provides cluster administration.
 #[derive(Debug, derive_more::Deref)]
 pub struct Client(Admin);
 
-/// The way to a client's driver, which ends with it.
+/// Sends operations to a client's driver. Dropping it closes the channel, which stops the driver.
 struct DriverHandle {
     submit: mpsc::UnboundedSender<Submission>,
     _thread: JoinOnDrop,
 }
 
-/// Result of a client's write that was carried out.
+/// The result of a successful write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Written {
     /// Position of the write in the log.
     pub at: LogId,
-    /// Response of the state machine.
+    /// The state machine's encoded response.
     pub response: Bytes,
     /// Servers that handled the request.
     pub served: Served,
 }
 
-/// Returns the result of a write.
+/// Converts the reply to a write into a [`Written`].
 pub(crate) fn written_from(success: Success) -> Result<Written, ClientError> {
     let take = take!(Answer::Written { at, response }, served => (at, response, served));
     let (at, response, served) = take(success)?;
@@ -109,11 +118,13 @@ pub(crate) fn written_from(success: Success) -> Result<Written, ClientError> {
 }
 
 impl Client {
-    /// Creates a client that tries these servers one after the other until one answers. Any member
-    /// will do, because it forwards what only the leader can decide.
+    /// Creates a client that runs on its own thread.
+    ///
+    /// The client tries the endpoints in order until one responds. Any member works as an endpoint,
+    /// because members forward requests to the leader when necessary.
     ///
     /// # Errors
-    /// The operating system cannot provide another thread.
+    /// Fails if the operating system cannot create a thread.
     pub fn new(
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
@@ -126,9 +137,11 @@ impl Client {
         Ok(DriverHandle { submit, _thread: JoinOnDrop(Some(thread)) }.into_client())
     }
 
-    /// Creates a client without a thread of its own. It works while the returned future runs, which
-    /// needs a tokio runtime with I/O and time. The future ends when the client is dropped. This
-    /// is for programs that have such a thread already, or run many clients on one.
+    /// Creates a client that runs on your tokio runtime instead of on its own thread. Use this if
+    /// you already have a runtime, or to run many clients on one thread.
+    ///
+    /// The client makes progress only while the returned future is polled. The runtime must have
+    /// I/O and timers enabled. The future completes when the client is dropped.
     pub fn local(
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
@@ -138,19 +151,22 @@ impl Client {
         (DriverHandle { submit, _thread: JoinOnDrop(None) }.into_client(), driver.run())
     }
 
-    /// Appends a command to the log. Completes when the command is committed and applied. It may have 16 MiB.
+    /// Appends a command to the log, and completes when the command is committed and applied. A
+    /// command is limited to 16 MiB.
     ///
     /// # Errors
-    /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
+    /// [`ClientError::outcome`](crate::ClientError::outcome) tells you whether the command may have
+    /// been applied.
     pub fn write(&self, command: impl Into<Bytes>) -> Pending<Written> {
         self.submit(Op::Write(command.into()), written_from)
     }
 
-    /// Sends a command with an idempotency key, like [`Node::write_idempotent`](crate::Node::write_idempotent). A
-    /// repeat gets the log position and the response of the first write.
+    /// Sends a command with an idempotency key, like
+    /// [`Node::write_idempotent`](crate::Node::write_idempotent). A repeated call returns the log
+    /// position and the response of the original write.
     ///
     /// # Errors
-    /// The same as for [`Node::write_idempotent`](crate::Node::write_idempotent).
+    /// Returns the same errors as [`Node::write_idempotent`](crate::Node::write_idempotent).
     pub fn write_idempotent(
         &self,
         key: IdempotencyKey,
@@ -159,11 +175,11 @@ impl Client {
         self.submit(Op::KeyedWrite(key, command.into()), written_from)
     }
 
-    /// Sends a query to the state machine. Any member may answer. [`Consistency`] defines how fresh
-    /// the answer is.
+    /// Sends a query to the state machine. Any member can respond, and `consistency` determines how
+    /// recent its state has to be.
     ///
     /// # Errors
-    /// The time limit has passed, or the user may not ask this query.
+    /// Fails if the timeout expires, or if the user is not allowed to run this query.
     pub fn read(
         &self,
         query: impl Into<Bytes>,
@@ -173,9 +189,12 @@ impl Client {
         self.send(request, take!(Answer::Read(answer), served => (answer, served)))
     }
 
-    /// Sends a query that is answered once the state machine has changes, or once the time for that is
-    /// over. The member that is asked first makes sure that it is not behind the others; if it
-    /// cannot, the next one is asked. Any [`ReadAnswer`] contains a version from which to begin.
+    /// Long-polls for changes. The query runs when the state machine's version has passed
+    /// `wait.after`, or when `wait.within` milliseconds have elapsed.
+    ///
+    /// Every [`ReadAnswer`] contains a version that you can use as `wait.after`. The contacted
+    /// member first confirms that it is not behind the rest of the cluster. If it cannot confirm
+    /// that, the client tries the next endpoint.
     pub fn read_changes(
         &self,
         query: impl Into<Bytes>,
@@ -187,8 +206,11 @@ impl Client {
         self.send(request, take!(Answer::Read(answer), served => (answer, served)))
     }
 
-    /// Ends the client's session, so that the cluster no longer keeps answers for it. To be called
-    /// when all writes are done. Sessions with an unknown outcome stay for [`Admin::result`], until they expire.
+    /// Closes the client's session, so that the cluster can discard the responses that it stores
+    /// for deduplication. Call this after all writes have completed.
+    ///
+    /// Sessions that contain a write with an unknown outcome are kept until they expire, so that
+    /// [`Admin::result`] can still look up the write.
     pub fn end_session(&self) -> Pending<()> {
         self.submit(Op::EndSession, |_| Ok(()))
     }
@@ -200,7 +222,8 @@ impl DriverHandle {
     }
 
     fn send(&self, submission: Submission) {
-        // If the driver has ended, the submission is dropped, and the waiting end receives an error.
+        // If the driver has exited, the submission is dropped, and the caller's `Pending` returns
+        // an error.
         let _sent = self.submit.send(submission);
     }
 }

@@ -1,4 +1,4 @@
-//! A client with the types of one state machine.
+//! [`TypedClient`], a remote client that encodes and decodes the types of one state machine.
 
 use std::io;
 use std::marker::PhantomData;
@@ -10,8 +10,8 @@ use crate::clients::encoding::{invalid_request, take_answer, take_response};
 use crate::clients::pending::Pending;
 use crate::clients::remote_client::{Client, ClientOptions};
 
-/// A [`Client`] that takes the commands and queries of `M`, and returns its responses and answers. Servers of another
-/// state machine refuse it.
+/// A [`Client`] that uses the command, response and query types of the state machine `M` instead of
+/// raw bytes. Servers that run a different state machine reject it.
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("TypedClient")]
 pub struct TypedClient<M> {
@@ -24,7 +24,7 @@ impl<M: StateMachine> TypedClient<M> {
     /// Creates a client like [`Client::new`].
     ///
     /// # Errors
-    /// The operating system cannot provide another thread.
+    /// Fails if the operating system cannot create a thread.
     pub fn new(
         endpoints: impl IntoIterator<Item = Address>,
         options: ClientOptions,
@@ -36,15 +36,17 @@ impl<M: StateMachine> TypedClient<M> {
     /// Sends a command like [`Node::write`](crate::Node::write).
     ///
     /// # Errors
-    /// [`ClientError::outcome`](crate::ClientError::outcome) says if the command may have been applied.
+    /// [`ClientError::outcome`](crate::ClientError::outcome) tells you whether the command may have
+    /// been applied.
     pub fn write(&self, command: M::Command) -> Pending<M::Response> {
         self.submit_command(&command, take_response)
     }
 
-    /// Sends a command with an idempotency key, like [`Node::write_idempotent`](crate::Node::write_idempotent).
+    /// Sends a command with an idempotency key, like
+    /// [`Node::write_idempotent`](crate::Node::write_idempotent).
     ///
     /// # Errors
-    /// The same as for [`Node::write_idempotent`](crate::Node::write_idempotent).
+    /// Returns the same errors as [`Node::write_idempotent`](crate::Node::write_idempotent).
     pub fn write_idempotent(
         &self,
         key: IdempotencyKey,
@@ -53,11 +55,11 @@ impl<M: StateMachine> TypedClient<M> {
         self.submit_keyed_command(key, &command, take_response)
     }
 
-    /// Sends a query to any member. Its encoding may have 64 KiB.
+    /// Sends a query to any member. An encoded query is limited to 64 KiB.
     ///
     /// # Errors
-    /// The time limit has passed, the user may not ask this query, the member does not know it, or the query or its answer
-    /// cannot be encoded.
+    /// Fails if the timeout expires, the user is not allowed to run the query, the member does not
+    /// recognize the query, or the query or its result cannot be encoded.
     pub fn query(&self, consistency: Consistency, query: M::Query) -> Pending<M::Answer>
     where
         M: Queries,

@@ -1,8 +1,24 @@
-//! One socket: received bytes become frames, and frames to send wait in one queue.
+//! An established connection: a socket, its queue of outgoing bytes, and the tasks that serve it.
 //!
-//! A [reader](super::reader) task delivers the frames of one read, and then waits until the reactor
-//! has processed them. So a connection never has more than one batch in memory. The reactor itself
-//! writes, once per cycle; a flusher task writes what a full socket leaves.
+//! The reactor (the node's event loop) must never block on a socket, and a fast sender must not be
+//! able to fill its memory. The work on a connection is therefore split three ways:
+//!
+//! - A [reader](super::reader) task delivers the frames from one read to the reactor, and pauses
+//!   until the reactor has processed them. This backpressure limits each connection to one batch of
+//!   frames in memory.
+//! - The reactor queues outgoing frames and writes them to the socket once per cycle.
+//! - If the socket's send buffer fills up, a flusher task writes the rest in the background.
+//!
+//! The connection also tracks how far log entries have been written, so that a leader can tell a
+//! slow peer from a dead one. For example, if the leader sends entry 7, which is 32 MiB:
+//!
+//! ```text
+//! step                                      take_sent() returns
+//! push(frame, Some((6, 7)))                 None
+//! flush() writes 2 MiB and returns Blocked  (6, 2 MiB)
+//! the flusher task writes another 10 MiB    (6, 12 MiB)
+//! the flusher task writes the rest          (7, 0)
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,20 +36,20 @@ use tokio::task::AbortHandle;
 use crate::budget::{Account, Charge, ConnectionLimit, ConnectionPermit};
 use crate::event::ReactorEvent;
 use crate::net::handshake_socket::HandshakeSocket;
-use crate::net::reader::{FREE_BYTES, TransferSpeed, read};
+use crate::net::reader::{TransferSpeed, UNREAD_BYTES_ALLOWED, read};
 use crate::net::transport::Transport;
 use crate::observe::{AtomicCounters, add, count};
 use crate::threads::lock;
 
-/// Size in bytes below which slices are copied into one buffer, so that the system gets few large
-/// pieces.
+/// Slices smaller than this many bytes are copied into a shared buffer, so that a vectored write
+/// gets a few large slices instead of many tiny ones.
 const SMALL_SLICE_BYTES: usize = 2048;
 
-/// Capacity in bytes above which a buffer is not kept for the next cycle.
+/// The buffer for small slices is reused in the next cycle only if its capacity is at most this
+/// many bytes.
 const SMALL_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// An open connection of a node or a client: a socket, with the bytes that wait to be written to
-/// it.
+/// An open connection of a node or a client: a socket and its queue of outgoing bytes.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
@@ -43,24 +59,26 @@ pub(crate) struct Connection {
     pub(crate) may_read: Notify,
     /// Wakes the flusher task when the socket is full.
     must_flush: Notify,
-    /// The flusher task is writing the rest of the outbox.
+    /// Set while the flusher task is writing the rest of the outbox.
     flushing: Flag,
-    /// The reactor must write to this connection at the end of its cycle.
+    /// Set if the reactor must flush this connection at the end of its current cycle.
     pub(crate) flush_pending: Flag,
-    /// The other end is accepted, and may send large frames.
+    /// Set once the remote end has been accepted and is allowed to send large frames.
     pub(crate) trusted: Flag,
-    /// The other end is a client.
+    /// Set if the remote end is a client rather than a server.
     pub(crate) is_client: Flag,
-    /// Permit of an inbound connection, until it ends or turns out to be that of a member.
+    /// The budget permit of an inbound connection. It is released when the connection closes, or
+    /// when the remote end identifies itself as a server.
     permit: Weak<ConnectionPermit>,
-    /// Notified when the other end turns out to be a server, which releases the permit.
+    /// Notified when the remote end identifies itself as a server, which releases the permit.
     pub(crate) found_member: Notify,
     pub(crate) counters: Arc<AtomicCounters>,
     /// The tasks that [`Self::close`] aborts.
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// A flag of a connection. Only one thread at a time uses it, so relaxed ordering is enough.
+/// A boolean flag that can be set through a shared reference. Only one thread at a time uses a
+/// connection, so relaxed ordering is enough.
 #[derive(Debug, Default)]
 pub(crate) struct Flag(AtomicBool);
 
@@ -73,7 +91,7 @@ impl Flag {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// Sets the flag, and returns its previous value.
+    /// Sets the flag and returns its previous value.
     pub(crate) fn replace(&self, value: bool) -> bool {
         let before = self.get();
         self.set(value);
@@ -81,44 +99,51 @@ impl Flag {
     }
 }
 
-/// Bytes that wait to be written to a socket, with the positions of the log entries in them.
+/// The outgoing bytes of a connection, and the positions of the log entries within them.
 #[derive(Debug, Default)]
 struct Outbox {
     slices: VecDeque<Bytes>,
-    /// Small slices, to be written after `slices`.
+    /// Small slices, copied together. They are written after `slices`.
     small: BytesMut,
+    /// Number of bytes that are queued but not yet written.
     waiting: usize,
-    /// Charge for the waiting bytes, if they are for a client. The server limits them.
+    /// Charges the queued bytes to the client's memory account. `None` for other connections. The
+    /// charge is never rejected, because the server already limits how much it queues.
     charge: Option<Charge>,
-    /// Bytes written and bytes queued since the connection began.
+    /// Total bytes written to the socket since the connection was opened.
     written: u64,
+    /// Total bytes queued since the connection was opened.
     queued: u64,
-    /// Positions in the stream at which entries begin and end.
+    /// The queued frames that contain log entries, oldest first.
     marks: VecDeque<EntryRangeMark>,
-    /// Progress of sent entries, as last seen and as last reported: the index up to which the
-    /// socket has taken all entries, and the bytes that it has taken of the following ones.
+    /// Progress in sending log entries. `(index, bytes)` means that all entries up to `index` have
+    /// been written to the socket, plus `bytes` bytes of the following frame of entries.
     sent: (Index, u64),
+    /// The value of `sent` that [`Connection::take_sent`] last returned.
     reported: (Index, u64),
 }
 
-/// Position of log entries in the bytes that are written to a socket.
+/// The position of a frame of log entries in the outgoing byte stream.
 #[derive(Clone, Copy, Debug)]
 struct EntryRangeMark {
+    /// Stream offset of the first byte of the frame.
     start: u64,
+    /// Stream offset just past the last byte of the frame.
     end: u64,
-    /// Index before the first entry of this range, and index of the last one.
+    /// Index of the entry that precedes the frame's first entry.
     prev: Index,
+    /// Index of the frame's last entry.
     through: Index,
 }
 
-/// Result of writing a connection's waiting bytes to its socket.
+/// The result of writing a connection's queued bytes to its socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FlushResult {
-    /// No bytes wait any more.
+    /// All queued bytes were written.
     All,
-    /// The socket is full; the flusher task continues.
+    /// The socket's send buffer is full. The flusher task will write the rest.
     Blocked,
-    /// The socket is broken; the reader task reports it.
+    /// The write failed because the socket is broken.
     Broken,
 }
 
@@ -135,8 +160,8 @@ impl Outbox {
         }
     }
 
-    /// Moves the buffer of small slices to the queue for the socket, as one slice. Unless the
-    /// buffer is large, its memory is used again once it is written.
+    /// Appends the accumulated small slices to the queue as a single slice. Unless the buffer has
+    /// grown large, its memory is reused once the slice has been written.
     fn finish_small_slices(&mut self) {
         if self.small.is_empty() {
             return;
@@ -148,8 +173,8 @@ impl Outbox {
 }
 
 impl Connection {
-    /// Takes over a socket, and starts the tasks that read from it and write to it. From now on its
-    /// frames arrive as [`ReactorEvent::Frames`].
+    /// Takes ownership of a socket and starts its reader and flusher tasks. Received frames are
+    /// sent to `incoming` as [`ReactorEvent::Frames`].
     pub(crate) fn start(
         id: ConnectionId,
         socket: HandshakeSocket,
@@ -189,7 +214,9 @@ impl Connection {
         connection
     }
 
-    /// Makes this the connection of a client. Returns the account for its memory, if it is inbound.
+    /// Marks the remote end as a client. For an inbound connection, this also upgrades the permit
+    /// to a client permit and returns the connection's memory account. Fails if the limit on client
+    /// connections has been reached.
     pub(crate) fn become_client(&self) -> Result<Option<Arc<Account>>, ConnectionLimit> {
         self.is_client.set(true);
         let Some(permit) = self.permit.upgrade() else { return Ok(None) };
@@ -198,20 +225,22 @@ impl Connection {
         Ok(Some(Arc::clone(permit.account())))
     }
 
-    /// Adds bytes to a counter if the other end is known to be a server.
+    /// Adds `bytes` to `counter` if the remote end is known to be a server.
     pub(crate) fn count_peer_bytes(&self, counter: &AtomicU64, bytes: usize) {
         if self.trusted.get() && !self.is_client.get() {
             add(counter, bytes as u64);
         }
     }
 
-    /// Allows the connection's reader task to read again.
+    /// Lets the reader task continue after its last batch of frames has been processed.
     pub(crate) fn resume(&self) {
         self.may_read.notify_one();
     }
 
     /// Queues a frame to be written to the socket.
-    /// If it ends with log entries, `entries` is the index before the first and that of the last.
+    ///
+    /// If the frame carries log entries, `entries` holds the index that precedes the first entry
+    /// and the index of the last entry.
     pub(crate) fn push(&self, frame: EncodedFrame, entries: Option<(Index, Index)>) {
         let mut outbox = lock(&self.outbox);
         let start = outbox.queued;
@@ -224,12 +253,12 @@ impl Connection {
         }
     }
 
-    /// Returns the number of bytes that wait to be written to the socket.
+    /// Returns the number of queued bytes that have not been written to the socket yet.
     pub(crate) fn waiting(&self) -> usize {
         lock(&self.outbox).waiting
     }
 
-    /// Writes as many of the waiting bytes as the socket takes.
+    /// Writes as many queued bytes as the socket accepts without blocking.
     pub(crate) fn flush(&self) -> FlushResult {
         let mut outbox = lock(&self.outbox);
         let result = self.write_waiting(&mut outbox);
@@ -262,15 +291,20 @@ impl Connection {
         FlushResult::All
     }
 
-    /// Returns the progress of sent log entries, if it has changed: the index up to which the
-    /// socket has taken all entries, and the bytes that it has taken of the following ones.
+    /// Returns the progress in sending log entries, or `None` if it has not changed since the last
+    /// call.
+    ///
+    /// `(index, bytes)` means that all entries up to `index` have been written to the socket, plus
+    /// `bytes` bytes of the following frame of entries.
     pub(crate) fn take_sent(&self) -> Option<(Index, u64)> {
         let mut outbox = lock(&self.outbox);
         let written = outbox.written;
         while let Some(mark) = outbox.marks.pop_front_if(|mark| mark.end <= written) {
             outbox.sent = (mark.through, 0);
         }
-        if let Some(mark) = outbox.marks.front().copied().filter(|mark| mark.start < written) {
+        if let Some(mark) = outbox.marks.front().copied()
+            && mark.start < written
+        {
             outbox.sent = (mark.prev, written - mark.start);
         }
 
@@ -281,18 +315,19 @@ impl Connection {
         Some(outbox.sent)
     }
 
-    /// Limits the time for which the other end may take none of the sent data; then the connection fails.
+    /// Sets the TCP user timeout: the connection fails if the remote end accepts no data for
+    /// `time_limit`.
     pub(crate) fn set_user_timeout(&self, time_limit: Duration) {
-        // An error means that the socket is broken already.
+        // This can only fail if the socket is already broken.
         let _set = crate::system::set_user_timeout(&*self.transport.socket(), time_limit);
     }
 
-    /// Raises the limit on the size of received frames, once the other end is known.
+    /// Raises the size limit for received frames. Called once the remote end has been identified.
     pub(crate) fn allow_large_frames(&self) {
         self.trusted.set(true);
     }
 
-    /// Ends the tasks of the connection. Its socket is closed when the last reference to the
+    /// Aborts the connection's tasks. The socket is closed when the last reference to the
     /// connection is dropped.
     pub(crate) fn close(&self) {
         for task in lock(&self.tasks).drain(..) {
@@ -301,16 +336,21 @@ impl Connection {
     }
 }
 
-/// Lets the reader tasks deliver what is in the sockets' buffers. During the first yield the
-/// runtime asks the system which sockets are readable, during the second the readers run.
+/// Yields to the runtime so that the reader tasks can deliver data that has already arrived.
+///
+/// This takes two yields. During the first, the runtime polls the OS for readable sockets. During
+/// the second, the reader tasks run.
 pub(crate) async fn let_readers_deliver() {
     for _ in 0..2 {
         tokio::task::yield_now().await;
     }
 }
 
-/// Keeps the permit of an inbound connection, and ends the connection if it is displaced. A member needs no permit:
-/// file descriptors are reserved for it. Runs as a task.
+/// Runs as a task that holds the permit of an inbound connection. If a newer connection displaces
+/// this one, the task asks the reactor to close it.
+///
+/// The permit is released early if the remote end is a server, because the budget reserves separate
+/// file descriptors for members.
 async fn hold_permit_until_displaced(
     connection: Arc<Connection>,
     permit: Arc<ConnectionPermit>,
@@ -327,23 +367,25 @@ async fn hold_permit_until_displaced(
     }
 }
 
-/// Writes the waiting bytes of a connection whenever its socket takes more. Runs as a task.
+/// Runs as the flusher task. Whenever a write finds the socket full, this task writes the remaining
+/// bytes as the socket becomes writable.
 async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<ReactorEvent>) {
     loop {
         connection.must_flush.notified().await;
         let mut pace = TransferSpeed::default();
         loop {
-            // A client may leave a few bytes unread for as long as it likes.
-            let is_bounded = connection.is_client.get() && connection.waiting() > FREE_BYTES;
-            let writable = match is_bounded {
-                true => {
-                    pace.wait_at_minimum_speed(connection.transport.writable(), "takes its answers")
-                        .await
-                }
-                false => connection.transport.writable().await,
+            // A client must read at a minimum speed only while it has a large backlog. It may leave
+            // a small one unread indefinitely.
+            let is_bounded =
+                connection.is_client.get() && connection.waiting() > UNREAD_BYTES_ALLOWED;
+            let writable = if is_bounded {
+                pace.wait_at_minimum_speed(connection.transport.writable(), "reads responses").await
+            } else {
+                connection.transport.writable().await
             };
             if let Err(error) = writable {
-                // The reader task reports a socket that is broken.
+                // The reader task reports broken sockets, but only this task can detect a client
+                // that reads too slowly.
                 if is_bounded {
                     let _sent =
                         incoming.send(ReactorEvent::Closed { connection: connection.id, error });
@@ -356,8 +398,8 @@ async fn flush(connection: Arc<Connection>, incoming: mpsc::UnboundedSender<Reac
                 break;
             }
             pace.count_moved_bytes(before.saturating_sub(connection.waiting()));
-            // A large frame takes time on a slow connection. As long as bytes move, the other end
-            // is alive.
+            // Report partial progress. A large frame takes a long time on a slow link, and the
+            // remote end counts as alive as long as it accepts bytes.
             let _sent = incoming.send(ReactorEvent::Wrote { connection: connection.id });
         }
         connection.flushing.set(false);
@@ -378,7 +420,7 @@ mod tests {
 
     type Pair = (Arc<Connection>, std::net::TcpStream, mpsc::UnboundedReceiver<ReactorEvent>);
 
-    /// Returns a connection whose other end belongs to the test.
+    /// Returns an inbound connection, the remote end of its socket, and its event queue.
     async fn pair(budget: Option<&Arc<Budget>>) -> Pair {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -394,10 +436,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_deadline_that_passed_comes_after_what_lies_in_the_sockets() {
+    async fn buffered_frames_are_delivered_before_an_expired_deadline_is_handled() {
         let (_connection, mut other, mut incoming) = pair(None).await;
         let_readers_deliver().await;
-        // This thread stalls. Meanwhile the leader sends a message, and the deadline passes.
+        // Simulate a stalled thread: the leader's message arrives and the deadline passes before
+        // the runtime gets to poll anything.
         let deadline = Instant::now() - Duration::from_millis(50);
         for slice in (Frame::Ping { nonce: 7 }).encode().slices() {
             other.write_all(slice).unwrap();
@@ -415,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_entry_that_moves_is_progress() {
+    async fn partial_writes_of_a_large_entry_are_reported_as_progress() {
         let (connection, mut other, mut incoming) = pair(None).await;
         let size = 32 * 1024 * 1024;
         let frame =
@@ -425,7 +468,7 @@ mod tests {
         let mut reported = vec![connection.take_sent().unwrap()];
         other.set_nonblocking(true).unwrap();
         let mut bytes = vec![0; 64 * 1024];
-        // Read in small steps, so that the socket can only take the entry in many.
+        // Read in small steps, so that the entry has to be written in many pieces.
         while connection.waiting() > 0 {
             if let Err(error) = other.read(&mut bytes) {
                 assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
@@ -445,7 +488,7 @@ mod tests {
         );
     }
 
-    /// Returns a connection whose other end has said hello, and the first event that this causes.
+    /// Returns a connection whose remote end has sent a hello, and the first resulting event.
     async fn greeted(role: Role, budget: &Arc<Budget>) -> (Pair, ReactorEvent) {
         let (connection, mut other, mut incoming) = pair(Some(budget)).await;
         let hello = Hello {
@@ -463,7 +506,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_get_in_when_clients_have_no_place() {
+    async fn members_can_connect_when_the_client_limit_is_reached() {
         let budget = Budget::new(1000, usize::MAX);
         for role in [Role::Peer, Role::Snapshot] {
             let (_pair, event) = greeted(role, &budget).await;
@@ -487,7 +530,9 @@ mod tests {
         while budget.bytes() < 1 << 20 {
             let_readers_deliver().await;
         }
-        (0..32).for_each(|_| connection.push(long(vec![0; 1 << 20]).encode(), None));
+        for _ in 0..32 {
+            connection.push(long(vec![0; 1 << 20]).encode(), None);
+        }
         assert_eq!(connection.flush(), FlushResult::Blocked);
         assert!(budget.bytes() > (1 << 20) + connection.waiting());
         connection.close();
@@ -498,7 +543,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_frame_is_heard_while_it_comes() {
+    async fn a_large_frame_is_reported_while_it_arrives() {
         let (connection, mut other, mut incoming) = pair(None).await;
         connection.allow_large_frames();
         let nonce = Frame::Ping { nonce: 7 };
@@ -509,7 +554,7 @@ mod tests {
         }
         assert!(matches!(incoming.recv().await, Some(ReactorEvent::Frames { .. })));
         connection.resume();
-        // As slowly as it is read.
+        // Send the large frame one byte at a time, and let the reader run after each byte.
         for byte in long.slices().flatten() {
             other.write_all(&[*byte]).unwrap();
             let_readers_deliver().await;
@@ -517,6 +562,6 @@ mod tests {
                 return assert!(matches!(heard, ReactorEvent::Arriving { .. }), "{heard:?}");
             }
         }
-        panic!("nothing was said of it");
+        panic!("the partial frame was never reported");
     }
 }

@@ -1,4 +1,5 @@
-//! Connecting to an address, and the hello of a client.
+//! Opens outbound connections: resolves an address, connects to it, and runs the client's side of
+//! the hello exchange.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,24 +18,25 @@ use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, Security};
 
-/// Time after which the next address of a host is tried, too.
+/// How long a connection attempt may run before the next address is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Reason why a client does not get through to a server.
+/// The reason why a client could not connect to a server.
 #[derive(Debug)]
 pub enum DialError {
-    /// The server does not let this client in, or speaks another protocol.
+    /// The server denied access to this client, or it speaks a different protocol.
     Denied(Reason),
-    /// The server does not speak the protocol of a tunnel, so this may be the port of the members. The text is for people.
+    /// The server does not support tunneling, so the address may be a peer port rather than a
+    /// client URL. The string is a human-readable explanation.
     NoTunnel(String),
-    /// Any other error, as text for people.
+    /// Any other error, as a human-readable message.
     Failed(String),
 }
 
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::ConnectionRefused => Self::Failed("nobody listens there".into()),
+            io::ErrorKind::ConnectionRefused => Self::Failed("connection refused".into()),
             io::ErrorKind::PermissionDenied => {
                 Self::Denied(Reason::Denied { what: error.to_string() })
             }
@@ -44,7 +46,8 @@ impl From<io::Error> for DialError {
     }
 }
 
-/// Connects to an address, sends a hello, and waits for the welcome.
+/// Connects to `address` as a client, sends `hello`, and waits for the server's welcome. The whole
+/// exchange must finish within `time_limit`.
 pub(crate) async fn dial_and_handshake(
     address: &str,
     security: &Security,
@@ -71,20 +74,23 @@ pub(crate) async fn dial_and_handshake(
                 }),
                 _ => DialError::Failed(refused.to_string()),
             }),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "no welcome").into()),
+            _ => Err(DialError::Failed("unexpected frame in response to the hello".into())),
         }
     };
     timeout(time_limit, conversation).await.map_err(io::Error::from)?
 }
 
-/// Connects to an address, whose machine must answer within `time_limit`. Also returns the alternative that has
-/// answered. Host names are resolved at every attempt, because a member may move.
+/// Opens a TCP connection to `address`. Each connection attempt times out after `time_limit`.
+///
+/// An address can list several alternatives, so this also returns the alternative that was reached.
+/// Host names are resolved on every call, because a member's IP address can change.
 pub(crate) async fn connect(
     address: &str,
     time_limit: Duration,
 ) -> io::Result<(TcpStream, Address)> {
     let mut alternatives = parse(address)?.alternatives();
-    // One of them may lead to another server, or have a host that the certificate lacks. It must not win each time.
+    // Try the alternatives in random order. One of them may lead to a different server, or use a
+    // host name that the certificate does not cover, and it must not be chosen every time.
     alternatives.shuffle(&mut rand::rng());
     let attempt = move |address: Address| async move {
         let unresolved =
@@ -95,7 +101,7 @@ pub(crate) async fn connect(
     first_success(alternatives.into_iter().map(attempt).collect()).await
 }
 
-/// Returns the first connection to one of these addresses.
+/// Connects to whichever of `addresses` accepts a connection first.
 async fn connect_to_any(addresses: Vec<SocketAddr>, time_limit: Duration) -> io::Result<TcpStream> {
     let attempt = move |to: SocketAddr| async move {
         let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer from {to}"));
@@ -104,7 +110,10 @@ async fn connect_to_any(addresses: Vec<SocketAddr>, time_limit: Duration) -> io:
     first_success(addresses.into_iter().map(attempt).collect()).await
 }
 
-/// Starts these attempts to connect in turn, until one succeeds. A silent one does not hold up the others (RFC 8305).
+/// Runs staggered connection attempts and returns the first one that succeeds.
+///
+/// The next attempt starts as soon as an earlier one fails, or after [`HEAD_START`]. An
+/// unresponsive address therefore does not block the others ("Happy Eyeballs", RFC 8305).
 async fn first_success<T: Send + 'static>(
     waiting: Vec<impl Future<Output = io::Result<T>> + Send + 'static>,
 ) -> io::Result<T> {
@@ -115,14 +124,15 @@ async fn first_success<T: Send + 'static>(
         if let Some(attempt) = waiting.next() {
             attempts.spawn(attempt);
         }
-        let Ok(ended) = timeout(HEAD_START, attempts.join_next()).await else { continue };
-        match ended.transpose()? {
-            Some(Ok(stream)) => return Ok(stream),
-            // Keep "connection refused" over other errors: it shows that the host is up and nothing
-            // listens.
-            Some(Err(_)) if last_error.kind() == io::ErrorKind::ConnectionRefused => {}
-            Some(Err(error)) => last_error = error,
-            None => return Err(last_error),
+        let Ok(finished) = timeout(HEAD_START, attempts.join_next()).await else { continue };
+        // An empty set means that every attempt has failed.
+        let Some(joined) = finished else { return Err(last_error) };
+        match joined? {
+            Ok(stream) => return Ok(stream),
+            // Prefer "connection refused" to other errors, because it proves that the host is up
+            // and that no process is listening.
+            Err(_) if last_error.kind() == io::ErrorKind::ConnectionRefused => {}
+            Err(error) => last_error = error,
         }
     }
 }
@@ -132,8 +142,8 @@ pub(crate) fn parse(address: &str) -> io::Result<Address> {
     address.parse().map_err(invalid)
 }
 
-/// Resolves an address to its current socket addresses. An error means that the host name does not
-/// resolve.
+/// Resolves an address to its current socket addresses. An address without a host resolves to
+/// `127.0.0.1`. Fails if the host name does not resolve.
 pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let Some(host) = address.host() else {
         return Ok(vec![SocketAddr::from(([127, 0, 0, 1], address.port()))]);
@@ -141,7 +151,7 @@ pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     lookup_host((host, address.port())).await.map(Iterator::collect)
 }
 
-/// Converts the I/O error of a failed dial to the error that the server gets.
+/// Converts the I/O error of a failed connection attempt to the form that the server expects.
 pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
     match (error.kind(), DeniedMember::in_error(error)) {
         (io::ErrorKind::ConnectionRefused, _) => NoConnection::Refused,
@@ -150,7 +160,7 @@ pub(crate) fn no_connection(error: &io::Error) -> NoConnection {
     }
 }
 
-// Only Linux lets a listener have an empty queue.
+// The test needs a listener with a backlog of zero, which only Linux supports.
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
@@ -160,7 +170,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_address_does_not_hold_up_the_next() {
-        // A listener with a full queue answers nothing.
+        // A listener whose backlog is full does not respond to new connection attempts.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let full = socket.listen(0).unwrap();

@@ -1,5 +1,7 @@
-//! Members of a system that the program replaces. They speak HTTP, so they never share a cluster with this server.
-//! Both sides are told.
+//! Detects connections from members of the system that this server replaces, such as etcd.
+//!
+//! Such members use HTTP between peers, so they can never share a cluster with this server. To make
+//! the mistake easy to diagnose, the reason is both sent to the remote member and logged locally.
 
 use std::io;
 
@@ -7,20 +9,25 @@ use crate::net::handshake_socket::{HandshakeSocket, READ_BYTES_MIN};
 use crate::net::transport::Transport;
 use crate::security::policy::{DeniedMember, WRONG_PORT, denied};
 
-/// How to recognise the members of another system that dial the port of this one's members.
+/// Describes how to recognize members of another system, such as etcd, when they connect to this
+/// server's peer port.
 #[derive(Debug)]
 pub struct ForeignPeers {
-    /// Name of that system.
+    /// Name of the other system, for use in messages.
     pub name: &'static str,
-    /// Beginnings of the paths that its members ask of each other.
+    /// Prefixes of the URL paths that its members request from each other.
     pub paths: &'static [&'static str],
-    /// Name of the header with the id of the sender's cluster, in lower case. The id has up to 16 hexadecimal digits.
+    /// Lowercase name of the HTTP header that carries the sender's cluster ID. The ID has up to 16
+    /// hexadecimal digits.
     pub cluster_header: &'static str,
-    /// Why such a member is refused, and what to do.
+    /// A message that explains why such a member is rejected and what the operator should do.
     pub advice: &'static str,
 }
 
-/// Refuses a connection that speaks HTTP. Returns the reason as an error.
+/// Rejects an HTTP connection to the peer port. If the request comes from a `foreign` member, this
+/// first sends it an explanation.
+///
+/// The `Ok` value is the reason for the rejection. `Err` means that reading the request failed.
 pub(crate) async fn refuse_http(
     transport: Transport,
     foreign: Option<&'static ForeignPeers>,
@@ -30,6 +37,7 @@ pub(crate) async fn refuse_http(
         socket.transport.readable().await?;
         socket.transport.read_some(&mut socket.decoder, READ_BYTES_MIN)?;
     }
+
     let head = String::from_utf8_lossy(socket.decoder.buffer()).to_lowercase();
     let path = head.split(' ').nth(1).unwrap_or_default();
     let matches_path =
@@ -38,16 +46,20 @@ pub(crate) async fn refuse_http(
     else {
         return Ok(denied(WRONG_PORT));
     };
-    // Use 412: after 403 or 410, the other end might conclude that it was removed from its cluster.
+
+    // Respond with 412, because 403 or 410 could make the remote member conclude that it was
+    // removed from its own cluster.
     let length = advice.len();
     let answer = format!(
-        "HTTP/1.1 412 Precondition Failed\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{advice}"
+        "HTTP/1.1 412 Precondition Failed\r\nconnection: close\r\n\
+         content-length: {length}\r\n\r\n{advice}"
     );
-    // The refusal holds even if the other end has gone.
+    // The connection is rejected even if the response cannot be delivered.
     let _sent = socket.send_slices([answer.into()].into()).await;
+
     let id = head.lines().find_map(|line| line.strip_prefix(cluster_header)?.strip_prefix(": "));
     Ok(match id.and_then(|id| u64::from_str_radix(id, 16).ok()) {
         Some(id) => DeniedMember { cluster: u128::from(id) << 64, foreign }.into(),
-        None => denied(&format!("it asks like a member of {name}; {advice}")),
+        None => denied(&format!("it appears to be a member of {name}; {advice}")),
     })
 }

@@ -1,4 +1,5 @@
-//! Reading and writing of frames on a socket, also for the handshake of a client.
+//! Sends and receives single frames on a new socket, before it is handed over to the reader and
+//! flusher tasks.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,20 +12,20 @@ use socket2::TcpKeepalive;
 use crate::budget::ConnectionPermit;
 use crate::net::transport::Transport;
 
-/// Smallest buffer space for a read, in bytes.
+/// Minimum buffer space for one read, in bytes.
 pub(crate) const READ_BYTES_MIN: usize = 4 * 1024;
 
-/// Time without data after which the system checks that the other end still exists. A machine that
-/// loses its power does not close its connections.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Idle time after which TCP keepalive probes start. They are needed because a machine that loses
+/// power does not close its connections.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
-/// A socket before it becomes a [`Connection`](super::connection::Connection). Clients use it for
-/// the handshake.
+/// A socket that has not become a [`Connection`](super::connection::Connection) yet. Clients use it
+/// for the hello exchange.
 #[derive(Debug)]
 pub(crate) struct HandshakeSocket {
     pub(crate) transport: Transport,
     pub(crate) decoder: FrameDecoder,
-    /// Permit of an inbound connection in the budget for clients.
+    /// The budget permit, if this is an inbound connection.
     pub(crate) permit: Option<ConnectionPermit>,
 }
 
@@ -32,7 +33,8 @@ impl HandshakeSocket {
     pub(crate) fn new(transport: Transport) -> io::Result<Self> {
         let socket = transport.socket();
         socket.set_tcp_nodelay(true)?;
-        let probes = TcpKeepalive::new().with_time(SILENCE_MAX).with_interval(SILENCE_MAX / 3);
+        let probes =
+            TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 3);
         socket.set_tcp_keepalive(&probes)?;
         let mut decoder = FrameDecoder::default();
         transport.take_early_bytes(&mut decoder)?;
@@ -60,7 +62,8 @@ impl HandshakeSocket {
     /// Waits for the next frame during the handshake.
     pub(crate) async fn receive_frame(&mut self) -> io::Result<Frame> {
         loop {
-            // No valid frame starts with "HTTP": read as a length, these bytes exceed the limit.
+            // No valid frame starts with "HTTP", because as a frame length these bytes would exceed
+            // the size limit.
             if self.decoder.buffer().starts_with(b"HTTP") {
                 return Err(http_address_error());
             }
@@ -73,20 +76,22 @@ impl HandshakeSocket {
     }
 }
 
-/// What [`Reason::Invalid`](crate::client::Reason::Invalid) says if a client has dialled a port for HTTP without a tunnel.
-pub const HTTP_AT_ENDPOINT: &str = "this is an address for HTTP, not the one that members dial";
+/// The message in [`Reason::Invalid`](crate::client::Reason::Invalid) when a client connects to an
+/// HTTP port without using a tunnel.
+pub const HTTP_AT_ENDPOINT: &str = "this is an HTTP address, not the peer address of a member";
 
-/// Returns the error for an HTTP server at the address that was dialled. Its kind is `Unsupported`.
+/// Returns the error for a connection attempt that reached an HTTP server. Its kind is
+/// `Unsupported`.
 pub(crate) fn http_address_error() -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, HTTP_AT_ENDPOINT)
 }
 
-/// Converts an error in a received frame to an I/O error.
+/// Converts a frame decoding error to an I/O error of kind `InvalidData`.
 pub(crate) fn invalid_data_error(error: WireError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Returns the next complete frame that was received, if there is one.
+/// Decodes the next frame. Returns `None` if no complete frame has been received yet.
 pub(crate) fn decode_next_frame(decoder: &mut FrameDecoder) -> Result<Option<Frame>, WireError> {
     decoder.next_frame()?.map(RawFrame::decode).transpose()
 }

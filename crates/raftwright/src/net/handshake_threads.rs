@@ -1,5 +1,9 @@
-//! The threads that accept and open connections, with their handshakes. So the event loop does not wait
-//! for cryptography, however many clients connect at once, and neither do connections to other members.
+//! The two threads that establish connections: one accepts inbound connections and the other opens
+//! outbound ones. Both run the TLS handshake and then pass the connection to the reactor (the
+//! node's event loop).
+//!
+//! Handshakes are CPU-intensive. With separate threads, a burst of new clients delays neither the
+//! event loop nor this server's connection attempts to other members.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -27,24 +31,26 @@ use crate::security::policy::{DeniedMember, PeerTrust, Security};
 use crate::system;
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
-/// Time for the handshake of an inbound connection, at most.
+/// Timeout for the handshake of an inbound connection.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// More time if the names in a certificate are resolved, which takes 5 s for each silent name server.
+/// Additional time for a handshake with peer certificates, which may have to resolve the host names
+/// in the certificate. Each unresponsive name server adds 5 s to a lookup.
 const LOOKUPS_MAX: Duration = Duration::from_secs(25);
 
-/// Handshakes under way at the same time with one other machine, at most. Further ones wait.
+/// Maximum number of concurrent handshakes per remote IP address. Further connections wait.
 const HANDSHAKES_MAX: usize = 32;
 
-/// Number of other machines at which those without a handshake are forgotten.
+/// When this many IP addresses are tracked, those with no handshake in progress are forgotten.
 const MACHINES_MAX: usize = 1024;
 
-/// Approximate memory of an idle connection, in bytes.
+/// Approximate memory use of an idle connection, in bytes.
 const CONNECTION_BYTES: usize = 16 * 1024;
 
-/// Pause after an error of a listening socket: no descriptor is free, or the other end has gone.
+/// Delay before retrying a failed `accept`. It fails if the process is out of file descriptors, or
+/// if the remote end has already disconnected.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(10);
 
-/// The two running threads. They end when this value is dropped.
+/// Handle to the two handshake threads. Dropping it stops them.
 #[derive(Debug)]
 pub(crate) struct HandshakeThreads {
     accepting: RuntimeThread,
@@ -52,24 +58,25 @@ pub(crate) struct HandshakeThreads {
     pub(crate) security: Arc<Security>,
 }
 
-/// What the tasks for inbound connections share.
+/// State shared by the tasks that handle inbound connections.
 struct Acceptor {
     security: Arc<Security>,
-    /// Own address of the server, for refused connections.
+    /// This server's address, which is included in rejection messages.
     address: String,
     budget: Arc<Budget>,
     events: UnboundedSender<ReactorEvent>,
-    /// Limits of the handshakes with each other machine, so that one machine can neither take all time and
-    /// memory for them, nor the permits of the others.
+    /// Limits the concurrent handshakes of each remote IP address. This keeps one machine from
+    /// using all the CPU time and memory for handshakes, or all the connection permits.
     limits: Mutex<BTreeMap<IpAddr, Arc<Semaphore>>>,
 }
 
-/// A thread that runs the tasks of a runtime.
+/// A thread that runs a single-threaded tokio runtime until this value is dropped.
 #[derive(Debug)]
 pub(super) struct RuntimeThread {
     pub(super) runtime: Handle,
     _stop: oneshot::Sender<()>,
-    /// It owns the listening sockets. They must be closed when the node has ended.
+    /// The thread owns the listening sockets. Joining it guarantees that they are closed by the
+    /// time the node has stopped.
     _thread: JoinOnDrop,
 }
 
@@ -78,7 +85,9 @@ impl RuntimeThread {
         let runtime = DetachedRuntime::new()?;
         let handle = runtime.get().handle().clone();
         let (_stop, stopped) = oneshot::channel::<()>();
-        let thread = notice::spawn(name, move || drop(runtime.get().block_on(stopped)))?;
+        let thread = notice::spawn(name, move || {
+            let _stopped = runtime.get().block_on(stopped);
+        })?;
         Ok(Self { runtime: handle, _stop, _thread: JoinOnDrop(Some(thread)) })
     }
 }
@@ -90,22 +99,25 @@ impl HandshakeThreads {
         Ok(Self { accepting, dialling, security })
     }
 
-    /// Returns a runtime for small tasks that end with the node, and do not depend on its event loop.
+    /// Returns a runtime for small background tasks. They run independently of the event loop and
+    /// are canceled when the node stops.
     pub(crate) const fn runtime(&self) -> &Handle {
         &self.dialling.runtime
     }
 
-    /// Sets the cluster of which this server is a member, for the next handshakes.
+    /// Sets the cluster ID that this server reports in future handshakes.
     pub(crate) fn set_cluster(&self, cluster: Option<u128>) {
         *lock(&self.security.cluster) = cluster;
     }
 
-    /// Returns the seconds until the first certificate of this server expires; `None` without one.
+    /// Returns the number of seconds until the earliest expiry among this server's certificates, or
+    /// `None` if it has no certificates.
     pub(crate) fn certificate_seconds_left(&self) -> Option<i64> {
         self.security.all_certificates().map(|(certificates, _)| certificates.seconds_left()).min()
     }
 
-    /// Accepts connections from these listening sockets for as long as the node runs.
+    /// Starts accepting connections on `listeners` until the node stops. Also starts the tasks that
+    /// reload the certificates and the cluster secret when their files change.
     pub(crate) fn accept_from(
         &self,
         listeners: Vec<TcpListener>,
@@ -122,11 +134,12 @@ impl HandshakeThreads {
             let events = events.clone();
             let on_withdrawal = move || {
                 security.join_tokens.clear();
-                // The node may have ended.
+                // The node may have stopped already.
                 let _sent = events.send(ReactorEvent::SecretWithdrawn);
             };
             tokio::spawn(self.security.secret.clone().reload_on_change(file, on_withdrawal));
         }
+
         let security = Arc::clone(&self.security);
         let acceptor =
             Arc::new(Acceptor { security, address, budget, events, limits: Mutex::default() });
@@ -136,7 +149,10 @@ impl HandshakeThreads {
         Ok(())
     }
 
-    /// Connects to the address of another server. Its machine must answer within `time_limit`.
+    /// Starts connecting to another server in the background. The result is sent to `events` as
+    /// [`ReactorEvent::Dialled`].
+    ///
+    /// `time_limit` is the timeout for the TCP connection attempt.
     pub(crate) fn dial(
         &self,
         dial: DialId,
@@ -149,7 +165,7 @@ impl HandshakeThreads {
         let task = async move {
             let connect = async {
                 let (stream, address) = dial::connect(&address, time_limit).await?;
-                // A partition may begin during the handshake.
+                // Do not hang if a network partition begins during the handshake.
                 system::set_user_timeout(&stream, 2 * time_limit)?;
                 security
                     .secure_dialled(stream, &address, with_keys)
@@ -163,7 +179,7 @@ impl HandshakeThreads {
                 let text = format!("cannot connect to {address}: {error}");
                 let _sent = events.send(ReactorEvent::Denied { text });
             }
-            // The server may have restarted since the dial.
+            // The run of the server that requested this connection may have finished by now.
             let _sent = events.send(ReactorEvent::Dialled { dial, result });
         };
         self.dialling.runtime.spawn(task).abort_handle()
@@ -171,7 +187,8 @@ impl HandshakeThreads {
 }
 
 impl Acceptor {
-    /// Accepts connections. While one waits for its permit, later ones wait in the queue of the system.
+    /// Runs the accept loop. While a new connection waits for a permit, later connections wait in
+    /// the OS listen backlog.
     async fn run(self: Arc<Self>, listener: tokio::net::TcpListener) {
         loop {
             let Ok((stream, peer)) = listener.accept().await else {
@@ -180,18 +197,19 @@ impl Acceptor {
             };
             match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
                 Some(permit) => _ = tokio::spawn(Arc::clone(&self).accept(stream, permit)),
-                // The node may have ended.
+                // The node may have stopped already.
                 None => _ = self.events.send(ReactorEvent::ConnectionLimit),
             }
         }
     }
 
-    /// Passes a new connection to the reactor after its handshake, or tells why it was refused.
+    /// Runs the handshake of an inbound connection. Then passes the connection to the reactor, or
+    /// reports why it was rejected.
     async fn accept(self: Arc<Self>, stream: TcpStream, permit: ConnectionPermit) {
         let Ok(from) = stream.peer_addr().map(|peer| peer.ip().to_canonical()) else { return };
         let done = tokio::select! {
             () = permit.displaced() => None,
-            done = self.shake_hands(stream, from) => Some(done),
+            done = self.run_handshake(stream, from) => Some(done),
         };
         let event = match done {
             None => ReactorEvent::ConnectionLimit,
@@ -203,26 +221,31 @@ impl Acceptor {
                     None => ReactorEvent::Denied { text },
                 }
             }
-            // The other end has got its answer, has gone, or speaks no protocol of this server.
+            // There is nothing to report: a join token exchange has completed, the remote end has
+            // disconnected, or it speaks an unknown protocol.
             Some(_) => return,
         };
-        // The node may have ended.
+        // The node may have stopped already.
         let _sent = self.events.send(event);
     }
 
-    async fn shake_hands(
+    /// Runs the handshake, subject to the timeouts and the concurrency limit per IP address.
+    /// Returns `None` if there is no connection to pass on.
+    async fn run_handshake(
         &self,
         stream: TcpStream,
         peer: IpAddr,
     ) -> io::Result<Option<NewConnection>> {
-        // Wait for the first byte before taking a permit, so that idle connections hold none.
+        // Wait for the first byte before taking a handshake slot, so that idle connections do not
+        // occupy one.
         let Ok(Ok(_)) = timeout(HANDSHAKE_MAX, stream.peek(&mut [0])).await else {
             return Ok(None);
         };
-        let handshake_permit = match peer.is_loopback() {
-            true => None,
+        let handshake_permit = if peer.is_loopback() {
+            None
+        } else {
             // The semaphore is never closed.
-            false => self.handshake_semaphore(peer).acquire_owned().await.ok(),
+            self.handshake_semaphore(peer).acquire_owned().await.ok()
         };
         if is_closed_by_peer(&stream) {
             return Ok(None);
@@ -231,6 +254,7 @@ impl Acceptor {
         let mut handshake = pin!(self.security.secure_accepted(stream, &self.address));
         let result = timeout(HANDSHAKE_MAX, &mut handshake).await;
         drop(handshake_permit);
+        // With peer certificates, a slow handshake may be waiting for DNS, so allow more time.
         match (result, &self.security.peers) {
             (Err(_), PeerTrust::Certificates(_)) => timeout(LOOKUPS_MAX, handshake).await?,
             (result, _) => result?,
@@ -246,8 +270,8 @@ impl Acceptor {
     }
 }
 
-/// Returns `true` if the other end has closed the connection, perhaps after it has sent something. Then a
-/// handshake would be in vain.
+/// Returns `true` if the remote end has closed the connection, even if unread data remains. A
+/// handshake on such a connection would be wasted work.
 fn is_closed_by_peer(stream: &TcpStream) -> bool {
     let mut end = [PollFd::new(stream, system::CLOSED_BY_PEER)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };

@@ -1,4 +1,5 @@
-//! Sockets: accepting, dialling, handshakes, and frames on open connections.
+//! The network layer: accepts and opens TCP connections, runs their handshakes, and sends and
+//! receives frames.
 
 pub(crate) mod connection;
 pub(crate) mod dial;

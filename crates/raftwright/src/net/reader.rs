@@ -1,4 +1,15 @@
-//! Reads frames from a socket, and limits the memory that clients' frames take.
+//! The reader task of a connection. It decodes frames from the socket and passes them to the
+//! reactor (the node's event loop).
+//!
+//! A client must not be able to exhaust the server's memory by starting large requests and never
+//! finishing them. For example, when a client begins to send a 1 MiB frame:
+//!
+//! 1. The reader learns the size from the frame's header and charges 1 MiB to the client's
+//!    [`Account`]. While the account is over its share of the budget, the reader stops reading.
+//! 2. The client must then send at least 64 KiB every 10 s, or its connection is closed.
+//! 3. The charge is released when the reactor has processed the frame.
+//!
+//! These limits do not apply to connections between members.
 
 use std::io;
 use std::sync::Arc;
@@ -16,53 +27,59 @@ use crate::net::handshake_socket::{READ_BYTES_MIN, decode_next_frame, invalid_da
 use crate::net::transport::Transport;
 use crate::observe::count;
 
-/// Largest buffer space for one read, in bytes. After a read that filled its space, the next one
-/// gets twice as much. So many connections take little memory, and busy ones need few system calls.
+/// Maximum buffer space for one read, in bytes. The space starts small and doubles after each read
+/// that fills it, so idle connections use little memory and busy ones need few system calls.
 const READ_BYTES_MAX: usize = 256 * 1024;
 
-/// Frames that are decoded at once. The others stay encoded, because that takes less memory.
+/// Maximum number of frames in one batch. Any further frames stay encoded, which uses less memory.
 const FRAMES_MAX: usize = 1024;
 
-/// Shortest time between two reports that a long frame is arriving. The shortest election timeout
-/// is a few times as long.
+/// Minimum interval between two reports that a large frame is still arriving. The shortest election
+/// timeout is several times as long.
 const ARRIVING_EVERY: Duration = Duration::from_millis(10);
 
-/// Bytes of answers that a client may leave unread without a time limit.
-pub(crate) const FREE_BYTES: usize = 256 * 1024;
+/// Bytes of responses that a client may leave unread indefinitely. With a larger backlog, it must
+/// read at the minimum speed.
+pub(crate) const UNREAD_BYTES_ALLOWED: usize = 256 * 1024;
 
-/// Pause after which a client that is over its share of the budget asks again.
+/// Delay before retrying a charge for a client that is over its share of the memory budget.
 const BUDGET_RETRY: Duration = Duration::from_millis(10);
 
-/// Bytes that a client must move in every [`PACE_TIME`] while it sends a frame, or has many answers
-/// to read. Otherwise its connection is closed, because it keeps memory that others need.
+/// The minimum speed: a client must transfer this many bytes per [`PACE_TIME`] while it is sending
+/// a frame or has a large backlog of responses. A slower client is disconnected, because it ties up
+/// memory that other clients need.
 const PACE_BYTES: usize = 64 * 1024;
 const PACE_TIME: Duration = Duration::from_secs(10);
 
-/// Measures the speed of a transfer on a socket, to detect a client that is too slow.
+/// Measures the speed of a transfer on a socket, to detect clients that are too slow.
 #[derive(Debug, Default)]
 pub(crate) struct TransferSpeed {
-    /// Start of the current interval, and the bytes moved since then.
+    /// Start of the current measurement interval.
     since: Option<Instant>,
+    /// Bytes transferred in the current interval.
     bytes: usize,
 }
 
-/// Limits for a client's frames that have arrived only in part.
+/// Enforces the memory and speed limits on a client while one of its frames is incomplete.
 struct PartialFrameLimits {
-    /// Charges for the frame that has begun, and for the space to read into.
+    /// Charge for the incomplete frame.
     frame: Charge,
+    /// Charge for the read buffer.
     buffer: Charge,
-    /// Bytes of a frame for which the client waits, at most.
+    /// The most budget that a frame has to wait for, in bytes. Once this much has been granted, the
+    /// rest of a larger frame is charged without a check.
     awaited_max: usize,
     pace: TransferSpeed,
 }
 
 impl TransferSpeed {
-    /// Counts bytes that a client has sent or taken.
+    /// Records that `bytes` were sent to or received from the client.
     pub(crate) const fn count_moved_bytes(&mut self, bytes: usize) {
         self.bytes += bytes;
     }
 
-    /// Waits until a socket is ready. Returns an error if the client at the other end is too slow.
+    /// Waits for `ready`, a socket readiness future. Fails if the client falls below the minimum
+    /// speed in the meantime. `doing` describes the transfer in the error message.
     pub(crate) async fn wait_at_minimum_speed(
         &mut self,
         ready: impl Future<Output = io::Result<()>>,
@@ -76,7 +93,9 @@ impl TransferSpeed {
                 if self.bytes < PACE_BYTES {
                     let limit = PACE_BYTES >> 10;
                     let seconds = PACE_TIME.as_secs();
-                    let what = format!("it {doing} at less than {limit} KiB in {seconds} s");
+                    let what = format!(
+                        "client is too slow: it {doing} at less than {limit} KiB per {seconds} s"
+                    );
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
                 *self = Self::default();
@@ -92,13 +111,16 @@ impl PartialFrameLimits {
     fn new(account: &Arc<Account>) -> Self {
         let frame = account.empty_charge();
         let buffer = account.empty_charge();
-        // A small budget must not make the longest frame wait for ever.
+        // Without this cap, a maximum-size frame could wait forever on a small budget.
         let awaited_max = account.budget().bytes_max() / 8;
         Self { frame, buffer, awaited_max, pace: TransferSpeed::default() }
     }
 
-    /// Waits for more bytes of a client's frame of this size. The size is zero if no frame has
-    /// begun. A client that is over its share is not read.
+    /// Waits until the client's socket is readable. `begun_bytes` is the total size of the
+    /// incomplete frame, or zero if there is none.
+    ///
+    /// If the frame would put the client over its share of the budget, this first waits for memory
+    /// to become available.
     async fn readable(&mut self, stream: &Transport, begun_bytes: usize) -> io::Result<()> {
         if begun_bytes == 0 {
             return stream.readable().await;
@@ -113,22 +135,23 @@ impl PartialFrameLimits {
         self.pace.wait_at_minimum_speed(stream.readable(), "sends a request").await
     }
 
-    /// Counts the bytes of a read. Returns the buffer space for the next one: `room`, if the client may have it.
+    /// Records a read and returns the buffer size for the next one. That size is `room` if the
+    /// budget allows it, and the previous size otherwise.
     fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
         self.pace.count_moved_bytes(bytes_read);
         let _resized = self.buffer.resize(room);
         self.buffer.bytes().max(READ_BYTES_MIN)
     }
 
-    /// Releases the charge for a frame, because all complete frames are processed.
+    /// Releases the charge for the frame. Called once all complete frames have been processed.
     fn release_budget(&mut self) {
         self.frame.set(0);
         self.pace = TransferSpeed::default();
     }
 }
 
-/// Returns the buffer space for the next read from a socket, given the space and the received bytes
-/// of the last one.
+/// Returns the buffer size for the next read. `room` is the size for the last read, which returned
+/// `bytes_read` bytes.
 fn next_buffer_size(room: usize, bytes_read: usize) -> usize {
     if bytes_read >= room {
         READ_BYTES_MAX.min(2 * room)
@@ -139,7 +162,8 @@ fn next_buffer_size(room: usize, bytes_read: usize) -> usize {
     }
 }
 
-/// Gives a connection the role in its hello, if that is among the frames. Returns the account of a client.
+/// If `frames` contains a hello, marks the connection as a client or server connection accordingly.
+/// Returns the memory account of an inbound client connection.
 fn apply_hello_role(
     connection: &Connection,
     frames: &[Frame],
@@ -157,7 +181,8 @@ fn apply_hello_role(
     Ok(None)
 }
 
-/// Takes the complete frames, up to the limit. Those before an invalid one still count.
+/// Appends complete frames to `frames`, up to [`FRAMES_MAX`]. If a frame is invalid, the frames
+/// before it are still appended.
 fn decode_frames(decoder: &mut FrameDecoder, frames: &mut Vec<Frame>) -> io::Result<()> {
     while frames.len() < FRAMES_MAX
         && let Some(frame) = decode_next_frame(decoder).map_err(invalid_data_error)?
@@ -167,20 +192,21 @@ fn decode_frames(decoder: &mut FrameDecoder, frames: &mut Vec<Frame>) -> io::Res
     Ok(())
 }
 
-/// Reads frames from a connection until it ends, and passes them to the reactor.
+/// Runs the reader task: passes frames to the reactor until the connection fails or is closed.
 pub(crate) async fn read(
     connection: Arc<Connection>,
     mut decoder: FrameDecoder,
     incoming: mpsc::UnboundedSender<ReactorEvent>,
 ) {
     let id = connection.id;
-    // Expected number of frames: as many as the last time.
+    // Assume that each batch is as large as the previous one.
     let mut expected_frames = 1;
     let mut room = READ_BYTES_MIN;
     let mut has_new_bytes = false;
     let mut reported_at = Instant::now();
     let mut limits = None;
     let error = loop {
+        // Decode the frames that are already buffered.
         if connection.trusted.get() {
             decoder.set_frame_bytes_max(FRAME_BYTES_MAX);
         }
@@ -196,12 +222,14 @@ pub(crate) async fn read(
             }
         }
 
+        // Deliver the batch. If there is none, report that a large frame is still arriving, so that
+        // its sender counts as alive.
         let count_of_frames = frames.len();
         if count_of_frames > 0 {
             expected_frames = count_of_frames;
             // The reactor outlives its connections.
             let _sent = incoming.send(ReactorEvent::Frames { connection: id, frames });
-            // This wait keeps a connection from having more than one batch in memory.
+            // Backpressure: this wait limits the connection to one batch in memory.
             connection.may_read.notified().await;
             if let Some(limits) = &mut limits {
                 limits.release_budget();
@@ -214,11 +242,13 @@ pub(crate) async fn read(
         if let Some(error) = protocol_error {
             break error;
         }
-        // The decoder may hold more frames, for which the socket does not become readable.
+        // The decoder may hold more complete frames. Do not wait for the socket, because it will
+        // not become readable for data that has already been read.
         if count_of_frames == FRAMES_MAX {
             continue;
         }
 
+        // Read more data.
         let readable = match &mut limits {
             Some(limits) => {
                 limits.readable(&connection.transport, decoder.incoming_frame_bytes()).await

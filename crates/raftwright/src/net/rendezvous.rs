@@ -1,7 +1,15 @@
-//! Servers that are no members yet talk to each other at the port of the members, under its rules of access.
+//! A small request/response protocol for servers that are not cluster members yet, for example
+//! while they agree on an import from etcd. It uses the peer port and that port's access rules.
 //!
-//! A question is a client's hello with the text in its data. The answer is a sequence of chunks, and a ping ends
-//! it. A node that runs at the address takes the hello for that of a client, and so tells its cluster.
+//! The protocol reuses the existing frame types:
+//!
+//! ```text
+//! request    Hello with the client role, and the request text in its data
+//! response   any number of SnapshotChunk frames, then a Ping that marks the end
+//! ```
+//!
+//! If a regular node is already running at the address, it treats the request as an ordinary client
+//! hello. Its welcome tells the caller which cluster it belongs to.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -25,37 +33,40 @@ use crate::runtime::listen::ListenAddress;
 use crate::security::policy::Security;
 use crate::{Builder, Failure};
 
-/// Name of the question in the data of a hello.
+/// Key of the request text in the data of a hello.
 const QUESTION: &str = "question";
 
-/// Time in which the machine at an address must answer.
+/// Timeout for establishing a TCP connection.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
-/// Time without progress after which a conversation ends. A handshake may wait for several name servers.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// An exchange is aborted after this long without progress. The timeout is generous because a
+/// handshake may have to wait for several unresponsive name servers.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Inbound connections at the same time, at most.
+/// Maximum number of concurrent inbound connections.
 const CONNECTIONS_MAX: usize = 256;
 
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// Gives the answer to a question.
+/// A function that returns the response to a request.
 type Answerer = dyn Fn(&str) -> io::Result<Box<dyn Read + Send>> + Send + Sync;
 
-/// Answers the questions of future members until it is dropped, and asks them. See
-/// [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
+/// Exchanges requests with the other members of a future cluster, before any node is started. It
+/// serves incoming requests until it is dropped.
+///
+/// Created by [`FrontendBuilder::rendezvous`](crate::frontend::FrontendBuilder::rendezvous).
 #[derive(Debug)]
 pub struct Rendezvous {
     thread: RuntimeThread,
     security: Arc<Security>,
 }
 
-/// Who was found at an address.
+/// The kind of server that responded to [`Rendezvous::ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Met {
-    /// A [`Rendezvous`], which has answered.
+    /// Another [`Rendezvous`]. Its complete response was received.
     Rendezvous,
-    /// A node, with the id of its cluster if it has one.
+    /// A running node. The value is its cluster ID, if it has one.
     Node(Option<u128>),
 }
 
@@ -72,22 +83,24 @@ impl Rendezvous {
         let host = Arc::new(Host { security: Arc::clone(&security), own, answer });
         for listener in listeners {
             let _runtime = thread.runtime.enter();
-            let listener =
-                TcpListener::from_std(listener).map_err(Failure::cannot("watch sockets"))?;
+            let listener = TcpListener::from_std(listener)
+                .map_err(Failure::cannot("register the listening sockets"))?;
             tokio::spawn(Arc::clone(&host).accept_from(listener));
         }
         Ok(Some(Self { thread, security }))
     }
 
-    /// Asks the server at an address a short question, and writes its answer to `to`. This blocks.
+    /// Sends a short request to the server at `address` and writes the response to `to`. Blocks
+    /// until the response is complete.
     ///
     /// # Errors
-    /// The server cannot be reached, refuses this one, or breaks off. `to` may have a part of the answer.
+    /// Fails if the server is unreachable, rejects this server, disconnects, or makes no progress
+    /// for 30 s. In that case, `to` may have received part of the response.
     pub fn ask(&self, address: &str, question: &str, to: &mut dyn Write) -> io::Result<Met> {
         self.thread.runtime.block_on(async {
-            let mut socket = timeout(SILENCE_MAX, self.send(address, question)).await??;
+            let mut socket = timeout(IDLE_TIMEOUT, self.send(address, question)).await??;
             loop {
-                match timeout(SILENCE_MAX, socket.receive_frame()).await?? {
+                match timeout(IDLE_TIMEOUT, socket.receive_frame()).await?? {
                     Frame::Ping { .. } => return Ok(Met::Rendezvous),
                     Frame::SnapshotChunk { bytes, .. } => to.write_all(&bytes)?,
                     Frame::Welcome(welcome) => return Ok(Met::Node(welcome.from.cluster)),
@@ -116,7 +129,7 @@ impl Rendezvous {
     }
 }
 
-/// What the tasks for inbound connections share.
+/// State shared by the tasks that handle inbound connections.
 struct Host {
     security: Arc<Security>,
     own: Address,
@@ -133,30 +146,32 @@ impl Host {
             };
             let host = Arc::clone(&self);
             tokio::spawn(async move {
-                // The dialler reports a failure, and asks again.
-                let _answered = host.converse(stream).await;
+                // Errors can be ignored here, because the requester reports them and retries.
+                let _answered = host.serve_request(stream).await;
                 drop(permit);
             });
         }
     }
 
-    async fn converse(&self, stream: TcpStream) -> io::Result<()> {
-        let (mut socket, question) = timeout(SILENCE_MAX, self.receive_question(stream)).await??;
+    /// Receives one request and streams the response back in chunks.
+    async fn serve_request(&self, stream: TcpStream) -> io::Result<()> {
+        let (mut socket, question) = timeout(IDLE_TIMEOUT, self.receive_question(stream)).await??;
         let mut answer = (self.answer)(&question)?;
         let mut offset = 0;
         loop {
             let mut bytes = Vec::new();
             let length = answer.by_ref().take(CHUNK_BYTES).read_to_end(&mut bytes)?;
             if length == 0 {
-                return timeout(SILENCE_MAX, socket.send_frame(&Frame::Ping { nonce: 0 })).await?;
+                return timeout(IDLE_TIMEOUT, socket.send_frame(&Frame::Ping { nonce: 0 })).await?;
             }
             let chunk = Frame::SnapshotChunk { offset, bytes: Bytes::from(bytes) };
-            timeout(SILENCE_MAX, socket.send_frame(&chunk)).await??;
+            timeout(IDLE_TIMEOUT, socket.send_frame(&chunk)).await??;
             offset += length as u64;
         }
     }
 
-    /// Returns the question of a future member, and refuses all others.
+    /// Runs the handshake and returns the request. Rejects ordinary hellos, and anyone who would
+    /// not be allowed to connect as a member.
     async fn receive_question(&self, stream: TcpStream) -> io::Result<(HandshakeSocket, String)> {
         let address = self.own.to_string();
         let connection = self.security.secure_accepted(stream, &address).await?;
@@ -169,9 +184,10 @@ impl Host {
         {
             return Ok((socket, question));
         }
+
         let refused = HelloRefused {
             reason: HelloReason::Invalid(
-                "it is still preparing its data, and no member yet".into(),
+                "the server is still preparing its data and is not a member yet".into(),
             ),
             refuser: PeerIdentity { address, ..PeerIdentity::default() },
             refused: PeerIdentity::default(),

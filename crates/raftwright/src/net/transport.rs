@@ -1,4 +1,4 @@
-//! The bytes of a connection: on a socket, with or without TLS.
+//! Non-blocking reads and writes on a TCP socket, with or without TLS.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -13,18 +13,19 @@ use tokio::net::TcpStream;
 use crate::security::tls::TlsStream;
 use crate::threads::lock;
 
-/// Slices in one write call, at most.
+/// Maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 64;
 
-/// A socket, with its encryption if it has one.
+/// A TCP socket, and its TLS session if it is encrypted.
 #[derive(Debug)]
 pub(crate) struct Transport {
     stream: TcpStream,
-    /// Only one thread at a time uses a connection, so nothing waits for this lock.
+    /// The lock is never contended, because only one thread at a time uses a connection.
     tls: Option<Mutex<TlsStream>>,
 }
 
-/// A new connection on its way from the thread that did the handshake.
+/// A connection that has completed its handshake. It is not registered with any runtime, so it can
+/// be moved from the handshake thread to the event loop.
 #[derive(Debug)]
 pub(crate) struct NewConnection {
     pub(crate) stream: std::net::TcpStream,
@@ -33,41 +34,42 @@ pub(crate) struct NewConnection {
 }
 
 impl Transport {
-    /// Takes over a new connection into the runtime of this thread.
+    /// Registers a new connection with the current thread's runtime.
     pub(crate) fn new(new: NewConnection) -> io::Result<Self> {
         let NewConnection { stream, tls, .. } = new;
         Ok(Self { stream: TcpStream::from_std(stream)?, tls: tls.map(|tls| Mutex::new(*tls)) })
     }
 
-    /// Uses a socket without encryption.
+    /// Wraps a socket that is not encrypted.
     pub(crate) const fn plain(stream: TcpStream) -> Self {
         Self { stream, tls: None }
     }
 
-    /// Waits until the socket has received bytes.
+    /// Waits until the socket is readable.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         self.stream.readable().await
     }
 
-    /// Waits until the socket takes bytes.
+    /// Waits until the socket is writable.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.stream.writable().await
     }
 
-    /// Returns the socket, to set its options.
+    /// Returns the underlying socket, for setting socket options.
     pub(crate) fn socket(&self) -> SockRef<'_> {
         SockRef::from(&self.stream)
     }
 
-    /// Takes bytes that arrived together with the end of the TLS handshake: the socket does not become
-    /// readable for them.
+    /// Passes any data that arrived together with the end of the TLS handshake to `decoder`. This
+    /// data has already been read, so the socket will not become readable for it.
     pub(crate) fn take_early_bytes(&self, decoder: &mut FrameDecoder) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         lock(tls).take_decrypted(decoder.buffer())
     }
 
-    /// Reads the bytes that have arrived, about `room` at most. Returns zero if there are none. The
-    /// end of the stream is an error.
+    /// Reads up to about `room` bytes into the decoder's buffer without blocking. Returns the
+    /// number of bytes, or zero if none are available. The end of the stream is reported as an
+    /// error.
     pub(crate) fn read_some(&self, decoder: &mut FrameDecoder, room: usize) -> io::Result<usize> {
         let buffer = decoder.buffer();
         if buffer.is_empty() && buffer.capacity() > 4 * room {
@@ -79,14 +81,20 @@ impl Transport {
             return lock(tls).read(&self.stream, buffer, room);
         }
         match self.stream.try_read_buf(buffer) {
-            Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other end closed it")),
+            Ok(0) => Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "connection closed by the remote end",
+            )),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
             other => other,
         }
     }
 
-    /// Writes as many bytes as the socket takes at once. Returns their number. With encryption, some
-    /// bytes may leave `slices` before the socket has taken them: then the next call returns them.
+    /// Writes as many bytes as the socket accepts without blocking, removes them from `slices`, and
+    /// returns their number.
+    ///
+    /// With TLS, bytes are removed from `slices` as soon as they are encrypted. If the socket is
+    /// then full, this fails with `WouldBlock`, and a later call counts those bytes.
     pub(crate) fn write_some(&self, slices: &mut VecDeque<Bytes>) -> io::Result<usize> {
         if let Some(tls) = &self.tls {
             return lock(tls).write(&self.stream, slices);
@@ -102,7 +110,7 @@ impl Transport {
     }
 }
 
-/// Removes bytes from the beginning of a queue.
+/// Removes the first `taken` bytes from a queue of slices.
 pub(crate) fn advance(slices: &mut VecDeque<Bytes>, mut taken: usize) {
     while let Some(front) = slices.front_mut() {
         if taken < front.len() {
@@ -139,7 +147,7 @@ mod tests {
         (transport(dialled, one), transport(accepted, other))
     }
 
-    /// The sender fills the socket, so that it has to continue in the middle of a record.
+    /// The sender fills the socket's buffer, so it has to resume in the middle of a TLS record.
     #[tokio::test]
     async fn a_long_encrypted_stream_arrives_unchanged() {
         let (one, other) = encrypted_pair().await;

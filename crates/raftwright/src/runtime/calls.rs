@@ -1,7 +1,8 @@
-//! The writes and reads in progress on each inbound connection, for the [`Monitor`].
+//! Tracks the read and write requests in progress on each inbound connection, and reports them to
+//! the [`Monitor`] when they complete.
 //!
-//! The server answers each request or closes its connection, and limits the requests in progress. That bounds the
-//! memory here.
+//! The tracker needs no memory limit of its own. The server limits the number of requests in
+//! progress, and it either responds to each request or closes the connection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -13,24 +14,26 @@ use raftwright_server::server::binding::ConnectionId;
 
 use crate::monitor::{Call, Monitor};
 
-/// Number of calls for which a connection keeps room.
-const ROOM_MAX: usize = 256;
+/// Capacity, in calls, that a connection's buffers keep after a burst of requests.
+const RETAINED_CAPACITY: usize = 256;
 
 /// Matches replies with their requests.
 #[derive(Debug, Default)]
 pub(crate) struct CallTracker {
     connections: BTreeMap<ConnectionId, ConnectionCalls>,
-    /// Connections with calls that are answered and not recorded yet.
+    /// Connections with completed calls that have not been reported to the monitor yet.
     answered: Vec<ConnectionId>,
 }
 
 #[derive(Debug)]
 struct ConnectionCalls {
     address: IpAddr,
-    /// `None` until the server has accepted the other end as a client.
+    /// `None` until the server has accepted the remote end as a client.
     user: Option<UserId>,
-    /// Calls by the id of their request. Most replies are for the first one.
+    /// Calls in progress with their request IDs, oldest first. A linear search is fast enough,
+    /// because most replies are for the oldest call.
     open: VecDeque<(u64, Call)>,
+    /// Completed calls that have not been reported to the monitor yet.
     answered: Vec<Call>,
 }
 
@@ -41,7 +44,8 @@ impl CallTracker {
         self.connections.insert(id, calls);
     }
 
-    /// Begins a call for each write and read among these frames. Returns `true` if their user is not known yet.
+    /// Starts tracking each read and write request in `frames`. Returns `true` if there was such a
+    /// request and the caller still has to supply the user with [`Self::set_user`].
     pub(crate) fn begin(
         &mut self,
         monitor: &dyn Monitor,
@@ -66,7 +70,8 @@ impl CallTracker {
         now.is_some() && connection.user.is_none()
     }
 
-    /// Sets the user of a connection. Without one, the server ignores its requests.
+    /// Sets the user of a connection. If there is no user, the server ignores the connection's
+    /// requests, so their calls are discarded.
     pub(crate) fn set_user(&mut self, id: ConnectionId, user: Option<UserId>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.user = user;
@@ -75,7 +80,8 @@ impl CallTracker {
         }
     }
 
-    /// Ends the call that a frame answers, if there is one.
+    /// Completes the call that `frame` replies to. Returns `None` if it is not a reply to a tracked
+    /// call.
     pub(crate) fn answer(&mut self, id: ConnectionId, frame: &EncodedFrame) -> Option<()> {
         let request = frame.reply_id()?;
         let connection = self.connections.get_mut(&id)?;
@@ -89,7 +95,7 @@ impl CallTracker {
         Some(())
     }
 
-    /// Gives the answered calls to the monitor.
+    /// Reports all completed calls to the monitor.
     pub(crate) fn record(&mut self, monitor: &dyn Monitor) {
         for id in self.answered.drain(..) {
             if let Some(connection) = self.connections.get_mut(&id) {
@@ -98,7 +104,8 @@ impl CallTracker {
         }
     }
 
-    /// Forgets a connection. Its unanswered calls are recorded too, because they caused load.
+    /// Stops tracking a connection. Its unfinished calls are reported too, because they also caused
+    /// load.
     pub(crate) fn remove_connection(&mut self, monitor: Option<&dyn Monitor>, id: ConnectionId) {
         let Some(mut connection) = self.connections.remove(&id) else { return };
         if let Some(monitor) = monitor {
@@ -116,9 +123,9 @@ impl ConnectionCalls {
             monitor.record(user, self.address, &self.answered);
         }
         self.answered.clear();
-        self.answered.shrink_to(ROOM_MAX);
+        self.answered.shrink_to(RETAINED_CAPACITY);
         if self.open.is_empty() {
-            self.open.shrink_to(ROOM_MAX);
+            self.open.shrink_to(RETAINED_CAPACITY);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! State of a node that outlasts a single run of its server: listening sockets, and the queue of
-//! events.
+//! The state of a node that persists across runs of its server, such as the handshake threads and
+//! the event queues.
+//!
+//! A node starts a new run of its server whenever the server becomes a member or is removed from
+//! the cluster.
 
 use std::net::TcpListener;
 use std::pin::pin;
@@ -27,39 +30,39 @@ use crate::runtime::node_threads::JobSlot;
 #[cfg(feature = "backup")]
 use crate::{backup::BackupTarget, workers::backup::BackupState};
 
-/// State of a node that outlives its server, which starts anew when the node becomes a member or is
-/// removed.
+/// The state of a node that outlives any single run of its server.
 #[derive(Debug)]
 pub(crate) struct NodeContext {
     pub(crate) settings: Settings,
-    /// Counters and recent events, for the status.
+    /// Counters and recent events, for status reports.
     pub(crate) observed: Arc<Observed>,
-    /// Passes jobs of the state machine from the event loop to its thread.
+    /// Passes state machine jobs from the event loop to the thread that drives it.
     pub(crate) jobs: Arc<JobSlot>,
-    /// Operations that the embedding program has submitted.
+    /// Operations that the embedding application has submitted.
     pub(crate) clients: LocalClients<Caller>,
     pub(crate) handshakes: HandshakeThreads,
     pub(crate) budget: Arc<Budget>,
-    /// Source of the streams of `Node::leadership`.
+    /// Feeds the streams that `Node::leadership` returns.
     pub(crate) leadership: Watched<Leadership>,
-    /// Source of the streams of `Node::membership`.
+    /// Feeds the streams that `Node::membership` returns.
     pub(crate) membership: Watched<Membership>,
-    /// Events from outside: inbound connections, and requests of the program.
+    /// Events that do not belong to a particular run: inbound connections and requests from the
+    /// application.
     outside_events: mpsc::UnboundedReceiver<ReactorEvent>,
     pub(crate) outside_sender: mpsc::UnboundedSender<ReactorEvent>,
-    /// Events of the current run: from its connections, dials and threads. Events of earlier runs
-    /// are dropped.
+    /// Events from the current run's connections, connection attempts and worker threads.
     incoming: mpsc::UnboundedReceiver<ReactorEvent>,
-    /// Sends to `incoming`. Each run replaces both.
+    /// The sender for `incoming`. Each run gets a new channel, so that late events from earlier
+    /// runs are discarded.
     pub(crate) sender: mpsc::UnboundedSender<ReactorEvent>,
-    /// Injected faults, and the node's clock.
+    /// The injected faults, and the node's clock, which they can slow down.
     pub(crate) faults: FaultState,
     pub(crate) monitor: Option<Arc<dyn Monitor>>,
-    /// The continuous backup, if the node has a target for one.
+    /// The continuous backup, if a backup target is configured.
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<Arc<BackupState>>,
     last_connection: u64,
-    /// Warnings that were logged already, and are not repeated.
+    /// Warnings that have already been logged and should not be repeated.
     reported: Reported,
 }
 
@@ -101,7 +104,7 @@ impl NodeContext {
         self.backup = target.map(|target| BackupState::new(target, Arc::clone(&self.observed)));
     }
 
-    /// Begins a new run of the server. Events that belong to an earlier run no longer arrive.
+    /// Prepares for a new run of the server. Events from earlier runs are no longer delivered.
     pub(crate) fn begin_run(&mut self, identity: &NodeState) {
         (self.sender, self.incoming) = mpsc::unbounded_channel();
         let now = self.now();
@@ -110,14 +113,17 @@ impl NodeContext {
         let state = match identity {
             NodeState::New { .. } => MembershipState::New,
             NodeState::Removed(_, at) => MembershipState::Removed { at: *at },
-            // The reactor reports the members.
+            // For a member, the reactor publishes the membership.
             NodeState::Member(_) => return,
         };
         self.membership.set(Membership { state, members: Vec::new() });
     }
 
-    /// Waits for `work` while there is no server yet. Inbound connections are closed, and requests
-    /// get no answer. Returns `None` if the node is asked to stop.
+    /// Waits for `work` while no server is running. Returns `None` if the node is asked to stop
+    /// first.
+    ///
+    /// In the meantime, subscriptions and settings are still handled. Inbound connections are
+    /// closed, and all other requests are dropped.
     pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         loop {
@@ -146,50 +152,52 @@ impl NodeContext {
         }
     }
 
-    /// Returns an event for the reactor that has arrived already, if there is one.
+    /// Returns the reactor's next event if one is already queued.
     pub(crate) fn next_ready(&mut self) -> Option<ReactorEvent> {
         self.incoming.try_recv().or_else(|_| self.outside_events.try_recv()).ok()
     }
 
-    /// Accepts connections from these listening sockets for as long as the node runs.
+    /// Starts accepting connections on `listeners` until the node stops.
     pub(crate) fn accept_from(&self, listeners: Vec<TcpListener>) -> std::io::Result<()> {
         let address = self.settings.address.to_string();
         let budget = Arc::clone(&self.budget);
         self.handshakes.accept_from(listeners, address, budget, self.outside_sender.clone())
     }
 
-    /// Logs a refused connection, unless the same refusal was reported before.
+    /// Logs a rejected connection, unless the same rejection has already been logged.
     pub(crate) fn log_refusal(&mut self, refused: &HelloRefused) {
         if self.reported.insert_refusal(refused) {
             self.report_peer_problem(&Notice::for_refused_connection(refused));
         }
     }
 
-    /// Logs a protocol error of another server or client, once for each text.
+    /// Logs a protocol error caused by another server or a client. Each distinct message is logged
+    /// once.
     pub(crate) fn warn_protocol_error(&mut self, text: String) {
         if self.reported.insert_message(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
-    /// Logs that one end of a connection has no access to the other; once for each text.
+    /// Logs that one end of a connection denied access to the other. Each distinct message is
+    /// logged once.
     pub(crate) fn log_denial(&mut self, text: String) {
         if self.reported.insert_denial(&text) {
             self.report_peer_problem(&Notice::Warning(text));
         }
     }
 
-    /// Logs once that a connection was closed because the budget has no permit for it.
+    /// Logs, once, that a connection was closed because the connection limit was reached.
     pub(crate) fn log_connection_limit(&mut self) {
         let files = self.budget.files();
         let mebibytes = self.budget.bytes_max() >> 20;
         self.warn_protocol_error(format!(
-            "too many connections: this process may have {files} open files and {mebibytes} MiB \
-             for clients; let clients share connections, or raise these limits (ulimit -n)"
+            "too many connections: this process is limited to {files} open files and {mebibytes} \
+             MiB of client memory; let clients share connections, or raise these limits (ulimit -n)"
         ));
     }
 
-    /// Emits a notice about another server or a client, and records it as an event.
+    /// Logs a notice about another server or a client, and adds it to the recent events.
     fn report_peer_problem(&self, notice: &Notice) {
         self.observed.record_event("notice", escaped(&notice.to_string()).into_owned(), None);
         notice::emit(notice);
@@ -200,7 +208,7 @@ impl NodeContext {
         self.faults.now()
     }
 
-    /// Returns the number of a new connection. Zero stands for the program itself.
+    /// Returns a new connection ID. IDs start at 1, because 0 stands for the embedding application.
     pub(crate) const fn allocate_connection_id(&mut self) -> ConnectionId {
         self.last_connection += 1;
         ConnectionId(self.last_connection)

@@ -1,4 +1,8 @@
-//! Faults for experiments: a node that is cut off from its peers, and slow motion.
+//! Fault injection for experiments with a real node. A node can be partitioned from its peers, or
+//! run in slow motion.
+//!
+//! Faults are applied by filtering the events that the reactor receives and by slowing down the
+//! node's clock. Client connections are not disturbed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,17 +18,17 @@ use tokio::time::{Instant, sleep};
 use crate::Faults;
 use crate::event::ReactorEvent;
 
-/// Factor by which slow motion stretches the time.
+/// In slow motion, the node's clock runs this many times slower than real time.
 const SLOWDOWN: u32 = 10;
 
-/// Delay of each message from a peer in slow motion.
+/// In slow motion, each message from a peer is delayed by this long.
 const SLOW_DELAY: Duration = Duration::from_millis(250);
 
-/// The faults of a node, and its clock.
+/// The faults that are currently injected into a node, and the node's clock.
 #[derive(Debug)]
 pub(crate) struct FaultState {
     faults: Faults,
-    /// When the faults, and with them the clock's speed, were last set.
+    /// When the faults were last set. The clock has run at a constant speed since then.
     changed_at: Instant,
     /// Reading of the node's clock at `changed_at`.
     clock_at_change: Duration,
@@ -47,13 +51,7 @@ impl FaultState {
     }
 
     fn elapsed(&self) -> Duration {
-        let Self { changed_at, clock_at_change, .. } = *self;
-        clock_at_change
-            + if self.faults.is_slow {
-                changed_at.elapsed() / SLOWDOWN
-            } else {
-                changed_at.elapsed()
-            }
+        self.clock_at_change + self.changed_at.elapsed() / self.slowdown()
     }
 
     /// Returns the time since the node started.
@@ -61,13 +59,14 @@ impl FaultState {
         Time(u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Converts a time since the node's start to an [`Instant`].
+    /// Converts a time on the node's clock to an [`Instant`], at the clock's current speed.
     pub(crate) fn to_instant(&self, time: Time) -> Instant {
         let Self { changed_at, clock_at_change, .. } = *self;
         changed_at + Duration::from_millis(time.0).saturating_sub(clock_at_change) * self.slowdown()
     }
 
-    /// Changes the faults. Sends an event for each connection that has to end.
+    /// Replaces the injected faults. If the node is now partitioned, this sends
+    /// [`ReactorEvent::Cut`] for each peer connection.
     pub(crate) fn set(&mut self, faults: Faults, events: &UnboundedSender<ReactorEvent>) {
         let now = Instant::now();
         self.clock_at_change = self.elapsed();
@@ -82,18 +81,23 @@ impl FaultState {
         }
     }
 
-    /// Records a connection that this node has opened, which is always one to another member.
+    /// Records that a connection leads to another member. This is true of all connections that the
+    /// node opens itself.
     pub(crate) fn add_peer(&mut self, connection: ConnectionId) {
         self.peers.insert(connection);
     }
 
-    /// Forgets a connection that has ended.
+    /// Forgets a closed connection.
     pub(crate) fn remove(&mut self, connection: ConnectionId) {
         self.peers.remove(&connection);
     }
 
-    /// Returns the event that the node sees instead of this one, if any. A delayed event is sent to `events`.
-    pub(crate) fn disturb(
+    /// Applies the faults to an event, and returns the event that the reactor should handle
+    /// instead.
+    ///
+    /// Returns `None` if the event is delayed. It is then sent to `events` later, wrapped in
+    /// [`ReactorEvent::Delayed`].
+    pub(crate) fn filter_event(
         &mut self,
         event: ReactorEvent,
         events: &UnboundedSender<ReactorEvent>,
@@ -121,11 +125,12 @@ impl FaultState {
                 if self.faults.is_cut_off {
                     return Some(ReactorEvent::Cut(connection));
                 }
-                // The connection delivers no more frames before these, so the order stays.
+                // The delay cannot reorder frames, because the connection delivers no further
+                // frames until these have been processed.
                 let events = events.clone();
                 tokio::spawn(async move {
                     sleep(SLOW_DELAY).await;
-                    // The server may have ended.
+                    // The run of the server may have finished by now.
                     let _sent = events.send(ReactorEvent::Delayed(Box::new(event)));
                 });
                 None

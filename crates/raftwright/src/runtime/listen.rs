@@ -1,4 +1,5 @@
-//! Listening sockets of a node.
+//! Opens the listening sockets of a node. If the node's host name does not resolve yet, startup
+//! waits until it does.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -15,25 +16,26 @@ use crate::notice;
 use crate::runtime::context::NodeContext;
 use crate::{Failure, FailureClass};
 
-/// Connections that may wait to be accepted.
+/// Size of the listen backlog: the number of connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Pause before the next lookup of a host name that did not resolve.
+/// Delay before retrying the lookup of a host name that did not resolve.
 const NAME_RETRY: Duration = Duration::from_secs(1);
 
-/// Address at which a node listens, and its listening sockets.
+/// The address that a node listens on, and its listening sockets.
 #[derive(Debug)]
 pub(crate) struct ListenAddress {
-    /// Address to listen at.
+    /// The address to listen on.
     address: Address,
-    /// Other members and clients dial another address.
+    /// Set if `address` is an explicit bind address. Other members and clients then connect to the
+    /// node's advertised address instead.
     has_bind_address: bool,
-    /// Listening sockets; `None` until the host name resolves.
+    /// The listening sockets, or `None` if the host name has not resolved yet.
     pub(crate) listeners: Option<Vec<TcpListener>>,
 }
 
 impl ListenAddress {
-    /// Listens at `bind`, or without it at the node's own address.
+    /// Listens on `bind` if it is given, and otherwise on the node's advertised address `own`.
     pub(crate) fn open(own: &Address, bind: Option<Address>) -> Result<Self, Failure> {
         let has_bind_address = bind.is_some();
         let address = bind.unwrap_or_else(|| own.clone());
@@ -41,8 +43,8 @@ impl ListenAddress {
         Ok(Self { address, has_bind_address, listeners })
     }
 
-    /// Returns the listening sockets, once the host name resolves. Returns `None` if the node is
-    /// asked to stop before that.
+    /// Waits until the host name resolves, logs the address, and returns the listening sockets.
+    /// Returns `None` if the node is asked to stop first.
     pub(crate) async fn wait_for_listeners(
         self,
         context: &mut NodeContext,
@@ -51,11 +53,12 @@ impl ListenAddress {
         if listeners.is_none() {
             let host = address.host().unwrap_or_default();
             notice::emit(&Notice::Warning(format!(
-                "waiting for the host name {host} to resolve, because this server is to listen there"
+                "waiting for the host name {host} to resolve, so that this server can listen on it"
             )));
             listeners = context.unless_stopped(wait_for_name(&address)).await.transpose()?;
         }
         let Some(listeners) = listeners else { return Ok(None) };
+
         let is_local = |listener: &TcpListener| {
             listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
         };
@@ -72,7 +75,7 @@ impl ListenAddress {
     }
 }
 
-/// Looks up the host name of the node's listening address until it resolves, then listens.
+/// Retries the lookup of the address's host name until it resolves, and then listens on it.
 async fn wait_for_name(address: &Address) -> Result<Vec<TcpListener>, Failure> {
     loop {
         sleep(NAME_RETRY).await;
@@ -84,8 +87,9 @@ async fn wait_for_name(address: &Address) -> Result<Vec<TcpListener>, Failure> {
     }
 }
 
-/// Warns if the node's own host name resolves to a loopback address, as `/etc/hosts` often says,
-/// while an initial member is on another machine.
+/// Logs a warning if an initial member is on another machine and therefore cannot reach this node.
+/// Called when the node's own host name resolves to a loopback address, which is a common
+/// `/etc/hosts` setup.
 fn warn_of_loopback(context: &NodeContext) {
     let own = context.settings.address.clone();
     let others: Vec<Address> =
@@ -104,7 +108,7 @@ fn warn_of_loopback(context: &NodeContext) {
     });
 }
 
-/// Listens at all alternatives of an address. Returns `None` if a host name does not resolve.
+/// Listens on all alternatives of an address. Returns `None` if a host name does not resolve.
 fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
     let mut all = Vec::new();
     for alternative in address.alternatives() {
@@ -114,8 +118,8 @@ fn listen(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
     Ok(Some(all))
 }
 
-/// Listens at one host and port. Without a host, only this machine can connect, over IPv4 and IPv6.
-/// Returns `None` if the host name does not resolve.
+/// Listens on one host and port. An address without a host listens on the IPv4 and IPv6 loopback
+/// addresses. Returns `None` if the host name does not resolve.
 fn listen_at_host(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure> {
     let failed = |error: io::Error| {
         Failure::new(
@@ -125,26 +129,28 @@ fn listen_at_host(address: &Address) -> Result<Option<Vec<TcpListener>>, Failure
     };
     if let Some(host) = address.host() {
         let Ok(found) = (host, address.port()).to_socket_addrs() else { return Ok(None) };
-        return found.map(listen_at).collect::<io::Result<_>>().map(Some).map_err(failed);
+        let listeners: io::Result<Vec<TcpListener>> = found.map(listen_at).collect();
+        return Ok(Some(listeners.map_err(failed)?));
     }
+
     let ipv4 = listen_at(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()));
     let ipv4 = ipv4.map_err(failed)?;
     match listen_at(SocketAddr::new(IpAddr::V6(Ipv6Addr::LOCALHOST), address.port())) {
         Ok(ipv6) => Ok(Some(vec![ipv4, ipv6])),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(failed(error)),
-        // This machine has no IPv6.
+        // This machine does not support IPv6.
         Err(_) => Ok(Some(vec![ipv4])),
     }
 }
 
-/// Opens a listening socket at this address.
+/// Opens a non-blocking listening socket on `address`.
 fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // `[::]` stands for every address of this machine.
+        // `[::]` accepts both IPv4 and IPv6 connections.
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
-    // Take the port even if old connections to it still linger.
+    // Allow binding the port while connections of a previous process are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

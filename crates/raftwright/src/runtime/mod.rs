@@ -1,4 +1,8 @@
-//! The event loop that runs the server, and the threads that drive it.
+//! The runtime of a node: the event loop that runs the deterministic server, and the threads that
+//! drive the loop.
+//!
+//! Start with `runs`, which loads the data directory and starts the server, and `reactor`, the
+//! event loop itself.
 
 mod calls;
 pub(crate) mod context;

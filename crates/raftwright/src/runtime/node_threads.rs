@@ -1,10 +1,23 @@
-//! The two threads that run a node.
+//! The two threads that run a node's event loop and its state machine.
 //!
-//! One of them drives the event loop. In each cycle of the loop it also runs the functions of the
-//! state machine, before it writes to the sockets, so that a fast command costs no switch between
-//! threads. If such a function takes longer than a quarter of the heartbeat interval, the other thread
-//! takes over the event loop. So a slow command delays heartbeats and votes by at most half a heartbeat
-//! interval.
+//! Most state machine commands take microseconds, so a dedicated thread for them would mainly add
+//! context switches. But if they ran inside the event loop, one slow command would stop the
+//! heartbeats and cost the leader its leadership.
+//!
+//! Two threads therefore share the work. One thread drives the event loop, and pauses it in each
+//! cycle to run the state machine's job before the loop writes to the sockets. The other thread is
+//! a watchdog. It checks on the job every quarter of a heartbeat interval, and takes over the event
+//! loop if it sees the same job twice. With a heartbeat interval of 100 ms:
+//!
+//! ```text
+//!   0 ms  B checks and finds that jobs are finishing quickly
+//!   5 ms  A pauses the event loop and starts a slow job
+//!  25 ms  B sees that a new job has started since its last check
+//!  50 ms  B sees that the same job is still running, and takes over the event loop
+//! 900 ms  A finishes the job, sends the result as an event, and becomes the watchdog
+//! ```
+//!
+//! A slow command thus delays heartbeats and votes by at most half a heartbeat interval.
 
 use std::future::poll_fn;
 use std::mem;
@@ -23,7 +36,7 @@ use crate::event::ReactorEvent;
 use crate::notice;
 use crate::threads::{DetachedRuntime, lock};
 
-/// Result of a node that has ended; `None` while it runs.
+/// The result of a node that has stopped, or `None` while it is still running.
 pub(crate) type End = Option<Result<(), Failure>>;
 
 /// The event loop of a node, with the runtime that polls its sockets and timers.
@@ -32,7 +45,8 @@ struct EventLoop {
     node: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
 }
 
-/// Place at which the event loop leaves work for the state machine, and finds the result.
+/// A mailbox between the event loop and the thread that drives it. The loop puts a state machine
+/// job in, and the thread replaces the job with its result.
 #[derive(Debug, Default)]
 pub(crate) struct JobSlot(Mutex<SlotState>);
 
@@ -40,12 +54,13 @@ pub(crate) struct JobSlot(Mutex<SlotState>);
 enum SlotState {
     #[default]
     Empty,
-    /// Work, and the channel for the result if another thread has taken over the event loop.
+    /// A job to run, and the channel for its result in case the other thread takes over the event
+    /// loop.
     Job(Box<MachineJob>, UnboundedSender<ReactorEvent>),
     Done(Box<MachineResult>),
 }
 
-/// Reason why the event loop returns control to its thread.
+/// The reason why the event loop returned control to its thread.
 enum Pause {
     Ended(Result<(), Failure>),
     Job(Box<MachineJob>, UnboundedSender<ReactorEvent>),
@@ -57,26 +72,28 @@ struct NodeThreads {
     changed: Condvar,
     slot: Arc<JobSlot>,
     end: watch::Sender<End>,
-    /// Time that a function of the state machine may take before the other thread takes over the event
-    /// loop; at most twice as long.
+    /// How often the watchdog checks for a slow job. It takes over the event loop when a job has
+    /// run for between one and two times this long.
     time_limit: Duration,
 }
 
 #[derive(Default)]
 struct TurnState {
-    /// The event loop, while its thread works for the state machine.
+    /// The event loop, parked here while its thread runs a state machine job.
     paused: Option<Box<EventLoop>>,
-    /// Number of jobs that were started.
+    /// Number of jobs started so far. The watchdog uses it to tell whether a job is new.
     jobs_started: u64,
-    /// The other thread waits without a time limit.
+    /// Set while the watchdog is waiting without a timeout. The next job must then wake it.
     is_asleep: bool,
     has_ended: bool,
 }
 
 impl JobSlot {
-    /// Lets this thread run a job of the state machine. Returns the result; `None` if the other
-    /// thread has taken over the event loop meanwhile. Then the result arrives as
-    /// [`ReactorEvent::MachineDone`].
+    /// Pauses the event loop so that the current thread can run a state machine job, and returns
+    /// the job's result.
+    ///
+    /// Returns `None` if the job was slow and the other thread took over the event loop. The result
+    /// then arrives later as [`ReactorEvent::MachineDone`].
     pub(crate) async fn run(
         &self,
         job: Box<MachineJob>,
@@ -94,7 +111,7 @@ impl JobSlot {
 }
 
 impl EventLoop {
-    /// Runs the event loop until it ends or has work for the state machine.
+    /// Runs the event loop until it finishes or has a job for the state machine.
     fn run_until_pause(&mut self, slot: &JobSlot) -> Pause {
         let Self { runtime, node } = self;
         runtime.get().block_on(poll_fn(|context| match node.as_mut().poll(context) {
@@ -108,13 +125,13 @@ impl EventLoop {
 }
 
 impl NodeThreads {
-    /// Drives the event loop until the node ends, or until the other thread takes over.
+    /// Drives the event loop until the node stops or the other thread takes over.
     fn drive(&self, mut event_loop: Box<EventLoop>) {
         loop {
             let (job, events) = match event_loop.run_until_pause(&self.slot) {
                 Pause::Job(job, events) => (job, events),
                 Pause::Ended(end) => {
-                    // Sockets are closed before anybody learns of the end.
+                    // Close the sockets before announcing that the node has stopped.
                     drop(event_loop);
                     return self.end_with(end);
                 }
@@ -140,13 +157,14 @@ impl NodeThreads {
                     ReactorEvent::WorkFailed { failure: Failure::for_panicked_thread() }
                 }
             };
-            // The node may have ended.
+            // The node may have stopped already.
             let _sent = events.send(answer);
             return;
         }
     }
 
-    /// Offers the event loop to the other thread, before this one works for the state machine.
+    /// Parks the event loop before this thread runs a job, so that the other thread can take it
+    /// over if the job is slow.
     fn pause(&self, event_loop: Box<EventLoop>) {
         let mut state = lock(&self.state);
         state.paused = Some(event_loop);
@@ -157,22 +175,24 @@ impl NodeThreads {
         }
     }
 
-    /// Waits until a job of the state machine takes too long, and returns the event loop. Returns
-    /// `None` when the node has ended.
+    /// Acts as the watchdog: waits until a job has run for too long, and returns the parked event
+    /// loop. Returns `None` when the node has stopped.
     fn wait_for_slow_job(&self) -> Option<Box<EventLoop>> {
         let mut state = lock(&self.state);
         let mut jobs_seen = 0;
         while !state.has_ended {
             if state.jobs_started != jobs_seen {
-                // Jobs do not wake this thread while they keep coming: it polls once for each time limit.
+                // While jobs keep arriving, poll once per `time_limit` instead of being woken for
+                // each job.
                 jobs_seen = state.jobs_started;
                 let waited = self.changed.wait_timeout(state, self.time_limit);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
             } else if let Some(event_loop) = state.paused.take() {
-                // The job that was seen a while ago is still running.
+                // The job that was seen at the last poll is still running.
                 return Some(event_loop);
             } else {
-                // No job has begun since the last poll. The next one wakes this thread.
+                // No job has started since the last poll. Sleep until the next job wakes this
+                // thread.
                 state.is_asleep = true;
                 state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
@@ -180,14 +200,15 @@ impl NodeThreads {
         None
     }
 
-    /// Publishes the end of the node, and lets both threads end.
+    /// Publishes the node's final result and tells both threads to exit.
     fn end_with(&self, end: Result<(), Failure>) {
         lock(&self.state).has_ended = true;
         self.changed.notify_all();
         self.end.send_replace(Some(end));
     }
 
-    /// Runs one of the two threads. The first one begins with the event loop.
+    /// Runs one of the two threads. The first thread starts with the event loop, and the second
+    /// starts as the watchdog.
     fn run(&self, mut event_loop: Option<Box<EventLoop>>) {
         while let Some(driven) = event_loop.take().or_else(|| self.wait_for_slow_job()) {
             if catch_unwind(AssertUnwindSafe(|| self.drive(driven))).is_err() {
@@ -197,10 +218,11 @@ impl NodeThreads {
     }
 }
 
-/// Starts the threads that run a node. The returned value changes when the node ends.
+/// Starts the two threads that run a node. The returned channel receives the node's result when it
+/// stops.
 ///
 /// # Errors
-/// The operating system cannot provide a runtime or a thread.
+/// Fails if the runtime or a thread cannot be created.
 pub(crate) fn start(
     slot: Arc<JobSlot>,
     heartbeat: Duration,
@@ -220,7 +242,7 @@ pub(crate) fn start(
     notice::spawn("raft-2", move || second.run(None))?;
     let first = Arc::clone(&threads);
     if let Err(error) = notice::spawn("raft", move || first.run(Some(event_loop))) {
-        // The second thread would wait for ever.
+        // Stop the second thread, which would otherwise wait forever.
         threads.end_with(Ok(()));
         return Err(error);
     }

@@ -1,5 +1,8 @@
-//! Probes of the other members, for metrics. Followers send each other nothing else. No decision depends on a probe,
-//! so the server does not know of them; its peers answer them like any ping.
+//! Measures the round-trip time to the other members, for metrics.
+//!
+//! Followers exchange no other messages with each other, so the measurement needs its own pings,
+//! called probes. No decision depends on a probe, so the local server does not track them. The
+//! remote member responds to a probe as it does to any other ping.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -13,15 +16,18 @@ use raftwright_server::server::binding::ConnectionId;
 
 use crate::runtime::sockets::Sockets;
 
-/// The nonce of a probe is this number plus the time at which it was sent. The server counts its own pings from zero.
+/// A probe's nonce is this value plus the time at which the probe was sent. The server numbers its
+/// own pings from zero, so the two ranges do not overlap.
 const FIRST_NONCE: u64 = 1 << 63;
 
-/// Results of the probes, by the id of the member. Times are microseconds since the start of the node.
+/// The probe results for each member, by member ID. Times are in microseconds since the node
+/// started.
 #[derive(Debug, Default)]
 pub(crate) struct Prober(BTreeMap<u64, Probes<AtomicU64>>);
 
 impl Prober {
-    /// Sends a probe to each other member, and forgets former members.
+    /// Sends a probe to every other member, and drops the results of former members. A member
+    /// without a connection counts as a failed probe.
     pub(crate) fn send(&mut self, now_us: u64, member: &Member, sockets: &mut Sockets) {
         let mut before = std::mem::take(&mut self.0);
         for (peer, connection) in member.links() {
@@ -35,7 +41,7 @@ impl Prober {
         }
     }
 
-    /// Records the answers to probes among the frames from a connection.
+    /// Records the round-trip time of each probe response in `frames`.
     pub(crate) fn receive(
         &self,
         now_us: u64,

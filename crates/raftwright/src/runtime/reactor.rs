@@ -1,10 +1,21 @@
-//! The reactor: the event loop that owns the sockets and runs the server. It makes no decisions:
-//! events go into the [`Server`], and the server's actions are carried out.
+//! The reactor: the event loop that connects the deterministic [`Server`] to sockets, timers and
+//! worker threads. It makes no decisions of its own. It passes events to the server and executes
+//! the actions that the server returns.
 //!
-//! A cycle processes everything that arrived, steps the server once, carries out its actions, and
-//! writes once to every socket that has something to send. Deadlines are checked after the sockets
-//! were drained. So a node that was stalled never starts an election while messages wait in its
-//! buffers.
+//! Each cycle of the loop has these steps:
+//!
+//! 1. Wait for an event or the next deadline.
+//! 2. Pass all events that have arrived to the server.
+//! 3. Step the server once and execute its actions.
+//! 4. Run the state machine's next job, if there is one.
+//! 5. Write to each socket that has queued data.
+//!
+//! Work is batched as a result. For example, if 100 clients each send a write while the previous
+//! cycle is running, the leader can propose them together, in one log write and one socket write
+//! per follower.
+//!
+//! Deadlines are checked only after the sockets have been read. A node that was stalled therefore
+//! never starts an election while a heartbeat is waiting in its socket buffers.
 
 use std::io;
 use std::net::IpAddr;
@@ -45,10 +56,10 @@ use crate::workers::wal::Wal;
 use crate::workers::worker::Worker;
 use crate::{Failure, Leadership, Membership};
 
-/// Number of times, at most, that the sockets are read before a cycle.
-const TURNS_MAX: u32 = 32;
+/// Maximum number of times that one cycle yields to the reader tasks to collect more events.
+const READ_ROUNDS_MAX: u32 = 32;
 
-/// Threads that work for a member: for the log, for snapshots, and for other disk work.
+/// The worker threads of a member, which write the log, handle snapshots and do other disk I/O.
 #[derive(Debug)]
 pub(crate) struct Workers {
     #[cfg(feature = "backup")]
@@ -59,29 +70,30 @@ pub(crate) struct Workers {
     pub(crate) spares: SpareMaker,
 }
 
-/// Event loop that runs a server: passes events to it and carries out its actions.
+/// The event loop for one run of a server. It passes events to the server and executes the server's
+/// actions.
 pub(crate) struct Reactor<'a> {
     context: &'a mut NodeContext,
     dir: &'a mut DataDir,
-    /// Writes the state machine's lines; `None` before the first run as a member.
+    /// Prints the state machine's output lines. `None` before the first run as a member.
     output: Option<&'a OutputThread>,
     server: Server,
     /// `None` unless the server is a member.
     workers: Option<Workers>,
-    /// Notified by the WAL thread.
+    /// Notified by the WAL thread when it has results.
     wal_wake: Arc<Notify>,
     sockets: Sockets,
     /// Buffer for the server's actions, reused between cycles.
     actions: Vec<Action>,
-    /// Measures round trips to the other members, for metrics.
+    /// Measures round-trip times to the other members, for metrics.
     prober: Prober,
     /// Requests in progress, for the monitor.
     calls: CallTracker,
-    /// Scans that wait for a commit of the database.
+    /// Scans that are waiting for the state machine's database to commit.
     scans: WaitingScans,
-    /// Start of the last job of the state machine.
+    /// When the most recent state machine job started.
     job_began: Instant,
-    /// A fatal error. Once it is set, remaining actions are dropped and the run ends.
+    /// A fatal error. Once it is set, the remaining actions are dropped and the run stops.
     failure: Option<Failure>,
 }
 
@@ -111,8 +123,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Runs the event loop until the server ends or must start anew, and returns the next step.
-    /// Submitted log writes are completed first.
+    /// Runs the event loop until the server stops or has to be restarted, and returns what to do
+    /// next. Log writes that were already submitted are completed before this returns.
     pub(crate) async fn run(mut self) -> Result<Next, Failure> {
         self.execute_actions();
         loop {
@@ -147,8 +159,8 @@ impl<'a> Reactor<'a> {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Waits until there is something to do: an event, a result of a log write, or the server's
-    /// deadline. Returns at once if work is left.
+    /// Waits for an event, a result from the WAL thread, or `deadline`, whichever comes first. If
+    /// there is already work to do, this only yields once.
     async fn wait(&mut self, deadline: Option<Time>) {
         let has_requests = self.context.clients.has_requests();
         if self.server.has_work() || has_requests || self.sockets.needs_flush() {
@@ -165,12 +177,12 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Handles all events that have arrived, so that one cycle can process them as one batch.
+    /// Handles all events that have arrived, so that the cycle can process them as one batch.
     ///
-    /// The runtime polls only a limited number of connections per yield, so this yields until no
-    /// new event arrives. Each connection delivers frames at most once before the cycle.
+    /// The runtime polls only a limited number of connections per yield, so this keeps yielding
+    /// until no new event arrives. Each connection delivers at most one batch of frames per cycle.
     async fn process_all_events(&mut self) {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..READ_ROUNDS_MAX {
             let mut had_events = false;
             while let Some(incoming) = self.context.next_ready() {
                 self.handle_event(incoming);
@@ -183,7 +195,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Passes the results of log writes to the server, steps it once, and carries out its actions.
+    /// Passes the results of log writes and the application's requests to the server, steps it
+    /// once, and executes its actions.
     fn run_cycle(&mut self) {
         count(&self.context.observed.counters.wakeups);
         self.handle_wal_report();
@@ -191,7 +204,7 @@ impl<'a> Reactor<'a> {
         let since_us = self.context.observed.now_us();
         self.context.clients.send_requests(now, since_us, &mut self.server);
         if let Some(member) = self.server.member_mut() {
-            // A clock before 1970 is wrong anyway.
+            // If the system clock is set before 1970, use zero.
             let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             member.set_date(u64::try_from(date.as_millis()).unwrap_or(u64::MAX));
         }
@@ -224,9 +237,10 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Lets the state machine do its next work, if there is any. The answers are written to the sockets
-    /// together with everything else of this cycle. If the work takes long, its result arrives as an
-    /// event.
+    /// Runs the state machine's next job, if there is one.
+    ///
+    /// The responses from a fast job are written to the sockets together with the rest of this
+    /// cycle's output. The result of a slow job arrives later as an event.
     async fn run_job(&mut self) {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
         self.job_began = Instant::now();
@@ -237,7 +251,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Passes the result of a job of the state machine to the member.
+    /// Passes the result of a state machine job to the member.
     fn finish_job(&mut self, result: MachineResult) {
         if let Some(member) = self.server.member_mut() {
             let applied = member.replica().applied_index();
@@ -248,15 +262,15 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Writes to all sockets that have something to send, and answers the clients inside this process. New
-    /// output that results from this waits for the next cycle.
+    /// Writes queued data to the sockets and delivers results to the embedding application. Any new
+    /// socket output that this causes is written in the next cycle.
     fn flush(&mut self) {
         self.write_sockets();
         self.execute_actions();
         self.notify_program();
     }
 
-    /// Writes to the sockets, and reports to the server how much each has taken.
+    /// Writes to the sockets, and reports each socket's progress to the server.
     fn write_sockets(&mut self) {
         while let Some((id, flushed)) = self.sockets.flush_next() {
             let now = self.context.now();
@@ -267,7 +281,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Gives the results of this cycle to the program that embeds the node.
+    /// Publishes the results of this cycle to the embedding application, the backup uploader and
+    /// the monitor.
     fn notify_program(&mut self) {
         if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
@@ -288,7 +303,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Records the counts of this cycle, and the durations of the requests that it answered.
+    /// Records this cycle's counters and the latencies of the requests that it completed.
     fn record_measurements(&mut self) {
         let Some(member) = self.server.member_mut() else { return };
         let observed = &self.context.observed;
@@ -307,7 +322,7 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Passes a new inbound connection to the server, unless its socket is broken already.
+    /// Passes a new inbound connection to the server, unless its socket is already broken.
     fn accept(&mut self, now: Time, connection: NewConnection, permit: ConnectionPermit) {
         let Ok(peer) = connection.stream.peer_addr() else { return };
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
@@ -318,7 +333,9 @@ impl<'a> Reactor<'a> {
 
     /// Handles one event. Most events are passed to the server.
     fn handle_event(&mut self, event: ReactorEvent) {
-        let Some(event) = self.context.faults.disturb(event, &self.context.sender) else { return };
+        let Some(event) = self.context.faults.filter_event(event, &self.context.sender) else {
+            return;
+        };
         let now = self.context.now();
         match event {
             ReactorEvent::Accepted { connection, permit } => self.accept(now, connection, permit),
@@ -369,11 +386,13 @@ impl<'a> Reactor<'a> {
             }
             #[cfg(feature = "backup")]
             ReactorEvent::BackupNeeds(needs) => {
-                self.server.member_mut().into_iter().for_each(|it| it.set_backup_needs(now, needs));
+                if let Some(member) = self.server.member_mut() {
+                    member.set_backup_needs(now, needs);
+                }
             }
             ReactorEvent::Reported { origin, reply } => self.execute(Action::reply(origin, *reply)),
             ReactorEvent::NodeRequest(request) => self.handle_node_request(request),
-            // `disturb` has unpacked it.
+            // Unreachable, because `FaultState::filter_event` unwraps delayed events above.
             ReactorEvent::Delayed(_) => {}
         }
     }
@@ -404,7 +423,7 @@ impl<'a> Reactor<'a> {
             None => false,
         };
         self.server.handle_frames(now, connection, frames, now_us);
-        // The hello may be among these frames, so the server knows the user only now.
+        // Look up the user only now, because the hello may have been among these frames.
         if lacks_user {
             let user = self.server.member_mut().and_then(|member| member.user_at(connection));
             self.calls.set_user(connection, user);
@@ -447,7 +466,7 @@ impl<'a> Reactor<'a> {
             #[cfg(feature = "testing")]
             NodeRequest::SkipTimeTo(time, applied) => {
                 if let Some(member) = self.server.member_mut() {
-                    // The test may have failed.
+                    // The test that is waiting for the reply may have failed already.
                     let _sent = applied.send(member.skip_time_to(now, time));
                 }
             }
@@ -462,7 +481,10 @@ impl<'a> Reactor<'a> {
                     self.prober.send(context.observed.now_us(), member, &mut self.sockets);
                 }
             }
-            NodeRequest::Snapshots(answer) => drop(answer.send(self.dir.snapshots())),
+            NodeRequest::Snapshots(answer) => {
+                // The caller may have stopped waiting.
+                let _sent = answer.send(self.dir.snapshots());
+            }
             NodeRequest::HandOver => {
                 if let Some(member) = self.server.member_mut() {
                     member.hand_over(now);
@@ -472,7 +494,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Begins or cancels the operations of one thread, which gets their results in `inbox`.
+    /// Submits or cancels a batch of operations from one application thread. Their results are
+    /// delivered to that thread's `inbox`.
     fn handle_batch(&mut self, now: Time, calls: Vec<Call>, inbox: &Arc<Inbox>) {
         for call in calls {
             match call {
@@ -485,12 +508,12 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Carries out all actions of the server, up to one that fails.
+    /// Executes the server's pending actions in order, and stops at the first failure.
     fn execute_actions(&mut self) {
         let mut actions = std::mem::take(&mut self.actions);
         self.server.take_actions(&mut actions);
         for action in actions.drain(..) {
-            // Later actions may depend on the failed one: for example, a message must not announce
+            // Later actions may depend on the failed one. For example, a message must not announce
             // an identity that was not stored.
             if self.failure.is_some() {
                 break;
@@ -500,7 +523,7 @@ impl<'a> Reactor<'a> {
         self.actions = actions;
     }
 
-    /// Carries out one action of the server.
+    /// Executes one of the server's actions.
     fn execute(&mut self, action: Action) {
         match action {
             Action::Push { to, frame, entries } => {
@@ -572,37 +595,43 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Tells the program and its local clients about a change of leader, if the notice reports one.
+    /// If `notice` reports a change of leader, publishes the change to the application and its
+    /// in-process clients.
     fn publish_leadership(&mut self, notice: &Notice) {
         if let Notice::Leads { ref address, term, own } = *notice {
             let term = crate::Term(term);
-            self.context.leadership.set(match own {
-                true => Leadership::Leader { term },
-                false => Leadership::Follower { leader: address.parse().ok(), term },
-            });
+            let leadership = if own {
+                Leadership::Leader { term }
+            } else {
+                Leadership::Follower { leader: address.parse().ok(), term }
+            };
+            self.context.leadership.set(leadership);
             self.context.clients.handle_new_leader(self.context.now());
         } else if let Notice::NoLeader { .. } = notice {
             self.context.leadership.set(Leadership::Unknown);
         }
     }
 
-    /// Passes work to a member's threads. Only members order such work.
+    /// Calls `act` with the worker threads. They exist only while the server is a member, and only
+    /// a member emits actions that need them.
     fn with_workers(&self, act: impl FnOnce(&Workers)) {
         if let Some(workers) = &self.workers {
             act(workers);
         }
     }
 
-    /// Writes into the data directory who this server is. The node ends if that fails.
+    /// Updates this server's identity in the data directory. A failure stops the node.
     fn store_identity(&mut self, write: impl FnOnce(&mut DataDir) -> io::Result<()>) {
         if let Err(error) = write(self.dir) {
-            let doing = "write the identity of this server into its data directory";
+            let doing = "write this server's identity to the data directory";
             self.failure = Some(Failure::cannot(doing)(error));
         }
     }
 
-    /// Completes a report, and sends it. If it needs a part from the monitor, it is sent later, on
-    /// [`ReactorEvent::Reported`].
+    /// Adds the runtime's statistics to a report and sends it.
+    ///
+    /// If the report also needs a section from the monitor, it is sent later, when
+    /// [`ReactorEvent::Reported`] arrives.
     fn send_report(&mut self, origin: Origin, reply: Reply) {
         let mut reply = self.add_runtime_status(reply);
         let (seconds, inspects) = match &reply.answer {
@@ -620,16 +649,17 @@ impl<'a> Reactor<'a> {
                 let field = if inspects { &mut report.inspection } else { &mut report.top };
                 *field = Some(part);
             }
-            // The run may have ended.
+            // The run of the server may have finished by now.
             let _sent = events.send(ReactorEvent::Reported { origin, reply: Box::new(reply) });
         };
-        match inspects {
-            true => monitor.inspect(Box::new(done)),
-            false => monitor.report(seconds, Box::new(done)),
+        if inspects {
+            monitor.inspect(Box::new(done));
+        } else {
+            monitor.report(seconds, Box::new(done));
         }
     }
 
-    /// Adds the values that only the runtime knows to the server's status.
+    /// Adds the statistics that only the runtime has to the server's status report.
     fn add_runtime_status(&self, mut reply: Reply) -> Reply {
         let observed = &self.context.observed;
         let Answer::Report(report) = &mut reply.answer else { return reply };

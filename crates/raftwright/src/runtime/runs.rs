@@ -1,5 +1,18 @@
-//! The runs of a node's server: outside of a cluster, as a member, and outside again after its
-//! removal or until its repair.
+//! The main loop of a node, which runs its server and restarts it whenever its membership changes.
+//!
+//! Each *run* creates a [`Server`] from the identity in the data directory, and drives it with a
+//! [`Reactor`] until it finishes. For example, a node that joins a cluster and is later removed
+//! goes through three runs:
+//!
+//! ```text
+//! run  identity  server           finishes when
+//! 1    New       Server::Joining  the cluster admits the server
+//! 2    Member    Server::Member   the member is removed
+//! 3    Removed   Server::Joining  the node is stopped
+//! ```
+//!
+//! A member that finds corruption in its log also runs as `Server::Joining` while it waits to be
+//! repaired.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,22 +41,22 @@ use crate::workers::snapshots::SnapshotThreads;
 use crate::workers::wal::Wal;
 use crate::{Failure, FailureClass};
 
-/// Pause between two attempts to open the log on a full disk.
+/// Delay between attempts to open the log while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// State that is passed from one run of the server to the next.
 struct CarryOver {
-    /// The program's state machine and its output, until the first log is open.
+    /// The application's state machine and its output callback. Taken when the log is first opened.
     initial_parts: Option<(Box<dyn DynStateMachine>, Lines)>,
-    /// The state machine, while no member owns it.
+    /// The state machine, while it is not owned by a member.
     machine: Option<Machine>,
-    /// Started by the first run as a member.
+    /// The output thread, which the first run as a member starts.
     output: Option<OutputThread>,
-    /// Damage that the last run has found in its log.
+    /// A description of the corruption that the previous run found in the log.
     damage: Option<String>,
 }
 
-/// Runs a node until it ends. When its server becomes a member or is removed, it starts anew.
+/// Runs a node until it stops. The server is restarted whenever it becomes a member or is removed.
 pub(crate) async fn run(
     mut context: NodeContext,
     mut dir: DataDir,
@@ -55,7 +68,7 @@ pub(crate) async fn run(
     let Some(listeners) = listen_address.wait_for_listeners(&mut context).await? else {
         return Ok(());
     };
-    context.accept_from(listeners).map_err(Failure::cannot("watch sockets"))?;
+    context.accept_from(listeners).map_err(Failure::cannot("register the listening sockets"))?;
 
     let mut carry_over = CarryOver {
         initial_parts: Some((machine, lines)),
@@ -119,7 +132,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Stores what a run leaves behind, and decides if another one follows.
+/// Saves the results of a finished run, and decides whether to start another run.
 fn end_run(
     next: Next,
     dir: &mut DataDir,
@@ -156,7 +169,8 @@ fn end_run(
     }
 }
 
-/// Opens the log of a member, and loads its state. Returns `None` if the node is asked to stop meanwhile.
+/// Opens a member's log and loads its state machine. Returns `None` if the node is asked to stop in
+/// the meantime.
 async fn load_member(
     context: &mut NodeContext,
     dir: &mut DataDir,
@@ -167,7 +181,9 @@ async fn load_member(
         return Err(Failure::new(FailureClass::Damaged, what));
     }
 
-    context.settings.member_start_notices(me).for_each(|notice| notice::emit(&notice));
+    for notice in context.settings.member_start_notices(me) {
+        notice::emit(&notice);
+    }
     let Some(mut log) = open_log(context, dir).await? else { return Ok(None) };
     for note in &log.recovered.notes {
         notice::emit(&Notice::Fact(note.clone()));
@@ -176,15 +192,17 @@ async fn load_member(
     // Only the first run as a member sets up the state machine and its output.
     if let Some((apply, lines)) = carry_over.initial_parts.take() {
         let (mark, lost) = read_shown_mark(dir, log.recovered.last_index)
-            .map_err(Failure::cannot("read or write which lines were shown"))?;
-        lost.iter().for_each(notice::emit);
+            .map_err(Failure::cannot("access the file SHOWN, which tracks printed output"))?;
+        if let Some(lost) = &lost {
+            notice::emit(lost);
+        }
         let new = Machine::new(apply, mark.index(), initial_membership(me));
         carry_over.machine = Some(new.with_newest_format(context.settings.newest_format));
         let started = OutputThread::start(mark, lines);
         carry_over.output = Some(started.map_err(Failure::cannot("start a thread"))?);
     }
 
-    let machine = carry_over.machine.as_mut().expect("each run hands the state machine on");
+    let machine = carry_over.machine.as_mut().expect("every run passes on the state machine");
     continue_after_state(dir, &mut log, machine)?;
     match load_state(&log.recovered, &log.snapshots, machine) {
         Ok(unused_snapshots) => unused_snapshots.iter().for_each(notice::emit),
@@ -196,7 +214,7 @@ async fn load_member(
     Ok(carry_over.machine.take().map(|machine| (log, machine)))
 }
 
-/// Returns the server in which a member waits for the repair of the damage `what`.
+/// Returns a server that waits for this member to be repaired. `what` describes the corruption.
 fn await_repair(
     context: &NodeContext,
     dir: &DataDir,
@@ -209,15 +227,17 @@ fn await_repair(
     Ok(Server::Joining(Box::new(joining)))
 }
 
-/// Writes the state of a removed member into the data directory.
+/// Records in the data directory that the member was removed.
 fn store_removal(dir: &mut DataDir, state: NodeState) -> Result<(), Failure> {
     dir.set_identity(state)
-        .map_err(Failure::cannot("write into the data directory that it was removed"))
+        .map_err(Failure::cannot("record the member's removal in the data directory"))
 }
 
-/// Opens the log of a member. On a full disk, waits for space: the member's promises are in its
-/// log, and it must record its new start there before it sends anything. Returns `None` if the node
-/// is asked to stop meanwhile.
+/// Opens a member's log. Returns `None` if the node is asked to stop in the meantime.
+///
+/// If the disk is full, this waits for free space. The member cannot start without its log, because
+/// the log holds its votes and acknowledged entries, and because the restart must be recorded there
+/// before any message is sent.
 async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option<Log>, Failure> {
     let mut is_logged = false;
     loop {
@@ -225,7 +245,7 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
             Err(error @ OpenError::NoSpace { .. }) => {
                 if !is_logged {
                     is_logged = true;
-                    let what = format!("{error}; the server starts as soon as there is room");
+                    let what = format!("{error}; the server starts as soon as space is available");
                     notice::emit(&Notice::NoSpace { what });
                 }
             }
@@ -237,7 +257,8 @@ async fn open_log(context: &mut NodeContext, dir: &mut DataDir) -> Result<Option
     }
 }
 
-/// Checks that the member may start at this server's address, and updates the address in its identity on disk.
+/// Checks that the member may start at the configured address, and updates the address in its
+/// stored identity if necessary.
 fn check_and_store_address(
     context: &NodeContext,
     dir: &mut DataDir,
@@ -248,8 +269,8 @@ fn check_and_store_address(
     let (settings, base) = (&context.settings, machine.restored_snapshot());
     let Some(address) = settings.address_to_store(me, &log.recovered, base)? else {
         let what = format!(
-            "{}: belongs to the member at {}, and this server is to listen at {}; that member is the only \
-             voter, so no other member can confirm that it has moved",
+            "{}: belongs to the member at {}, but this server's address is {}; the member is the \
+             only voter, so no other member can confirm the address change",
             dir.disk().path(".").display(),
             me.address,
             settings.address
@@ -259,12 +280,12 @@ fn check_and_store_address(
     if address != me.address {
         me.address = address;
         dir.set_identity(NodeState::Member(me.clone()))
-            .map_err(Failure::cannot("write the member's new address into the data directory"))?;
+            .map_err(Failure::cannot("write the member's new address to the data directory"))?;
     }
     Ok(())
 }
 
-/// Creates a member from its log, and starts the threads that work for it.
+/// Creates a member from its recovered log and starts its worker threads.
 fn create_member(
     context: &NodeContext,
     dir: &DataDir,
@@ -298,12 +319,13 @@ fn create_member(
     let wal = Wal::start(log.writer, Arc::clone(wal_wake), Arc::clone(&context.observed))
         .map_err(Failure::cannot("start a thread"))?;
     #[cfg(feature = "backup")]
-    let backup = context
-        .backup
-        .as_ref()
-        .map(|state| state.start(&log.reader, &log.snapshots, &context.sender));
-    #[cfg(feature = "backup")]
-    let backup = backup.transpose().map_err(Failure::cannot("start a thread"))?;
+    let backup = match &context.backup {
+        Some(state) => {
+            let started = state.start(&log.reader, &log.snapshots, &context.sender);
+            Some(started.map_err(Failure::cannot("start a thread"))?)
+        }
+        None => None,
+    };
     let disk = Arc::clone(dir.disk());
     let state_files = log.snapshots.state_files();
     let helper = helper::start(log.reader, log.spares, state_files, disk, context.sender.clone())

@@ -1,4 +1,8 @@
-//! The scans that wait until the database has committed the writes that they must see.
+//! Delays scans of an on-disk state machine until its database has caught up.
+//!
+//! A scan reads what the database has committed, which can lag behind the applied entries. To be
+//! linearizable, the scan first waits until the database contains all writes that were acknowledged
+//! before it was requested.
 
 use raftwright_core::{Index, Time};
 use tokio::sync::oneshot;
@@ -8,9 +12,11 @@ pub(crate) struct WaitingScans(Vec<WaitingScan>);
 
 #[derive(Debug)]
 pub(crate) struct WaitingScan {
+    /// The log index that the database must have committed.
     pub(crate) index: Index,
     pub(crate) deadline: Time,
-    /// Dropped at the deadline.
+    /// Signaled when the database reaches `index`. If the deadline passes first, it is dropped
+    /// instead.
     pub(crate) committed: oneshot::Sender<()>,
 }
 
@@ -23,7 +29,8 @@ impl WaitingScans {
         self.0.iter().map(|scan| scan.deadline).min()
     }
 
-    /// Ends the scans' waits, given the last entry in the database.
+    /// Wakes the scans whose index has been committed, and drops those that have timed out.
+    /// `database` is the index of the last entry that the database has committed.
     pub(crate) fn advance(&mut self, now: Time, database: Option<Index>) {
         for scan in self.0.extract_if(.., |scan| Some(scan.index) <= database) {
             // The caller may have stopped waiting.

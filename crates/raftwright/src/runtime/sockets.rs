@@ -1,4 +1,5 @@
-//! The sockets of one run: open connections, and dials under way.
+//! The sockets that belong to one run of a server: its open connections and its connection attempts
+//! in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,17 +19,17 @@ use crate::net::handshake_socket::HandshakeSocket;
 use crate::net::transport::{NewConnection, Transport};
 use crate::runtime::context::NodeContext;
 
-/// All open connections of a node, and the attempts to connect that are under way.
+/// A node's open connections and connection attempts. Dropping this value closes all of them.
 #[derive(Debug, Default)]
 pub(crate) struct Sockets {
     connections: BTreeMap<ConnectionId, Arc<Connection>>,
     dials: BTreeMap<DialId, AbortHandle>,
-    /// Connections that have something to write, or have just written all of it.
+    /// Connections that have data to write, or that have just finished writing a backlog.
     flush_pending: BTreeSet<ConnectionId>,
 }
 
 impl Sockets {
-    /// Takes over a new connection. Returns an error if its socket is broken already.
+    /// Registers a new connection and starts its tasks. Fails if its socket is already broken.
     pub(crate) fn add(
         &mut self,
         context: &mut NodeContext,
@@ -45,7 +46,7 @@ impl Sockets {
         Ok((id, credential))
     }
 
-    /// Queues a frame on a connection: see [`Connection::push`].
+    /// Queues a frame on a connection and schedules a flush. See [`Connection::push`].
     pub(crate) fn push(
         &mut self,
         id: ConnectionId,
@@ -59,7 +60,7 @@ impl Sockets {
         }
     }
 
-    /// Records that the socket of a connection was full and takes bytes again.
+    /// Schedules a flush for a connection whose socket was full and is writable again.
     pub(crate) fn mark_writable(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get(&id) {
             connection.flush_pending.set(true);
@@ -67,33 +68,38 @@ impl Sockets {
         }
     }
 
-    /// Returns `true` if [`Self::flush_next`] must be called: a connection has something to send,
-    /// or has just sent all of it.
+    /// Returns `true` if [`Self::flush_next`] has a connection to flush.
     pub(crate) fn needs_flush(&self) -> bool {
         !self.flush_pending.is_empty()
     }
 
-    /// Writes once to the next connection that has something to send, and returns its write status.
-    /// The status is `None` if the socket is broken: its reader may be paused, and would never
-    /// notice.
+    /// Flushes the next scheduled connection and returns its ID and write status, or `None` if no
+    /// flush is scheduled.
+    ///
+    /// The status is `None` if the socket is broken. This has to be reported here, because the
+    /// connection's reader task may be paused and would never notice.
     pub(crate) fn flush_next(&mut self) -> Option<(ConnectionId, Option<server::WriteStatus>)> {
         loop {
             let id = self.flush_pending.pop_first()?;
             if let Some(connection) = self.connections.get(&id) {
                 connection.flush_pending.set(false);
-                let broken = connection.flush() == FlushResult::Broken;
-                return Some((id, (!broken).then(|| write_status(connection))));
+                let status = match connection.flush() {
+                    FlushResult::Broken => None,
+                    FlushResult::All | FlushResult::Blocked => Some(write_status(connection)),
+                };
+                return Some((id, status));
             }
         }
     }
 
-    /// Returns the current write status of a connection: the bytes that wait, and the entries that
-    /// the socket has taken.
+    /// Returns a connection's write status: how many bytes are queued, and how far its log entries
+    /// have been written. Returns `None` if the connection is closed.
     pub(crate) fn write_status(&self, id: ConnectionId) -> Option<server::WriteStatus> {
         self.connections.get(&id).map(|connection| write_status(connection))
     }
 
-    /// Closes a connection, after writing as much of the queued frames as the socket takes.
+    /// Closes a connection, after writing as much queued data as the socket accepts without
+    /// blocking.
     pub(crate) fn close(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.remove(&id) {
             connection.flush();
@@ -101,7 +107,10 @@ impl Sockets {
         }
     }
 
-    /// Ends all connections of clients, and those that may still turn out to be. Members prove their own keys.
+    /// Closes all client connections, and all connections that have not identified themselves yet.
+    /// Called when a cluster secret is withdrawn.
+    ///
+    /// Connections to members stay open, because members authenticate with their own keys.
     pub(crate) fn cut_clients(&self, events: &UnboundedSender<ReactorEvent>) {
         for (id, connection) in &self.connections {
             if connection.is_client.get() || !connection.trusted.get() {
@@ -111,19 +120,19 @@ impl Sockets {
         }
     }
 
-    /// Calls `act` with a connection, if it is open.
+    /// Calls `act` with the connection `id`, if it is open.
     pub(crate) fn with(&self, id: ConnectionId, act: impl FnOnce(&Connection)) {
         if let Some(connection) = self.connections.get(&id) {
             act(connection);
         }
     }
 
-    /// Keeps the task of an attempt to connect.
+    /// Stores the task of a connection attempt, so that it can be canceled.
     pub(crate) fn add_dial(&mut self, dial: DialId, task: AbortHandle) {
         self.dials.insert(dial, task);
     }
 
-    /// Ends an attempt to connect that is finished, or that is no longer needed.
+    /// Forgets a connection attempt, and cancels it if it is still running.
     pub(crate) fn end_dial(&mut self, dial: DialId) {
         if let Some(task) = self.dials.remove(&dial) {
             task.abort();
@@ -133,8 +142,12 @@ impl Sockets {
 
 impl Drop for Sockets {
     fn drop(&mut self) {
-        self.dials.values().for_each(AbortHandle::abort);
-        self.connections.values().for_each(|connection| connection.close());
+        for task in self.dials.values() {
+            task.abort();
+        }
+        for connection in self.connections.values() {
+            connection.close();
+        }
     }
 }
 

@@ -1,5 +1,7 @@
-//! The nodes of this process that were asked to stop. Dropping a node must not block, so the next user of its data
-//! directory waits instead.
+//! Tracks the nodes in this process that are still shutting down.
+//!
+//! Dropping a node must not block, so the node may keep using its data directory for a short time
+//! afterwards. Code that opens the same directory next waits here until the old node has stopped.
 
 use std::path::{self, Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
@@ -10,7 +12,8 @@ use crate::block_on;
 use crate::runtime::node_threads::End;
 use crate::threads::lock;
 
-/// Returns the data directory and the end of each such node that still runs.
+/// Returns the nodes that are still shutting down, each as its data directory and the channel for
+/// its final result.
 fn stopping() -> MutexGuard<'static, Vec<(PathBuf, Receiver<End>)>> {
     static STOPPING: Mutex<Vec<(PathBuf, Receiver<End>)>> = Mutex::new(Vec::new());
     let mut nodes = lock(&STOPPING);
@@ -18,12 +21,12 @@ fn stopping() -> MutexGuard<'static, Vec<(PathBuf, Receiver<End>)>> {
     nodes
 }
 
-/// Records that the node with this data directory, an absolute path, was asked to stop.
+/// Records that the node that uses `dir` was asked to stop. `dir` must be an absolute path.
 pub(crate) fn add(dir: &Path, end: &Receiver<End>) {
     stopping().push((dir.into(), end.clone()));
 }
 
-/// Blocks until no stopping node of this process has this data directory.
+/// Blocks while a node in this process that uses `dir` is still shutting down.
 pub(crate) fn wait_for(dir: &Path) {
     let Ok(dir) = path::absolute(dir) else { return };
     let found = stopping().iter().find(|(used, _)| *used == dir).cloned();

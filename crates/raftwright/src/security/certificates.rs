@@ -1,7 +1,8 @@
-//! Certificates (X.509) with which clients log in, instead of a secret.
+//! X.509 certificates for servers and clients, as an alternative to authenticating with a secret.
 //!
-//! An organisation that issues certificates for its programs can use them here. An expired one keeps out
-//! clients, but never stops a cluster. Members may have [their own](super::peers), which are loaded in the same way.
+//! An organization that already issues certificates to its services can use them here. If one of
+//! these certificates expires, clients are locked out, but the cluster keeps running. The [peer
+//! certificates](super::peers) that members can use among themselves are loaded by the same code.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -35,41 +36,46 @@ use crate::security::x509::revocation::RevocationLists;
 use crate::security::x509::trust::{TrustedClients, TrustedServers};
 use crate::threads::lock;
 
-/// Name of the protocol inside TLS for clients with certificates.
+/// The ALPN protocol name for clients that authenticate with a certificate.
 pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
 
-/// Protocols inside TLS that a server offers: this one, that of members, and those of its HTTP address.
+/// The ALPN protocols that a server offers: for clients with certificates, for members, and for its
+/// HTTP listener.
 const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, PEER_PROTOCOL, b"h2", b"http/1.1"];
 
-/// Interval at which the files are checked for changes.
+/// How often the certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Files with certificates, in the format PEM.
+/// The paths of a server's PEM certificate files, and the related TLS options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateFiles {
-    /// Certificate of the server, followed by those of its issuers.
+    /// The server's certificate, followed by its issuer chain.
     pub certificate: PathBuf,
-    /// Private key of that certificate.
+    /// The private key of the server's certificate.
     pub key: PathBuf,
-    /// Certificates of the issuers whose clients are accepted. Without them, no client is asked for a
-    /// certificate, and none can log in with one.
+    /// The certificate authorities (CAs) whose client certificates are accepted. If this is `None`,
+    /// clients are not asked for a certificate and cannot authenticate with one.
     pub client_ca: Option<PathBuf>,
-    /// Lists of the client certificates that these issuers have revoked. One list may also be in the format DER.
+    /// Certificate revocation lists (CRLs) from those CAs. The file can also contain a single list
+    /// in DER format.
     pub client_crl: Option<PathBuf>,
-    /// Names of which the certificate of each client must have one.
+    /// If not empty, each client certificate must contain one of these names.
     pub client_names: AllowedNames,
-    /// Certificate and private key that a member shows when it dials, if they are not those above.
+    /// The certificate and private key that a member presents on outbound connections. Defaults to
+    /// `certificate` and `key`.
     pub for_dials: Option<(PathBuf, PathBuf)>,
-    /// IANA names of the cipher suites that clients may use with TLS 1.2. `None` allows all that exist here.
+    /// IANA names of the cipher suites that clients may use with TLS 1.2. `None` allows all
+    /// supported suites.
     pub tls12_suites: Option<Vec<String>>,
 }
 
-/// Certificates of a server for its clients. A running node reads them again when their files change.
+/// The certificates that a server presents to its clients. A running node checks the files every 5
+/// s and reloads them when they change.
 #[derive(Debug)]
 pub struct ServerCertificates {
     files: CertificateFiles,
-    /// State of the files when they were read first.
+    /// The versions of the files that were loaded at startup.
     stamps: Vec<Option<FileStamp>>,
     current: Mutex<TlsConfigs>,
 }
@@ -78,12 +84,12 @@ pub struct ServerCertificates {
 struct TlsConfigs {
     own_port: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
-    /// For dials to servers of the same issuers, if there are any.
+    /// The configuration for outbound connections to other members. `None` if no CA is configured.
     peer: Option<Arc<ClientConfig>>,
     expires: SystemTime,
 }
 
-/// Distinguishes versions of a file: time of the last change, inode and size.
+/// Identifies a version of a file by its modification time, inode and size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct FileStamp {
     mtime: i64,
@@ -92,7 +98,7 @@ struct FileStamp {
     size: u64,
 }
 
-/// Certificate of a client, with its private key and the certificates of those who issue certificates for
+/// A client's certificate and private key, together with the CA certificates that it trusts for
 /// servers.
 #[derive(Clone, Debug)]
 pub struct ClientCertificate(pub(super) Arc<ClientConfig>);
@@ -113,19 +119,21 @@ impl CertificateFiles {
         [&self.certificate, &self.key].into_iter().chain(optional).map(stamp).collect()
     }
 
-    /// Returns the check for the certificates of clients.
+    /// Builds the verifier for client certificates.
     fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, String> {
         let Some(client_ca) = &self.client_ca else {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
         let trusted = read_certificates(client_ca)?;
-        let revoked = self.client_crl.as_deref().map(read_revocation_lists).transpose()?;
-        let clients =
-            TrustedClients::new(trusted, revoked.unwrap_or_default(), self.client_names.clone());
+        let revoked = match &self.client_crl {
+            Some(file) => read_revocation_lists(file)?,
+            None => RevocationLists::default(),
+        };
+        let clients = TrustedClients::new(trusted, revoked, self.client_names.clone());
         Ok(Arc::new(clients.map_err(|error| format!("{}: {error}", client_ca.display()))?))
     }
 
-    /// Returns the cryptography for the HTTP address, which also serves TLS 1.2.
+    /// Returns the crypto provider for the HTTP listener, which also supports TLS 1.2.
     fn http_provider(&self) -> CryptoProvider {
         // Many clients that lack TLS 1.3 also lack X25519.
         let mut for_http = provider();
@@ -133,7 +141,7 @@ impl CertificateFiles {
         if let Some(names) = &self.tls12_suites {
             for_http.cipher_suites.retain(|suite| {
                 let known = suite.suite().as_str().unwrap_or_default();
-                // Go also knows the suites with ChaCha20 without the hash.
+                // Go also accepts the names of the ChaCha20 suites without the `_SHA256` suffix.
                 let is_named = |name: &String| known == name || known == format!("{name}_SHA256");
                 suite.tls13().is_some() || names.iter().any(is_named)
             });
@@ -156,7 +164,8 @@ impl CertificateFiles {
                 .map_err(|error| error.to_string())?
                 .with_client_cert_verifier(Arc::clone(&verifier))
                 .with_cert_resolver(Arc::clone(&own) as _);
-            // A resumed session would not check the certificate again, which may have expired.
+            // Disable session resumption, which would skip the check of a certificate that may have
+            // expired since.
             config.send_tls13_tickets = 0;
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
@@ -165,24 +174,27 @@ impl CertificateFiles {
         let http = configure(self.http_provider(), &[&TLS13, &TLS12])?;
         let own_port = configure(provider(), &[&TLS13])?;
 
-        let issuers = self.client_ca.as_deref().map(read_certificates).transpose()?;
-        let peer = issuers.map(|issuers| client_config(for_dials, issuers, PEER_PROTOCOL));
-        Ok(TlsConfigs { own_port, http, peer: peer.transpose()?, expires })
+        let peer = match &self.client_ca {
+            Some(file) => Some(client_config(for_dials, read_certificates(file)?, PEER_PROTOCOL)?),
+            None => None,
+        };
+        Ok(TlsConfigs { own_port, http, peer, expires })
     }
 }
 
 impl ServerCertificates {
-    /// Reads the files.
+    /// Loads the certificate files.
     ///
     /// # Errors
-    /// The reason why the certificates cannot be used, with the name of the file.
+    /// Returns a message that names the unusable file and explains the problem.
     pub fn load(files: CertificateFiles) -> Result<Self, String> {
         let stamps = files.stamps();
         let loaded = files.load()?;
         Ok(Self { files, stamps, current: Mutex::new(loaded) })
     }
 
-    /// Reads the files again whenever they change. If they cannot be used, the old certificates stay in use.
+    /// Reloads the files whenever they change. If the new files are unusable, the old certificates
+    /// remain in use. `users` names the certificates in log messages: "clients" or "members".
     pub(crate) async fn reload_on_change(self: Arc<Self>, users: &str) {
         let mut stamps = self.stamps.clone();
         loop {
@@ -191,40 +203,45 @@ impl ServerCertificates {
             let before = stamps.clone();
             let read = spawn_blocking(move || {
                 let stamps = files.stamps();
-                (stamps != before).then(|| (stamps, files.load()))
+                if stamps == before {
+                    return None;
+                }
+                Some((stamps, files.load()))
             });
             let Ok(Some((newer, loaded))) = read.await else { continue };
             stamps = newer;
             let outcome = match loaded {
                 Ok(loaded) => {
                     *lock(&self.current) = loaded;
-                    Notice::Fact(format!("the certificates for {users} were read again"))
+                    Notice::Fact(format!("reloaded the certificates for {users}"))
                 }
                 Err(why) => Notice::Warning(format!(
-                    "the new certificates for {users} cannot be used: {why}"
+                    "cannot use the new certificates for {users}: {why}; the old ones stay in use"
                 )),
             };
             notice::emit(&outcome);
         }
     }
 
-    /// Returns the TLS settings for new connections to the HTTP address: TLS 1.2 and 1.3.
+    /// Returns the TLS configuration for new connections to the HTTP listener. It allows TLS 1.2
+    /// and 1.3.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&lock(&self.current).http)
     }
 
-    /// Returns the TLS settings for new connections to the server's own port: only TLS 1.3.
+    /// Returns the TLS configuration for new connections to the peer port. It allows only TLS 1.3.
     pub(crate) fn own_port_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&lock(&self.current).own_port)
     }
 
-    /// Returns the TLS settings for dials to other members.
+    /// Returns the TLS configuration for outbound connections to other members.
     pub(crate) fn peer_config(&self) -> Option<Arc<ClientConfig>> {
         lock(&self.current).peer.clone()
     }
 
-    /// Returns the seconds until the certificate of the server expires; negative afterwards.
+    /// Returns the number of seconds until the server's certificate expires. The value is negative
+    /// if it has already expired.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
@@ -236,31 +253,36 @@ impl ServerCertificates {
 }
 
 impl ClientCertificate {
-    /// Returns `true` if the text of a file with a login is a certificate, and not a secret.
+    /// Returns `true` if `text`, the content of a credentials file, is in PEM format and therefore
+    /// holds a certificate rather than a secret.
     #[must_use]
     pub fn is_in(text: &str) -> bool {
         text.contains(PEM_BEGIN)
     }
 
-    /// Reads the certificate of a client from a text in the format PEM. It contains the certificate, then
-    /// those of its issuers, and the private key. The servers must have certificates of the same issuers.
+    /// Parses a client certificate from PEM text. The text must contain the client's certificate,
+    /// then its issuer chain, and the private key.
+    ///
+    /// The client trusts only servers whose certificates come from the same issuers.
     ///
     /// # Errors
-    /// The reason why it cannot be used.
+    /// Returns a message that explains why the text is unusable.
     pub fn parse(text: &str) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| error.to_string())?;
-        let issuers = chain.get(1..).filter(|issuers| !issuers.is_empty());
-        let issuers =
-            issuers.ok_or("it needs the certificate of the client and that of its issuer")?;
+        if chain.len() < 2 {
+            return Err("expected both the client's certificate and its issuer's".into());
+        }
+        let issuers = &chain[1..];
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
-            .map_err(|error| format!("it needs the private key of the client: {error}"))?;
+            .map_err(|error| format!("cannot read the client's private key: {error}"))?;
         let own = own_certificate(chain.clone(), key).map_err(|error| error.to_string())?;
         client_config(own, issuers.to_vec(), PROTOCOL).map(Self)
     }
 }
 
-/// Returns the TLS settings for dials with a certificate, to servers with certificates of these issuers.
+/// Builds the TLS configuration for outbound connections that present the certificate `own` and
+/// trust `issuers`.
 fn client_config(
     own: Arc<SingleCertAndKey>,
     issuers: Vec<CertificateDer<'static>>,
@@ -277,7 +299,7 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Reads a certificate with its private key. Returns the end of its validity, too.
+/// Reads a certificate chain and its private key. Also returns the certificate's expiry time.
 fn read_pair(
     certificate: &Path,
     key: &Path,
@@ -288,7 +310,7 @@ fn read_pair(
     let expires = chain.first().and_then(expiry_of);
     let pair =
         own_certificate(chain, private).map_err(|error| explain_pair(certificate, key, &error))?;
-    Ok((pair, expires.ok_or("the certificate has no end")?))
+    Ok((pair, expires.ok_or("cannot read the certificate's expiry date")?))
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -298,28 +320,31 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     if found.is_empty() { Err(problem(&pem::Error::NoItemsFound)) } else { Ok(found) }
 }
 
-/// Says why a file does not give the certificate or the key that `item_name` names.
+/// Formats the error for a PEM file that cannot be read or does not contain the expected item.
+/// `item_name` is "certificate" or "private key".
 fn explain_pem(file: &Path, error: &pem::Error, item_name: &str) -> String {
     let file = file.display();
     match error {
         pem::Error::Io(error) => format!(
-            "{file}: cannot read the {item_name}: {error}; the user of the server needs access to this file"
+            "{file}: cannot read the {item_name}: {error}; make the file readable by the user that \
+             runs the server"
         ),
         _ => format!(
-            "{file}: there is no {item_name} in it; it must be in the format PEM, without a password"
+            "{file}: no {item_name} found; the file must be in PEM format and have no password"
         ),
     }
 }
 
-/// Says why a certificate and a private key cannot be used together.
+/// Formats the error for a certificate and a private key that cannot be used together.
 fn explain_pair(certificate: &Path, key: &Path, error: &rustls::Error) -> String {
     let certificate = certificate.display();
     let key = key.display();
     match error {
         rustls::Error::InconsistentKeys(_) => format!(
-            "{key} is not the key of the first certificate in {certificate}; use the key for which it was issued"
+            "{key} is not the key of the first certificate in {certificate}; use the key that the \
+             certificate was issued for"
         ),
-        _ => format!("{certificate} with {key}: {error}"),
+        _ => format!("cannot use {certificate} with {key}: {error}"),
     }
 }
 
@@ -328,7 +353,8 @@ fn read_revocation_lists(file: &Path) -> Result<RevocationLists, String> {
     bytes.and_then(RevocationLists::parse).map_err(|why| format!("{}: {why}", file.display()))
 }
 
-/// Returns the user of a connection with this certificate.
+/// Returns the user that a client certificate authenticates, or `None` if it contains no suitable
+/// name.
 pub(crate) fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<UserId> {
     name_in_certificate(certificate).map(|name| UserId::of_certificate(&name))
 }

@@ -1,4 +1,23 @@
-//! The handshake of a connection that begins with TLS: both ends prove their keys, and that they know the secret.
+//! The authentication handshake for connections that start with TLS.
+//!
+//! Both ends have to show that they know the cluster secret without sending it, and a man in the
+//! middle must not be able to reuse what they send. Each proof is therefore bound to the sender's
+//! TLS key. When A (the dialer) connects to B (the acceptor):
+//!
+//! 1. A and B run a TLS 1.3 handshake with raw public keys. Each now knows that the other holds the
+//!    private key for the public key that it presented.
+//! 2. A sends an `Opening` message. Its proof is an HMAC of the hash of A's public key, keyed with
+//!    the secret.
+//! 3. B verifies the proof against the key from step 1. It responds with its own `Opening`, which
+//!    contains either B's proof or a denial.
+//! 4. A verifies B's proof in the same way.
+//!
+//! An attacker who captures A's proof cannot use it without A's private key.
+//!
+//! The [`Purpose`] in the `Opening` determines what follows: protocol frames, or the creation or
+//! redemption of a join token. The rules in [`policy`](super::policy) determine when a proof is not
+//! required. Connections that use X.509 certificates skip steps 2 to 4. The byte layout is in
+//! `docs/reference/wire-format.md`.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -28,18 +47,18 @@ use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::security::tls::{self, KEY_PROTOCOL, TlsKey, TlsStream};
 use crate::threads::lock;
 
-/// Buffer space for the first messages after the TLS handshake, in bytes.
+/// Read buffer size for the first messages after the TLS handshake, in bytes.
 const OPENING_ROOM: usize = 1024;
 
-/// The message that both ends send after the TLS handshake, the dialler first.
+/// The message that each end sends after the TLS handshake. The dialer sends it first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Opening {
     purpose: Purpose,
     user: UserId,
     proof: Proof,
-    /// Cluster of which the sender is a member.
+    /// The cluster that the sender is a member of, if any.
     cluster: Option<u128>,
-    /// Only in an answer: the acceptor does not let the dialler in.
+    /// Set in the acceptor's response if it denies access.
     is_denied: bool,
 }
 
@@ -81,21 +100,21 @@ impl Opening {
     }
 }
 
-/// What a dialler may do, according to its [`Opening`].
+/// The result of checking a dialer's [`Opening`].
 struct Rights {
-    /// The secret or join token that it has proved to know.
+    /// The secret or join token that the dialer has proved it knows.
     secret: Option<Secret>,
-    /// It gets in even without one.
+    /// Set if the dialer is allowed in even without a valid proof.
     is_allowed: bool,
-    /// The secret that its join token gives.
+    /// The secret that the dialer receives in exchange for its join token.
     granted_secret: Option<Secret>,
 }
 
-/// A connection on which the TLS handshake is done.
+/// A connection that has completed the TLS handshake and is exchanging authentication messages.
 pub(crate) struct SecuredSocket<'a> {
     stream: &'a TcpStream,
     pub(crate) tls: TlsStream,
-    /// Bytes that were received too early.
+    /// Decrypted bytes that have been received but not consumed yet.
     received: BytesMut,
 }
 
@@ -116,7 +135,7 @@ impl<'a> SecuredSocket<'a> {
         }
     }
 
-    /// Sends some bytes, followed by parts with their lengths.
+    /// Sends `bytes`, followed by each of `parts` with a 16-bit length prefix.
     pub(crate) async fn send_parts(
         &mut self,
         mut bytes: Vec<u8>,
@@ -130,6 +149,7 @@ impl<'a> SecuredSocket<'a> {
         self.send(bytes).await
     }
 
+    /// Receives one length-prefixed part from [`Self::send_parts`].
     pub(crate) async fn receive_part(&mut self) -> io::Result<BytesMut> {
         let length = self.receive(2).await?;
         self.receive(u16::from_le_bytes([length[0], length[1]]).into()).await
@@ -153,10 +173,14 @@ impl<'a> SecuredSocket<'a> {
 
 impl Security {
     fn key(&self) -> io::Result<TlsKey> {
-        self.key.clone().map_or_else(TlsKey::create, Ok)
+        match &self.key {
+            Some(key) => Ok(key.clone()),
+            None => TlsKey::create(),
+        }
     }
 
-    /// Returns the certificates of this server, each with those who are shown it.
+    /// Returns this server's sets of certificates, each with a label for log messages: "clients" or
+    /// "members".
     pub(crate) fn all_certificates(
         &self,
     ) -> impl Iterator<Item = (&Arc<ServerCertificates>, &'static str)> {
@@ -167,18 +191,18 @@ impl Security {
         self.certificates.iter().map(|certificates| (certificates, "clients")).chain(for_members)
     }
 
-    /// Returns the message that this process sends after the TLS handshake.
+    /// Builds the message that this process sends after the TLS handshake.
     fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
         let cluster = *lock(&self.cluster);
         Opening { purpose, user, proof, cluster, is_denied: false }
     }
 
-    /// Tells a dialler that its proof is not accepted. Returns the reason as an error.
+    /// Tells the dialer that access is denied, and returns the reason as an error.
     async fn deny(&self, mut socket: SecuredSocket<'_>, dialler: Opening) -> io::Error {
         let answer = self.opening(dialler.purpose, dialler.user, Proof::default());
-        // Only members compare their clusters.
+        // Reveal the cluster ID only if the dialer also claims to be a member of a cluster.
         let cluster = answer.cluster.filter(|_| dialler.cluster.is_some());
-        // The denial holds even if the dialler has gone.
+        // Access is denied even if the response cannot be delivered.
         let _sent = socket.send(Opening { cluster, is_denied: true, ..answer }.encode()).await;
         match (dialler.purpose, dialler.cluster) {
             (Purpose::RedeemJoinToken, _) => denied("it has no valid join token"),
@@ -187,8 +211,11 @@ impl Security {
         }
     }
 
-    /// Returns a new join token for the server with this address, which leads to the secret of `user`. It is
-    /// derived from `secret`, or else from the one in use. Returns `None` if the server has no secret.
+    /// Creates a join token that can be redeemed at `address`, this server's address, for the
+    /// secret of `user`.
+    ///
+    /// The user's secret is derived from `secret` if it is given, and otherwise from the current
+    /// cluster secret. Returns `None` if there is no secret to derive it from.
     pub(crate) fn create_join_token(
         &self,
         address: &str,
@@ -201,17 +228,20 @@ impl Security {
         Some(format!("{}@{address}", self.join_tokens.create(granted_secret, uses, valid)))
     }
 
-    /// Returns the secret that this process proves to a server. It may be empty.
+    /// Returns the secret that this process uses to authenticate to a server. It may be empty.
     fn secret_to_prove(&self, is_local: bool) -> Secret {
-        match is_local && self.secret.is_empty() && matches!(self.peers, PeerTrust::Secret) {
-            // It exists only where a server has needed it.
-            true => local_secret::read().unwrap_or_default(),
-            false => self.secret.clone(),
+        if is_local && self.secret.is_empty() && matches!(self.peers, PeerTrust::Secret) {
+            // The file exists only if a server on this machine has needed it.
+            return local_secret::read().unwrap_or_default();
         }
+        self.secret.clone()
     }
 
-    /// Opens a connection that this process dialled: does the TLS handshake, and exchanges the proofs.
-    /// Returns the purpose on which both ends agree, too. The message names `user`.
+    /// Runs the dialer's side of the handshake: TLS, and then the exchange of proofs. `user` is the
+    /// user named in the [`Opening`].
+    ///
+    /// Returns the socket, the hash of the acceptor's public key, and the purpose that the acceptor
+    /// agreed to.
     async fn open<'a>(
         &self,
         stream: &'a TcpStream,
@@ -222,8 +252,11 @@ impl Security {
         let is_trusted = self.trusts_everybody() || is_local;
         let needs_secret = purpose == Purpose::RedeemJoinToken || !is_trusted;
         if needs_secret && self.secret.is_empty() {
-            return Err(denied("a server on another machine needs a login, and no secret is set"));
+            return Err(denied(
+                "a server on another machine requires credentials, but no secret is set",
+            ));
         }
+
         let key = self.key()?;
         let mut socket = SecuredSocket::new(stream, key.dial(stream).await?);
         let peer = socket.tls.peer_key()?;
@@ -235,18 +268,18 @@ impl Security {
         if answer.is_denied {
             return Err(match (purpose, answer.cluster) {
                 (Purpose::RedeemJoinToken, _) => {
-                    denied("the join token is not valid, or not any more")
+                    denied("the join token is invalid, expired or used up")
                 }
                 (_, Some(cluster)) => DeniedMember { cluster, foreign: None }.into(),
                 (_, None) if secret != self.secret && !LocalUsers::are_identified() => {
                     denied(&needs_local_secret())
                 }
                 (_, None) if self.secret.is_empty() => denied(
-                    "the server admits only its own local users, and those who have its secret",
+                    "the server accepts only permitted local users and clients with its secret",
                 ),
-                (_, None) => denied(
-                    "the server did not accept the secret: it has another one, or a newer one",
-                ),
+                (_, None) => {
+                    denied("the server did not accept the secret: it uses a different or newer one")
+                }
             });
         }
         if needs_secret && self.secret.proven_by(&answer.proof, &peer).is_none() {
@@ -255,8 +288,8 @@ impl Security {
         Ok((socket, peer, answer.purpose))
     }
 
-    /// Does the handshake on a connection that this process opened. With `with_keys`, both ends prove
-    /// their keys even where nothing has to be encrypted.
+    /// Runs the handshake on an outbound connection. If `with_keys` is set, both ends prove
+    /// ownership of their keys even if the connection needs no encryption.
     pub(crate) async fn secure_dialled(
         &self,
         stream: TcpStream,
@@ -268,7 +301,8 @@ impl Security {
         };
         let to = stream.peer_addr()?;
         match peers.dial(stream, address, &self.key()?).await {
-            // The other member may have no certificate yet.
+            // The other member may not have a certificate yet, so retry without certificates. If
+            // that fails too, report the original error.
             Err(error) if peers.is_optional() => {
                 let again = async {
                     self.secure_without_certificate(TcpStream::connect(to).await?, with_keys).await
@@ -297,8 +331,8 @@ impl Security {
         new_connection(stream, tls, Credential::of_key(incarnation_of_key(&peer)))
     }
 
-    /// Does the handshake on a connection that this process opened to create or redeem a join token. Returns
-    /// the answer of the server.
+    /// Runs the handshake on an outbound connection in order to create or redeem a join token.
+    /// Returns the server's response, which is the new token or the granted secret.
     pub(crate) async fn ask_for_text(
         &self,
         stream: &TcpStream,
@@ -310,7 +344,8 @@ impl Security {
         String::from_utf8(text.to_vec()).map_err(|_| ErrorKind::InvalidData.into())
     }
 
-    /// Does the TLS handshake for the protocol that the dialler offers.
+    /// Runs the acceptor's side of the handshake for the ALPN protocol that the dialer offers.
+    /// Returns `None` if the connection was only used to create or redeem a join token.
     pub(super) async fn accept_tls(
         &self,
         stream: TcpStream,
@@ -331,27 +366,31 @@ impl Security {
             PeerTrust::Certificates(peers) if offers(PEER_PROTOCOL) => {
                 peers.accept(stream, hello, &self.key()?).await.map(Some)
             }
-            // A dialler with `PEER_PROTOCOL` gets a TLS alert, because this server has no peer
-            // certificates.
+            // This server has no peer certificates if `PEER_PROTOCOL` gets here, so such a dialer
+            // receives a TLS alert.
             _ if offers(KEY_PROTOCOL) || offers(PEER_PROTOCOL) => {
                 self.accept_key(stream, hello, access, address).await
             }
-            // Members of another system may name no protocol.
+            // Members of another system, such as etcd, may not use ALPN at all. Complete the TLS
+            // handshake in order to read their HTTP request and explain the rejection.
             PeerTrust::Certificates(peers) => {
                 let tls = tls::answer_hello(&stream, hello, peers.files.own_port_config()).await?;
                 let connection = new_connection(stream, Some(tls), Credential::default())?;
                 Err(refuse_http(Transport::new(connection)?, self.foreign_peers).await?)
             }
             _ => {
-                let like = self
-                    .foreign_peers
-                    .map(|it| format!(", like a member of {}; {}", it.name, it.advice));
-                Err(denied(&format!("it names no protocol{}", like.unwrap_or_default())))
+                let hint = match self.foreign_peers {
+                    Some(ForeignPeers { name, advice, .. }) => {
+                        format!(", so it may be a member of {name}; {advice}")
+                    }
+                    None => String::new(),
+                };
+                Err(denied(&format!("it offers no supported ALPN protocol{hint}")))
             }
         }
     }
 
-    /// Does the rest of the handshake with a server or client that has a bare public key.
+    /// Completes the handshake with a server or client that presents a raw public key.
     async fn accept_key(
         &self,
         stream: TcpStream,
@@ -367,6 +406,8 @@ impl Security {
         let mut socket = SecuredSocket::new(&stream, tls);
         let opening @ Opening { purpose, user, .. } = socket.receive_opening().await?;
 
+        // If the OS cannot identify local users, the local secret proves that the dialer runs as
+        // the same user as this server.
         let is_own_user = is_local
             && self.accepts_local_secret()
             && local_secret::read().is_ok_and(|own| own.proven_by(&opening.proof, &peer).is_some());
@@ -379,8 +420,9 @@ impl Security {
 
         let gains_rights = is_denied || (secret.is_some() && !self.user_without_secret().is_root());
         let agreed = match purpose {
-            // Another user of this machine could pass on the handshake of somebody who knows the secret,
-            // and then send messages of its own.
+            // Stay encrypted, even on the same machine, if the dialer owes its rights to a proof.
+            // Otherwise another local user could relay the handshake of someone who knows the
+            // secret, and then send its own plaintext messages.
             Purpose::Frames { is_plain } => {
                 Purpose::Frames { is_plain: is_plain && is_local && !gains_rights }
             }
@@ -388,7 +430,8 @@ impl Security {
         };
         let proof = secret.clone().unwrap_or_default().proof(&key.hash);
         let user = match agreed {
-            // A client that needs no secret gets in, also with the login for another cluster.
+            // The dialer was allowed in without a proof. Ignore the user that it claims, which may
+            // come from credentials for a different cluster.
             Purpose::Frames { .. } if secret.is_none() => self.user_without_secret(),
             _ => user,
         };
@@ -411,7 +454,8 @@ impl Security {
         Ok(None)
     }
 
-    /// Checks the proof of the dialler with the key `peer`. This uses its join token once.
+    /// Checks the proof of a dialer whose public key has the hash `peer`. If the dialer is
+    /// redeeming a join token, this consumes one use of the token.
     fn authenticate_dialler(
         &self,
         opening: &Opening,
@@ -424,7 +468,8 @@ impl Security {
                     self.join_tokens.redeem(&opening.proof, peer).unzip();
                 Rights { secret, is_allowed: false, granted_secret }
             }
-            // A join token leads to the secret, so the right to connect is not enough.
+            // A join token can be exchanged for the secret, so creating one requires more than
+            // permission to connect.
             Purpose::CreateJoinToken { .. } => Rights {
                 secret: self.secret.proven_by(&opening.proof, peer),
                 is_allowed: *access == LocalAccess::Owner,
@@ -438,8 +483,8 @@ impl Security {
         }
     }
 
-    /// Logs in with a certificate on a connection that this process opened. The certificate of the server must
-    /// contain the host name or the IP address.
+    /// Authenticates with a client certificate on an outbound connection. The server's certificate
+    /// must be valid for the host name or IP address in `address`.
     pub(crate) async fn log_in_with(
         certificate: &ClientCertificate,
         stream: TcpStream,
@@ -449,7 +494,7 @@ impl Security {
         new_connection(stream, Some(tls), Credential::default())
     }
 
-    /// Does the rest of the handshake with a client that has a certificate.
+    /// Completes the handshake with a client that presents a certificate.
     async fn accept_certificate(
         &self,
         stream: TcpStream,
@@ -457,7 +502,7 @@ impl Security {
         address: &str,
     ) -> io::Result<NewConnection> {
         let (Some(certificates), PeerTrust::Secret) = (&self.certificates, &self.peers) else {
-            return Err(denied("this server accepts no certificates"));
+            return Err(denied("this server does not accept client certificates on its peer port"));
         };
         let tls = tls::answer_hello(&stream, hello, certificates.own_port_config()).await?;
         let Some(user) = user_of_certificate(tls.peer_certificate()?) else {
@@ -469,17 +514,21 @@ impl Security {
     }
 }
 
-/// Explains the error of a dial that a server with another protocol has answered.
+/// Replaces the error of an outbound handshake with an explanation, if the remote server speaks a
+/// different protocol.
 pub(crate) fn explain_answer(error: io::Error, foreign: Option<&ForeignPeers>) -> io::Error {
-    let other =
-        foreign.map(|it| format!(", or it is {}; {}", it.name, it.advice)).unwrap_or_default();
+    let other = match foreign {
+        Some(ForeignPeers { name, advice, .. }) => format!(", or it is {name}; {advice}"),
+        None => String::new(),
+    };
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)
             | rustls::Error::NoApplicationProtocol
             | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol),
         ) => denied(&format!(
-            "it speaks another protocol: only one of the two has peer certificates{other}"
+            "it speaks a different protocol: only one of the two servers has peer \
+             certificates{other}"
         )),
         _ => error,
     }

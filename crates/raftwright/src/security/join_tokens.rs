@@ -1,7 +1,8 @@
-//! Join tokens: each lets a few machines or people get the secret of the cluster, for a limited time.
+//! Join tokens, which distribute the cluster secret. A token can be exchanged for the secret a
+//! limited number of times, until it expires.
 //!
-//! A join token is valid only at the server that created it, and until that server stops. So no other server
-//! has to know how often it was used.
+//! A token is valid only on the server that created it, and only until that server stops. Its use
+//! count therefore does not have to be replicated.
 
 use std::io::{self, ErrorKind};
 use std::str::FromStr;
@@ -13,14 +14,15 @@ use raftwright_protocol::Address;
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::threads::lock;
 
-/// Number of join tokens that are valid at the same time. A further one replaces the oldest.
+/// Maximum number of join tokens that are valid at once. Creating another token revokes the oldest.
 const JOIN_TOKENS_MAX: usize = 100;
 
-/// Longest time for which a join token is valid: a year.
+/// Maximum lifetime of a join token: one year.
 const VALID_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A join token, parsed from its text: 32 digits and an address, such as `7c0d…@a:9990`. `Display` writes that
-/// text, which is a secret.
+/// A parsed join token: 32 hexadecimal digits and a server address, such as `7c0d…@a:9990`.
+///
+/// `Display` prints the full token, which must be kept secret.
 #[derive(Clone, derive_more::Debug, derive_more::Display, PartialEq, Eq)]
 #[display("{digits}@{server}")]
 pub struct JoinToken {
@@ -31,7 +33,7 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Returns the address of the member that created it.
+    /// Returns the address of the member that created the token.
     #[must_use]
     pub const fn server(&self) -> &Address {
         &self.server
@@ -42,39 +44,36 @@ impl FromStr for JoinToken {
     type Err = io::Error;
 
     fn from_str(text: &str) -> io::Result<Self> {
-        let is_whole = |secret: &str| {
-            secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit())
-        };
-        let parts = text.trim().split_once('@').filter(|(secret, _)| is_whole(secret));
-        let parsed = parts.and_then(|(secret, server)| {
-            Some(Self {
-                digits: secret.into(),
-                secret: Secret::single(secret),
-                server: server.parse().ok()?,
-            })
-        });
-        let what = "a join token has 32 digits and an address, such as 7c0d…@a:9990";
-        parsed.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, what))
+        if let Some((digits, server)) = text.trim().split_once('@')
+            && digits.len() == 32
+            && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && let Ok(server) = server.parse()
+        {
+            return Ok(Self { digits: digits.into(), secret: Secret::single(digits), server });
+        }
+        let what = "a join token consists of 32 hex digits and an address, such as 7c0d…@a:9990";
+        Err(io::Error::new(ErrorKind::InvalidInput, what))
     }
 }
 
-/// Join tokens that a server created.
+/// The join tokens that this server has issued.
 #[derive(Debug, Default)]
 pub(crate) struct JoinTokens(Mutex<Vec<IssuedToken>>);
 
 #[derive(Debug)]
 struct IssuedToken {
     secret: Secret,
-    /// Secret of the cluster that its creator knows. While the secret is being changed, a join token must not
-    /// lead from the old one to the new one.
+    /// The secret that the token grants. It is fixed when the token is created, so that during a
+    /// secret rotation, someone who knows only the old secret cannot use a token to obtain the new
+    /// one.
     granted_secret: Secret,
-    /// Number of machines or people that may still use it.
+    /// How many more times the token can be redeemed.
     uses: u16,
     expires_at: Instant,
 }
 
 impl JoinTokens {
-    /// Creates a join token, and returns its secret.
+    /// Issues a join token and returns its 32 digits.
     pub(crate) fn create(&self, granted_secret: Secret, uses: u16, valid: Duration) -> String {
         let text = Secret::create();
         let now = Instant::now();
@@ -93,13 +92,13 @@ impl JoinTokens {
         text
     }
 
-    /// Ends all join tokens.
+    /// Revokes all join tokens.
     pub(crate) fn clear(&self) {
         lock(&self.0).clear();
     }
 
-    /// Returns the secret of the join token that the owner of this key has, and the secret of the cluster, if
-    /// the join token is valid. This uses it once.
+    /// Finds the valid token that matches the proof from the owner of `key`, and consumes one of
+    /// its uses. Returns the token's own secret and the secret that it grants.
     pub(crate) fn redeem(&self, proof: &Proof, key: &KeyHash) -> Option<(Secret, Secret)> {
         let mut join_tokens = lock(&self.0);
         let now = Instant::now();
@@ -135,8 +134,10 @@ mod tests {
             Secret::parse(&join_tokens.create(Secret::default(), 9, Duration::ZERO)).unwrap();
         assert!(join_tokens.redeem(&secret.proof(&[1; 32]), &[1; 32]).is_none());
         join_tokens.create(Secret::default(), 1, Duration::MAX);
-        assert_eq!(lock(&join_tokens.0).len(), 1, "ended join tokens are removed");
-        (0..200).for_each(|_| drop(join_tokens.create(Secret::default(), 1, Duration::MAX)));
+        assert_eq!(lock(&join_tokens.0).len(), 1, "expired join tokens are removed");
+        for _ in 0..200 {
+            join_tokens.create(Secret::default(), 1, Duration::MAX);
+        }
         assert_eq!(lock(&join_tokens.0).len(), JOIN_TOKENS_MAX);
     }
 }

@@ -1,8 +1,9 @@
-//! The local secret, by which the processes of one user recognise each other where the system
-//! [does not tell](crate::LocalUsers::are_identified) who connects.
+//! The local secret, which lets processes of the same OS user authenticate to each other on systems
+//! that [cannot identify](crate::LocalUsers::are_identified) the user behind a TCP connection.
 //!
-//! It is a file that only this user can read. A node creates it, and accepts it only from its own machine. A process that
-//! has no other secret proves that it knows this one, in the same handshake as for the secret of a cluster.
+//! The local secret is a file that only its owner can read. A node creates the file, and accepts
+//! the secret only on connections from the same machine. A process that has no other secret uses
+//! the local secret in the same handshake as a cluster secret.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,7 +14,7 @@ use rustix::process::geteuid;
 
 use crate::security::secret::Secret;
 
-/// The file, as messages name it.
+/// The path of the file, as it appears in messages.
 pub(crate) const NAME: &str = "~/.goraft/local-secret";
 
 fn path() -> io::Result<PathBuf> {
@@ -22,24 +23,25 @@ fn path() -> io::Result<PathBuf> {
     Ok(home.join(NAME.trim_start_matches("~/")))
 }
 
-/// Reads the local secret. It fails if another user may know it.
+/// Reads the local secret. Fails if the file belongs to another user or is accessible to other
+/// users.
 pub(crate) fn read() -> io::Result<Secret> {
     let file = File::open(path()?)?;
     let metadata = file.metadata()?;
     if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
-        return Err(io::Error::other("other users can access it, so remove it"));
+        return Err(io::Error::other("other users can access it; delete the file"));
     }
     Secret::parse(&io::read_to_string(file)?).map_err(io::Error::other)
 }
 
-/// Creates the local secret if there is none, and checks that it can be used.
+/// Creates the local secret if it does not exist, and otherwise checks that it is usable.
 pub(crate) fn prepare() -> io::Result<()> {
     match read() {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         found => return found.map(drop),
     }
     match Secret::create_file(path()?) {
-        // Members start at the same time.
+        // Another member that is starting at the same time created the file first.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => read().map(drop),
         created => created,
     }

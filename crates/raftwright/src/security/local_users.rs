@@ -1,4 +1,4 @@
-//! Users of this machine that may connect to a server on it.
+//! Decides which OS users may connect to a server on the same machine without a secret.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -9,25 +9,27 @@ use rustix::process::geteuid;
 
 use crate::system::{is_in_group, owner_of_socket};
 
-/// Users of this machine, apart from root and the user of the server, that may use the server without
-/// a secret. Nobody by default.
+/// The OS users and groups that may connect to a server on the same machine without a secret.
+///
+/// By default, only root and the user that runs the server may do so.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalUsers {
     is_everybody: bool,
-    /// Root and the user of the server need the secret, too.
+    /// Set if even root and the user that runs the server need the secret.
     is_nobody: bool,
     users: Vec<Uid>,
     groups: Vec<Gid>,
 }
 
-/// Rights of a process that connects without the secret of the cluster.
+/// The rights of a process that connects without the cluster secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LocalAccess {
-    /// It belongs to root or to the user of the server. It may create join tokens, too.
+    /// The process runs as root or as the same user as the server. It may use the server and create
+    /// join tokens.
     Owner,
-    /// It may use the server.
+    /// The process may use the server.
     Allowed,
-    /// It may not, for this reason.
+    /// The process is denied access, for the given reason.
     Denied(String),
 }
 
@@ -41,11 +43,13 @@ impl LocalAccess {
 }
 
 impl LocalUsers {
-    /// Returns the users in a list such as `alice,@developers`. `all` stands for every user, and `@`
-    /// precedes the name of a group. `none`, by itself, also shuts out root and the user of the server.
+    /// Parses a comma-separated list such as `alice,@developers`, in which `@` marks a group.
+    ///
+    /// `all` allows every user. If the whole list is `none`, even root and the user that runs the
+    /// server need the secret.
     ///
     /// # Errors
-    /// A user or group does not exist, or the system cannot tell.
+    /// Fails if a user or group does not exist or cannot be looked up.
     pub fn parse(list: &str) -> Result<Self, String> {
         if list == "none" {
             return Ok(Self { is_nobody: true, ..Self::default() });
@@ -67,12 +71,15 @@ impl LocalUsers {
         Ok(found)
     }
 
-    /// Returns `true` if this system tells which user has opened a TCP connection. macOS does not, nor does a Linux
-    /// without `NETLINK_SOCK_DIAG`. There, a list of users has no effect: a node admits either all, or only its own user,
-    /// whose processes prove that they can read `~/.goraft/local-secret`.
+    /// Returns `true` if the OS can identify the user that opened a local TCP connection.
+    ///
+    /// macOS cannot, and neither can Linux without `NETLINK_SOCK_DIAG`. On those systems, a list of
+    /// users has no effect. A node then allows either all local users or only its own user, whose
+    /// processes authenticate by proving that they can read `~/.goraft/local-secret`.
     #[must_use]
     pub fn are_identified() -> bool {
-        // A kernel without the module answers as if the socket were gone, so only a real connection tells.
+        // Test with a real connection. A kernel without the module reports "socket not found",
+        // which cannot otherwise be distinguished from a closed socket.
         static ANSWER: LazyLock<bool> = LazyLock::new(|| {
             let ask = || {
                 let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -80,19 +87,19 @@ impl LocalUsers {
                 let owner = owner_of_socket(stream.local_addr()?, stream.peer_addr()?);
                 io::Result::Ok(matches!(owner, Ok(Some(_))))
             };
-            // Without loopback nothing is known, and all rules stay as they are.
+            // If loopback is unavailable, the test is inconclusive, so keep the normal rules.
             ask().unwrap_or(true)
         });
         *ANSWER
     }
 
-    /// Returns all users of this machine.
+    /// Returns a list that allows every user of this machine.
     #[must_use]
     pub fn all() -> Self {
         Self { is_everybody: true, ..Self::default() }
     }
 
-    /// Returns `true` if the list names users or groups, and not all.
+    /// Returns `true` if the list names specific users or groups, rather than allowing everybody.
     pub(crate) const fn has_names(&self) -> bool {
         !(self.is_everybody || self.users.is_empty() && self.groups.is_empty())
     }
@@ -105,25 +112,25 @@ impl LocalUsers {
         self.is_nobody
     }
 
-    /// Checks the user at the other end of a TCP connection within this machine. May wait for the user
-    /// database of the system.
+    /// Checks that the user at the remote end of a local TCP connection is allowed. `own` and
+    /// `peer` are the two socket addresses. May block on the system's user database.
     ///
     /// # Errors
-    /// The reason why the user is not allowed, as text for people.
+    /// Returns a human-readable reason if the user is not allowed.
     pub fn check(&self, own: SocketAddr, peer: SocketAddr) -> Result<(), String> {
         self.access(own, peer).into_result()
     }
 
-    /// Like [`Self::check`], for the user with this id, as a unix socket tells it.
+    /// Like [`Self::check`], but for a known user ID, such as one obtained from a Unix socket.
     ///
     /// # Errors
-    /// The reason why the user is not allowed, as text for people.
+    /// Returns a human-readable reason if the user is not allowed.
     pub fn check_user(&self, user: u32) -> Result<(), String> {
         self.access_of(Ok(Some(user))).into_result()
     }
 
-    /// Returns what the user at the other end of a connection within this machine may do. May wait for
-    /// the user database of the system.
+    /// Returns the rights of the user at the remote end of a local TCP connection. May block on the
+    /// system's user database.
     pub(crate) fn access(&self, own: SocketAddr, peer: SocketAddr) -> LocalAccess {
         self.access_of(owner_of_socket(peer, own))
     }
@@ -131,23 +138,25 @@ impl LocalUsers {
     fn access_of(&self, owner: io::Result<Option<u32>>) -> LocalAccess {
         if self.is_nobody {
             return LocalAccess::Denied(
-                "no user of this machine may use this server without a login".into(),
+                "this server requires credentials, even from local users".into(),
             );
         }
         let owner = match owner {
             Ok(Some(owner)) => Uid::from_raw(owner),
             _ if self.is_everybody => return LocalAccess::Allowed,
             _ if !Self::are_identified() => {
-                return LocalAccess::Denied("this system does not tell which user connects".into());
+                return LocalAccess::Denied(
+                    "this system cannot identify the connecting user".into(),
+                );
             }
             Ok(None) => {
                 return LocalAccess::Denied(
-                    "the connection ended before its user was known".into(),
+                    "the connection was closed before its user could be identified".into(),
                 );
             }
             Err(error) => {
                 return LocalAccess::Denied(format!(
-                    "cannot find out which user connects: {error}"
+                    "failed to identify the connecting user: {error}"
                 ));
             }
         };
@@ -158,25 +167,26 @@ impl LocalUsers {
         if self.is_everybody || self.users.contains(&owner) {
             return LocalAccess::Allowed;
         }
-        let name = User::from_uid(owner).ok().flatten();
-        if name.as_ref().is_some_and(|name| self.contains_group_of(name)) {
-            return LocalAccess::Allowed;
-        }
-        let name =
-            name.map_or_else(|| format!("user {owner}"), |name| format!("user {}", name.name));
+        let name = match User::from_uid(owner) {
+            Ok(Some(user)) if self.contains_group_of(&user) => return LocalAccess::Allowed,
+            Ok(Some(user)) => user.name,
+            Ok(None) | Err(_) => owner.to_string(),
+        };
         LocalAccess::Denied(format!(
-            "{name} may not use this server, which belongs to another user"
+            "user {name} may not use this server, which belongs to another user"
         ))
     }
 
-    /// Returns `true` if the user belongs to one of the groups.
+    /// Returns `true` if `user` belongs to one of the allowed groups.
     fn contains_group_of(&self, user: &User) -> bool {
         self.groups.iter().any(|group| is_in_group(user, *group))
     }
 }
 
-/// Returns `true` if both ends of a connection are on this machine. The network delivers no packet of
-/// another machine that has the receiver's own address as its sender.
+/// Returns `true` if both ends of a connection are on this machine.
+///
+/// Comparing the addresses is safe, because the network stack drops packets from other machines
+/// that use the receiver's own address as their source.
 pub(crate) fn is_local(own: SocketAddr, peer: SocketAddr) -> bool {
     let own = own.ip().to_canonical();
     let peer = peer.ip().to_canonical();
@@ -207,8 +217,8 @@ mod tests {
         }
     }
 
-    /// The system says that root owns the socket of a process that sent its request and closed the
-    /// connection.
+    /// If a process sends its request and closes the connection at once, the kernel reports root as
+    /// the socket's owner. The process must not get root's rights.
     #[test]
     fn a_socket_that_was_closed_at_once_has_no_owner() {
         let (mut dialler, accepted) = connect("127.0.0.1:0");

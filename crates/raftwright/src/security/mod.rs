@@ -1,6 +1,9 @@
-//! Encryption, and who may connect.
+//! Encryption, authentication and access control for new connections.
+//!
+//! Start with `policy`, which decides who may connect, and `handshake`, which authenticates both
+//! ends.
 
-// Without TLS, nothing uses a secret once it is read.
+// Without the `tls` feature, secrets can be read but are never used.
 #![cfg_attr(not(feature = "tls"), allow(dead_code))]
 
 pub(crate) mod join_tokens;

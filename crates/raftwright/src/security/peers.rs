@@ -1,7 +1,17 @@
-//! Ways in which members recognise each other without the secret, as those of etcd do.
+//! Mutual TLS between members, which replaces the cluster secret in the same way as etcd's peer
+//! certificates.
 //!
-//! They admit only the traffic between members: such a connection has the user [`UserId::PEER`]. Each member still
-//! proves the key of its data directory, so a certificate does not let a server take the place of another one.
+//! A peer certificate authorizes only traffic between members: the connection gets the user
+//! [`UserId::PEER`]. Each member must also prove that it holds the private key of its data
+//! directory, so a certificate alone does not let a server impersonate another member. The
+//! handshake is:
+//!
+//! 1. Both ends run TLS and verify each other's certificate.
+//! 2. The dialer sends its host name, the public key of its data directory, and a signature made
+//!    with that key. The signed value is exported from this TLS session, so it cannot be replayed.
+//! 3. The acceptor checks the names in the dialer's certificate, and compares them with the
+//!    connection's source address. It sends the reason for a rejection, or an empty string.
+//! 4. If the dialer is accepted, the acceptor proves its own key as in step 2.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,15 +32,16 @@ use crate::security::tls::{self, TlsKey};
 use crate::security::x509::fields::lacks_alternative_names;
 use crate::security::x509::names::{AllowedNames, is_valid_for};
 
-/// Name of the protocol inside TLS between members with certificates.
+/// The ALPN protocol name for members that authenticate with certificates.
 pub(crate) const PEER_PROTOCOL: &[u8] = b"raft-peer";
 
-/// Labels of the values that the two ends sign. They differ, so that neither can send back the other's signature.
+/// TLS exporter labels for the values that the two ends sign. The labels differ so that neither end
+/// can reflect the other's signature.
 const DIALLER: &[u8] = b"EXPERIMENTAL raft key of the dialler";
 const ACCEPTOR: &[u8] = b"EXPERIMENTAL raft key of the acceptor";
 
-/// Certificate of a server for the other members, and the issuers of theirs. A running node reads the files again
-/// when they change.
+/// The certificate that a server presents to other members, and the CAs that it trusts for their
+/// certificates. A running node reloads the files when they change.
 #[derive(Clone, Debug)]
 pub struct PeerCertificates {
     pub(crate) files: Arc<ServerCertificates>,
@@ -39,34 +50,41 @@ pub struct PeerCertificates {
     is_optional: bool,
 }
 
-/// What the certificate of each member must have besides a trusted issuer.
+/// Requirements on each member's certificate, in addition to a trusted issuer.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct AllowedPeers {
-    /// Names of which it must have one.
+    /// If not empty, the certificate must contain one of these names.
     pub names: AllowedNames,
-    /// A member may dial from an address that its certificate does not name, as behind NAT.
+    /// Allows a member to connect from an IP address that its certificate does not cover, for
+    /// example through NAT.
     pub from_any_address: bool,
 }
 
 impl PeerCertificates {
-    /// Reads the files for the server at `own`; `client_ca` has the issuers.
+    /// Loads the certificate files for the server with the address `own`. `files.client_ca` must be
+    /// set to the trusted CAs.
     ///
     /// # Errors
-    /// The reason why the certificates cannot be used, with the name of the file.
+    /// Returns a message that explains why the certificates are unusable, with the name of the
+    /// file.
     pub fn load(
         files: CertificateFiles,
         allowed: AllowedPeers,
         own: &Address,
     ) -> Result<Self, String> {
-        files.client_ca.as_ref().ok_or("the certificates of the issuers are missing")?;
+        if files.client_ca.is_none() {
+            return Err("peer certificates require a trusted CA file".into());
+        }
         let files = Arc::new(ServerCertificates::load(files)?);
         Ok(Self { files, allowed, own_host: host_of(own).into(), is_optional: false })
     }
 
-    /// Sets if servers without a certificate may act as members too, as with
-    /// [`PeerTrust::Everybody`](crate::PeerTrust::Everybody). This is insecure. It lets a running cluster move to
-    /// certificates: restart each member with optional ones, and then each with required ones.
+    /// Sets whether servers without a certificate may also act as members, as with
+    /// [`PeerTrust::Everybody`](crate::PeerTrust::Everybody). This is insecure.
+    ///
+    /// Use this to migrate a running cluster to certificates. First restart each member with
+    /// optional certificates, and then restart each member with required certificates.
     #[must_use]
     pub const fn optional(mut self, is_optional: bool) -> Self {
         self.is_optional = is_optional;
@@ -77,14 +95,16 @@ impl PeerCertificates {
         self.is_optional
     }
 
-    /// Does the handshake on a connection to `address`. The other end's certificate must be valid for that host.
+    /// Runs the dialer's side of the handshake. The remote certificate must be valid for the host
+    /// in `address`.
     pub(crate) async fn dial(
         &self,
         stream: TcpStream,
         address: &Address,
         key: &TlsKey,
     ) -> io::Result<NewConnection> {
-        let config = self.files.peer_config().ok_or_else(|| denied("no issuer is accepted"))?;
+        let config =
+            self.files.peer_config().ok_or_else(|| denied("no trusted CA is configured"))?;
         let tls = tls::connect(&stream, host_of(address), config).await?;
         if !tls.speaks(PEER_PROTOCOL) {
             return Err(tls::invalid_data_error(rustls::Error::NoApplicationProtocol));
@@ -98,14 +118,14 @@ impl PeerCertificates {
         let refusal = socket.receive_part().await?;
         if !refusal.is_empty() {
             let why = String::from_utf8_lossy(&refusal);
-            return Err(denied(&format!("it refuses this server: {}", why.escape_debug())));
+            return Err(denied(&format!("it rejected this server: {}", why.escape_debug())));
         }
         let credential = receive_key(&mut socket, ACCEPTOR).await?;
         let tls = socket.tls;
         new_connection(stream, Some(tls), credential)
     }
 
-    /// Does the rest of the handshake with a member that has dialled this one.
+    /// Runs the acceptor's side of the handshake, after the TLS `ClientHello` has been received.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -122,14 +142,18 @@ impl PeerCertificates {
         let checks_common_name = !self.allowed.names.common_names.is_empty();
         let checked = match self.check_allowed(certificate) {
             Ok(()) if self.allowed.from_any_address => Ok(()),
-            // Only an allowed common name tells such a certificate from that of a client of the same issuer.
+            // A certificate without subject alternative names has no address to check. Only its
+            // allowed common name distinguishes it from a client certificate of the same CA.
             Ok(()) if checks_common_name && lacks_alternative_names(certificate) => Ok(()),
             Ok(()) => check_origin(certificate, from.to_canonical(), &host).await,
             refused => refused,
         };
 
-        // The dialler learns the reason for a refusal. An empty text means that it is accepted.
-        let refusal = checked.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        // Tell the dialer why it is rejected. An empty string means that it is accepted.
+        let refusal = match &checked {
+            Ok(()) => String::new(),
+            Err(error) => error.to_string(),
+        };
         socket.send_parts(Vec::new(), &[refusal.as_bytes()]).await?;
         checked?;
         prove_key(&mut socket, key, ACCEPTOR).await?;
@@ -142,14 +166,17 @@ impl PeerCertificates {
     }
 }
 
-/// Returns the host as a certificate has it: without the zone of an IPv6 address, and without a final dot.
+/// Returns the host in the form that certificates use: without an IPv6 zone and without a trailing
+/// dot.
 pub(super) fn host_of(address: &Address) -> &str {
     let host = address.host().unwrap_or("localhost");
     host.split_once('%').map_or(host, |(ip, _)| ip).trim_end_matches('.')
 }
 
-/// Checks that a certificate has the IP address from which it is shown, or a name that resolves to it. A wildcard
-/// cannot be resolved, so the dialler says which `host` it is.
+/// Checks that a certificate covers the connection's source address `from`, either directly or
+/// through a DNS name that resolves to it.
+///
+/// A wildcard name cannot be resolved, so the dialer also supplies its own host name as `host`.
 async fn check_origin(
     certificate: &CertificateDer<'_>,
     from: IpAddr,
@@ -165,27 +192,27 @@ async fn check_origin(
     let names = [host].into_iter().chain(parsed.valid_dns_names());
     let names: Vec<&str> = names.filter(|name| is_valid_for(certificate, name)).collect();
     for name in names {
-        let found = lookup_host((name, 0)).await;
-        if found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == from)) {
+        let Ok(mut addresses) = lookup_host((name, 0)).await else { continue };
+        if addresses.any(|address| address.ip().to_canonical() == from) {
             return Ok(());
         }
     }
     Err(denied(&format!(
-        "its certificate has neither the address {from} nor a name that leads there"
+        "its certificate contains neither the address {from} nor a name that resolves to it"
     )))
 }
 
-/// Sends the public key of the data directory, with a signature that is valid only on this connection.
+/// Sends the data directory's public key, with a signature that is valid only on this connection.
 async fn prove_key(socket: &mut SecuredSocket<'_>, key: &TlsKey, label: &[u8]) -> io::Result<()> {
     let (public_key, signature) = key.sign(&socket.tls.unique_value(label)?)?;
     socket.send_parts(Vec::new(), &[public_key, &signature]).await
 }
 
-/// Checks what [`prove_key`] sent.
+/// Receives and verifies the message from the remote end's [`prove_key`].
 async fn receive_key(socket: &mut SecuredSocket<'_>, label: &[u8]) -> io::Result<Credential> {
     let public_key = socket.receive_part().await?;
     let signature = socket.receive_part().await?;
     let hash = tls::verify(&public_key, &socket.tls.unique_value(label)?, &signature);
-    let hash = hash.ok_or_else(|| denied("it did not prove that it has the key that it shows"))?;
+    let hash = hash.ok_or_else(|| denied("its signature does not match its public key"))?;
     Ok(Credential { key: Some(incarnation_of_key(&hash)), user: UserId::PEER })
 }

@@ -1,9 +1,16 @@
-//! Rules for new connections: which of them are encrypted, and who may connect.
+//! The rules for new connections: who may connect, and which connections are encrypted.
 //!
-//! Servers prove their keys to each other on every connection. Within a machine the connection goes
-//! on without encryption afterwards, and clients need no key, because the system tells which user
-//! connects; where it does not, they prove the [local secret](super::local_secret). From and to other machines everything is encrypted, and both ends prove that they know
-//! the secret of the cluster. [Other rules](PeerTrust) apply if members recognise each other without it.
+//! The default rules depend on where the two ends are:
+//!
+//! - Between machines, everything is encrypted, and both ends prove that they know the cluster
+//!   secret.
+//! - On the same machine, traffic is not encrypted. Clients need no credentials, because the OS
+//!   identifies the connecting user. If the OS cannot do that, clients authenticate with the [local
+//!   secret](super::local_secret).
+//!
+//! In both cases, two servers first prove to each other that they hold the keys of their data
+//! directories. Different rules apply if members do not use the cluster secret to authenticate each
+//! other. See [`PeerTrust`].
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -30,40 +37,43 @@ use crate::security::peers::PeerCertificates;
 use crate::security::secret::Secret;
 use crate::security::tls::{TlsKey, TlsStream};
 
-/// First bytes of a TLS connection. As the length of a frame they would be more than the first frame
-/// of a connection may have.
+/// The first bytes of a TLS connection. They cannot be confused with a frame, because as a frame
+/// length they would exceed the limit for a connection's first frame.
 const TLS_START: [u8; 3] = [0x16, 0x03, 0x01];
 
-/// First bytes of HTTP/2 and of the usual requests of HTTP/1.1. They are too large for that length, too.
+/// The first bytes of an HTTP/2 connection and of common HTTP/1.1 requests. Like [`TLS_START`],
+/// they are not a valid frame length.
 const HTTP_STARTS: [&[u8; 3]; 3] = [b"PRI", b"GET", b"POS"];
 
-/// Reason to refuse a client of a front end, or a browser.
+/// The reason for rejecting a browser or another HTTP client on the peer port.
 pub(crate) const WRONG_PORT: &str =
-    "it speaks HTTP at the port of the members; clients and browsers need a client URL";
+    "it sent HTTP to the peer port; clients and browsers need a client URL";
 
-/// Reason to refuse a server or a client where members have certificates.
+/// The reason for rejecting a connection without credentials when members use peer certificates.
 const NO_CERTIFICATE: &str =
-    "members need a peer certificate here, and clients a client URL or the secret";
+    "members need a peer certificate on this port; clients must use a client URL or the secret";
 
-/// Pause before the first bytes are looked at again, if fewer than three have arrived.
+/// Delay before peeking at a new connection again if fewer than three bytes have arrived.
 const FIRST_BYTES_RETRY: Duration = Duration::from_millis(500);
 
-/// How a server recognises the other members. Except with [`Self::Secret`], its port serves only those clients
-/// that have the secret, also on its own machine.
+/// How a server authenticates the other members.
+///
+/// With any variant other than [`Self::Secret`], the peer port serves clients only if they have the
+/// cluster secret, even if they are on the same machine.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum PeerTrust {
-    /// They know the secret, or run on the same machine.
+    /// Members know the cluster secret, or run on the same machine.
     #[default]
     Secret,
-    /// They have certificates of the same issuers.
+    /// Members present certificates from a trusted CA.
     Certificates(PeerCertificates),
-    /// Everybody who reaches the server may act as a member. This is insecure.
+    /// Anyone who can reach the server may act as a member. This is insecure.
     Everybody,
 }
 
 impl PeerTrust {
-    /// Returns `true` if everybody who reaches the server may act as a member.
+    /// Returns `true` if anyone who can reach the server may act as a member.
     #[must_use]
     pub const fn admits_everybody(&self) -> bool {
         match self {
@@ -74,31 +84,32 @@ impl PeerTrust {
     }
 }
 
-/// Settings that decide about new connections.
+/// The credentials and access rules that a server or client applies to new connections.
 #[derive(Debug, Default)]
 pub(crate) struct Security {
-    /// Key of this process; without one, each connection gets a new key.
+    /// The TLS key of this process. If it is `None`, a new key is generated for each connection.
     pub(crate) key: Option<TlsKey>,
     pub(crate) secret: Secret,
-    /// File whose changes the secret follows.
+    /// The file from which `secret` is reloaded when it changes.
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) local_users: LocalUsers,
-    /// Other machines may connect without encryption and without the secret.
+    /// Allows other machines to connect without encryption and without the secret.
     pub(crate) insecure: bool,
     pub(crate) peers: PeerTrust,
     pub(crate) foreign_peers: Option<&'static ForeignPeers>,
     pub(crate) join_tokens: JoinTokens,
-    /// Certificates with which clients can log in to this server.
+    /// The certificates that let clients authenticate to this server with mutual TLS.
     pub(crate) certificates: Option<Arc<ServerCertificates>>,
-    /// Certificate with which this client logs in.
+    /// The certificate that this process authenticates with as a client.
     pub(crate) login: Option<ClientCertificate>,
-    /// Cluster of which this server is a member. It is told even to servers with another secret, so
-    /// that a server which has lost both its data and its secret notices its old cluster.
+    /// The cluster that this server is a member of. The ID is revealed even to servers with a
+    /// different secret, so that a server that has lost both its data and its secret still
+    /// discovers its old cluster.
     pub(crate) cluster: Mutex<Option<u128>>,
 }
 
-/// Cause of a denied connection: the other end has another secret or is of another system, and says that it is a
-/// member of this cluster. Nothing proves that.
+/// The cause of a denied connection whose remote end claims to be a member of `cluster`, but has a
+/// different secret or belongs to another system such as etcd. The claim is not authenticated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeniedMember {
     pub(crate) cluster: u128,
@@ -106,7 +117,7 @@ pub(crate) struct DeniedMember {
 }
 
 impl DeniedMember {
-    /// Returns the cause of an error, if it is this one.
+    /// Extracts a `DeniedMember` from an I/O error, if that is its cause.
     pub(crate) fn in_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
@@ -119,7 +130,7 @@ impl fmt::Display for DeniedMember {
             Some(ForeignPeers { name, advice, .. }) => {
                 write!(f, "it is a member of the {name} cluster {:x}; {advice}", id >> 64)
             }
-            None => write!(f, "it has another secret, and is a member of cluster {id:032x}"),
+            None => write!(f, "it has a different secret and is a member of cluster {id:032x}"),
         }
     }
 }
@@ -132,36 +143,38 @@ impl From<DeniedMember> for io::Error {
     }
 }
 
-/// Purpose of a connection, in the message that both ends send after the TLS handshake.
+/// What a connection will be used for. Both ends state this in the message that follows the TLS
+/// handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Frames follow. If `is_plain` is set by both ends, they are not encrypted.
+    /// The connection carries protocol frames. They are not encrypted if both ends set `is_plain`.
     Frames { is_plain: bool },
-    /// The acceptor answers with a new join token, for the user in the message.
+    /// The acceptor responds with a new join token for the user named in the message.
     CreateJoinToken { uses: u16, seconds: u32 },
-    /// The dialler has a join token, and the acceptor answers with the secret of the cluster.
+    /// The dialer presents a join token, and the acceptor responds with the secret that it grants.
     RedeemJoinToken,
 }
 
 impl Security {
-    /// Returns `true` if the servers that this process dials need not prove anything.
+    /// Returns `true` if this process connects to servers without authenticating them.
     pub(crate) const fn trusts_everybody(&self) -> bool {
         self.insecure || self.peers.admits_everybody()
     }
 
-    /// Returns the user of those who get in without the secret.
+    /// Returns the user that is assigned to connections that are allowed in without the secret.
     pub(super) const fn user_without_secret(&self) -> UserId {
         if matches!(self.peers, PeerTrust::Secret) { UserId::ROOT } else { UserId::PEER }
     }
 
-    /// Returns `true` if the user of this server gets in with the local secret, because nothing else identifies that user.
+    /// Returns `true` if this server accepts the local secret from processes of its own OS user. It
+    /// does so only if the OS cannot identify that user.
     pub(crate) fn accepts_local_secret(&self) -> bool {
         matches!(self.peers, PeerTrust::Secret)
             && !self.local_users.is_nobody()
             && !LocalUsers::are_identified()
     }
 
-    /// Returns what the other end of a connection may do if it does not prove that it knows the secret.
+    /// Returns the rights that the remote end has if it does not prove that it knows the secret.
     async fn access_without_secret(&self, stream: &TcpStream) -> io::Result<LocalAccess> {
         if self.peers.admits_everybody() {
             return Ok(LocalAccess::Allowed);
@@ -175,7 +188,7 @@ impl Security {
             let users = self.local_users.clone();
             spawn_blocking(move || users.access(own, peer)).await?
         } else {
-            let what = "other machines must encrypt their connections, and know the secret";
+            let what = "other machines must encrypt their connections and know the secret";
             LocalAccess::Denied(what.into())
         };
         Ok(match access {
@@ -187,24 +200,25 @@ impl Security {
         })
     }
 
-    /// Does the handshake on a connection that another process opened. `address` is that of this
-    /// server. Returns `None` if the exchange is complete. An error of the kind `PermissionDenied`
-    /// contains the reason for a refusal.
+    /// Runs the handshake on an inbound connection. `address` is this server's own address.
+    ///
+    /// Returns `None` if the connection was only used to create or redeem a join token. If the
+    /// connection is rejected, the error has the kind `PermissionDenied` and contains the reason.
     pub(crate) async fn secure_accepted(
         &self,
         stream: TcpStream,
         address: &str,
     ) -> io::Result<Option<NewConnection>> {
         let access = self.access_without_secret(&stream).await?;
-        match (first_bytes(&stream).await?, &access) {
-            (Beginning::Tls, _) => self.accept_tls(stream, &access, address).await,
-            (Beginning::Http, _) => {
+        match (detect_protocol(&stream).await?, &access) {
+            (InitialProtocol::Tls, _) => self.accept_tls(stream, &access, address).await,
+            (InitialProtocol::Http, _) => {
                 Err(refuse_http(Transport::plain(stream), self.foreign_peers).await?)
             }
-            (Beginning::Frame, LocalAccess::Denied(why)) => {
+            (InitialProtocol::Frame, LocalAccess::Denied(why)) => {
                 Err(refuse(Transport::plain(stream), address, why.clone()).await?)
             }
-            (Beginning::Frame, _) => {
+            (InitialProtocol::Frame, _) => {
                 let credential = Credential { key: None, user: self.user_without_secret() };
                 new_connection(stream, None, credential).map(Some)
             }
@@ -212,16 +226,17 @@ impl Security {
     }
 }
 
-/// Returns the reason to refuse a process on this machine that has not proved the local secret.
+/// Returns the reason for rejecting a local process that did not prove that it knows the local
+/// secret.
 pub(super) fn needs_local_secret() -> String {
     format!(
-        "this system does not tell which user connects, so the server admits only those who have its secret, or the file \
-         {} of its own user",
+        "this system cannot identify the connecting user, so the server accepts only clients that \
+         have its secret or can read its user's {} file",
         local_secret::NAME
     )
 }
 
-/// Returns the error for a connection that is not allowed.
+/// Returns a `PermissionDenied` error with the given reason.
 pub(crate) fn denied(what: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, what)
 }
@@ -234,28 +249,31 @@ pub(crate) fn new_connection(
     Ok(NewConnection { stream: stream.into_std()?, tls: tls.map(Box::new), credential })
 }
 
-/// What the other end of a connection sends first.
-enum Beginning {
+/// The protocol that an inbound connection starts with.
+enum InitialProtocol {
     Tls,
     Http,
     Frame,
 }
 
-async fn first_bytes(stream: &TcpStream) -> io::Result<Beginning> {
+/// Detects the protocol of an inbound connection by peeking at its first three bytes.
+async fn detect_protocol(stream: &TcpStream) -> io::Result<InitialProtocol> {
     let mut first = [0; TLS_START.len()];
     loop {
         match stream.peek(&mut first).await? {
             0 => return Err(ErrorKind::UnexpectedEof.into()),
-            _ if HTTP_STARTS.contains(&&first) => return Ok(Beginning::Http),
-            count if first[..count] != TLS_START[..count] => return Ok(Beginning::Frame),
-            count if count == first.len() => return Ok(Beginning::Tls),
+            _ if HTTP_STARTS.contains(&&first) => return Ok(InitialProtocol::Http),
+            count if first[..count] != TLS_START[..count] => return Ok(InitialProtocol::Frame),
+            count if count == first.len() => return Ok(InitialProtocol::Tls),
             _ => sleep(FIRST_BYTES_RETRY).await,
         }
     }
 }
 
-/// Tells the other end why it is refused, without any information about the cluster. Returns the
-/// reason as an error.
+/// Tells the remote end why it is rejected, without revealing anything about the cluster.
+///
+/// The `Ok` value is the rejection as an error, for logging. `Err` means that the exchange itself
+/// failed.
 pub(super) async fn refuse(
     transport: Transport,
     address: &str,
@@ -265,7 +283,8 @@ pub(super) async fn refuse(
     let reason = HelloReason::Denied(why.clone());
     let refused = HelloRefused { reason, refuser, refused: PeerIdentity::default() };
     let mut socket = HandshakeSocket::new(transport)?;
-    // The hello is read first: closing a socket with unread bytes would discard the answer.
+    // Read the hello first. Closing a socket with unread data resets the connection, which could
+    // discard the response.
     let _hello = socket.receive_frame().await?;
     socket.send_frame(&Frame::Refused(Box::new(refused))).await?;
     Ok(io::Error::new(ErrorKind::PermissionDenied, why))

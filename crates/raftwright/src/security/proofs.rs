@@ -1,18 +1,19 @@
-//! What is derived from a secret: the proof that a process knows it, and the secrets of users.
+//! Values that are derived from a secret with HMAC-SHA256: the proof that a process knows the
+//! secret, and the per-user secrets.
 
 use aws_lc_rs::hmac;
 use raftwright_protocol::UserId;
 
 use crate::security::secret::{KeyHash, Proof, Secret, USER_PREFIX};
 
-/// Text before the hash of the key: separates this use of the secret from others.
+/// Domain separator for proofs. It precedes the key hash in the HMAC input.
 const DOMAIN: &[u8] = b"raft shared secret, version 1\0";
 
-/// Text before the number of a user: separates this use of the secret from others.
+/// Domain separator for per-user secrets. It precedes the user ID in the HMAC input.
 const USER_DOMAIN: &[u8] = b"raft secret of a user, version 1\0";
 
 impl Secret {
-    /// Derives the secret of a user from that of the cluster.
+    /// Derives a user's secret from the cluster secret. Root's secret is the cluster secret itself.
     pub(crate) fn of_user(&self, user: UserId) -> Self {
         if user.is_root() {
             return self.clone();
@@ -25,7 +26,8 @@ impl Secret {
         Self::new(self.texts().iter().map(derive).collect(), user)
     }
 
-    /// Returns the proof that the owner of a key sends. Without a secret it contains only zeros.
+    /// Returns the proof that the owner of `key` sends to show that it knows this secret. If the
+    /// secret is empty, the proof is all zeros.
     pub(crate) fn proof(&self, key: &KeyHash) -> Proof {
         let mut proof = Proof::default();
         if let Some(secret) = self.texts().first() {
@@ -34,8 +36,8 @@ impl Secret {
         proof
     }
 
-    /// Returns the secret that the owner of this key proved to know with this proof, if it is one of
-    /// these.
+    /// Verifies a proof from the owner of `key` against each accepted secret, and returns the
+    /// secret that matches.
     pub(crate) fn proven_by(&self, proof: &Proof, key: &KeyHash) -> Option<Self> {
         let is_proven =
             |secret: &&String| hmac::verify(&hmac_key(secret), &message(key), proof).is_ok();

@@ -1,4 +1,16 @@
-//! The secret that all servers and clients of a cluster share, and the secrets of its users.
+//! The cluster secret, which all servers and clients of a cluster share, and the per-user secrets
+//! that are derived from it.
+//!
+//! A secret file holds one secret per line. The first line is used to authenticate, and every line
+//! is accepted from others. This allows a secret to be rotated without downtime, by applying each
+//! step on all machines before starting the next:
+//!
+//! ```text
+//! step  lines in the file  effect
+//! 1     OLD, NEW           everyone accepts NEW
+//! 2     NEW, OLD           everyone uses NEW
+//! 3     NEW                OLD is rejected, and client connections are closed
+//! ```
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -17,29 +29,30 @@ use tokio::time::sleep;
 use crate::notice;
 use crate::threads::lock;
 
-/// Interval at which the file of the secret is checked for changes.
+/// How often the secret file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shortest secret, in bytes. An attacker could find out a shorter one by trying.
+/// Minimum length of a secret in bytes. A shorter secret could be found by brute force.
 const SECRET_BYTES_MIN: usize = 16;
 
-/// First part of the text of a user's secret. Its number and 64 digits follow, with `-` between them.
+/// Prefix of a per-user secret, which has the form `user-<ID>-<64 hex digits>`.
 pub(super) const USER_PREFIX: &str = "user-";
 
-/// Text in every file with certificates.
+/// A marker that appears in every PEM file.
 pub(super) const PEM_BEGIN: &str = "-----BEGIN ";
 
-/// Secret that proves to the servers of a cluster, and to its clients, that a process on another
-/// machine belongs to them. Only a join token sends it to another machine.
+/// A shared secret with which servers and clients on different machines authenticate each other.
+/// The secret is never sent over the network, except in exchange for a join token.
 ///
-/// Clones share their contents, so all of them follow the file of [`Builder::secret_file`](crate::Builder::secret_file).
+/// Clones share their contents, so they all see changes to the file given to
+/// [`Builder::secret_file`](crate::Builder::secret_file).
 ///
-/// A user with fewer rights has a secret that is derived from it. Servers can check it without a list of
-/// secrets, and nobody can find out the other one.
+/// A user with restricted rights has a secret that is derived from the cluster secret. Servers can
+/// verify it without storing a list of secrets, and the cluster secret cannot be recovered from it.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Secret(…)")]
 pub struct Secret {
-    /// The first is used, and the others are accepted too.
+    /// The first secret is used to authenticate. All of them are accepted from others.
     texts: Arc<Mutex<Vec<String>>>,
     user: UserId,
 }
@@ -47,15 +60,16 @@ pub struct Secret {
 /// SHA-256 hash of a public key.
 pub(crate) type KeyHash = [u8; 32];
 
-/// Proof that the owner of a key knows the secret.
+/// An HMAC that proves that the owner of a particular key knows the secret.
 pub(crate) type Proof = [u8; 32];
 
 impl Secret {
-    /// Reads a secret from the contents of a file. Each line is one: the first is used, and the
-    /// others are accepted too.
+    /// Parses the contents of a secret file, which holds one secret per line. The first secret is
+    /// used to authenticate, and all of them are accepted from others.
     ///
     /// # Errors
-    /// There is no secret in it, or one is shorter than 16 bytes.
+    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if the secrets belong
+    /// to different users.
     pub fn parse(text: &str) -> Result<Self, String> {
         let lines: Vec<&str> = text
             .trim_start_matches('\u{feff}')
@@ -64,22 +78,23 @@ impl Secret {
             .filter(|line| !line.is_empty())
             .collect();
         if lines.is_empty() {
-            return Err("it is empty".into());
+            return Err("the secret is empty".into());
         }
         if lines.iter().any(|line| line.len() < SECRET_BYTES_MIN) {
-            return Err(format!("a secret needs at least {SECRET_BYTES_MIN} characters"));
+            return Err(format!("a secret must have at least {SECRET_BYTES_MIN} characters"));
         }
         let user = user_of(lines[0]);
         if lines.iter().any(|line| user_of(line) != user) {
-            return Err("it has the secrets of several users".into());
+            return Err("the file contains the secrets of several users".into());
         }
         Ok(Self::new(lines.into_iter().map(str::to_owned).collect(), user))
     }
 
-    /// Reads the secret in a file.
+    /// Reads a secret from a file.
     ///
     /// # Errors
-    /// The file cannot be read, or [has no secret](Self::parse) (`InvalidData`).
+    /// Fails if the file cannot be read, or with `InvalidData` if it [cannot be
+    /// parsed](Self::parse).
     pub fn read(file: impl AsRef<Path>) -> io::Result<Self> {
         Self::parse(&fs::read_to_string(file)?)
             .map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
@@ -93,22 +108,24 @@ impl Secret {
         Self::single(&Self::create()).save(file)
     }
 
-    /// Creates a file with this secret that only this user can read, and the directories above it.
+    /// Writes this secret to a new file that only the current user can read. Missing parent
+    /// directories are created.
     ///
     /// # Errors
-    /// The file cannot be written, or exists (`AlreadyExists`): a cluster may use the secret in it.
+    /// Fails if the file cannot be written. Fails with `AlreadyExists` if the file exists, because
+    /// a cluster may depend on the secret in it.
     pub fn save(&self, file: impl AsRef<Path>) -> io::Result<()> {
         let file = file.as_ref();
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
         DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
 
-        // It gets its name when it is complete.
+        // Write to a temporary file first, so that a partial secret is never visible.
         let next = file.with_extension(format!("new-{:x}", rand::random::<u64>()));
         let mut created =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
         let written = writeln!(created, "{}", self.text()).and_then(|()| created.sync_all());
-        // Unlike a rename, a link never replaces an existing secret.
+        // Unlike a rename, a hard link never replaces an existing secret.
         let linked = written.and_then(|()| fs::hard_link(&next, file));
         fs::remove_file(&next)?;
         linked?;
@@ -123,8 +140,9 @@ impl Secret {
         lock(&self.texts)
     }
 
-    /// Reads the cluster's secret again whenever its file changes. Calls `on_withdrawal` if a secret is no longer
-    /// accepted. If the file cannot be used, the old secret stays.
+    /// Reloads the cluster secret whenever its file changes, and calls `on_withdrawal` if a
+    /// previously accepted secret was removed. If the new file is unusable, the old secret remains
+    /// in use.
     pub(crate) async fn reload_on_change(self, file: PathBuf, on_withdrawal: impl Fn()) {
         let mut last = Ok(self.clone());
         loop {
@@ -140,7 +158,7 @@ impl Secret {
                     if self.replace_texts(newer) {
                         on_withdrawal();
                     }
-                    Notice::Fact(format!("the secret in {file} was read again"))
+                    Notice::Fact(format!("reloaded the secret from {file}"))
                 }
                 Err(why) => Notice::Warning(format!(
                     "cannot use {file}: {why}; the old secret stays in use"
@@ -151,52 +169,54 @@ impl Secret {
         }
     }
 
-    /// Reads the secret of a cluster.
+    /// Reads a cluster secret from a file. Rejects per-user secrets and certificates.
     pub(crate) fn read_root(file: &Path) -> Result<Self, String> {
         let text = &fs::read_to_string(file).map_err(|error| error.to_string())?;
         let secret = Self::parse(text)?;
         if !secret.user.is_root() || text.contains(PEM_BEGIN) {
-            return Err("it is the login of a user".into());
+            return Err("it contains a user's credentials, not the cluster secret".into());
         }
         Ok(secret)
     }
 
-    /// Takes over the secrets of another one. Returns `true` if one of the present ones is not among them.
+    /// Replaces the secrets with those of `newer`. Returns `true` if this withdraws a secret that
+    /// was accepted before.
     pub(crate) fn replace_texts(&self, newer: &Self) -> bool {
         let newer = newer.texts().clone();
         let older = mem::replace(&mut *self.texts(), newer.clone());
         older.iter().any(|text| !newer.contains(text))
     }
 
-    /// Returns `true` if the secret that `other` uses is one of these.
+    /// Returns `true` if the secret that `other` authenticates with is one of the accepted secrets.
     pub(crate) fn accepts(&self, other: &Self) -> bool {
         let used = other.texts().first().cloned();
         used.is_some_and(|used| self.texts().contains(&used))
     }
 
-    /// Creates a new random secret, as text for [`Self::parse`].
+    /// Generates a random 128-bit secret and returns it as text for [`Self::parse`].
     #[must_use]
     pub fn create() -> String {
         format!("{:032x}", rand::rng().random::<u128>())
     }
 
-    /// Returns a secret that [`Self::create`] created.
+    /// Wraps one secret, such as the output of [`Self::create`], without validating it.
     pub(crate) fn single(text: &str) -> Self {
         Self::new(vec![text.to_owned()], UserId::ROOT)
     }
 
-    /// Returns the user whose secret this is. [`UserId::ROOT`] stands for the secret of the cluster.
+    /// Returns the user that this secret belongs to. The cluster secret belongs to
+    /// [`UserId::ROOT`].
     #[must_use]
     pub const fn user(&self) -> UserId {
         self.user
     }
 
-    /// Returns the secret in use, if there is one.
+    /// Returns only the secret that is used to authenticate, or `None` if there is no secret.
     pub(crate) fn first(&self) -> Option<Self> {
         self.texts().first().map(|secret| Self::single(secret))
     }
 
-    /// Returns the text of all secrets, for [`Self::parse`].
+    /// Returns all accepted secrets in the format that [`Self::parse`] reads.
     pub(crate) fn text(&self) -> String {
         self.texts().join("\n")
     }
@@ -208,12 +228,14 @@ impl Secret {
     }
 }
 
-/// Returns the advice for an operator who has removed or replaced the member at this address.
+/// Returns advice about rotating the secret, for an operator who has removed or replaced the member
+/// at `address`.
 #[must_use]
 pub fn new_secret_advice(address: &str) -> String {
     format!(
-        "whoever has the secret from the machine of {address} can still use the cluster; unless you trust it, \
-         put a new secret into the file of each server and client (no restart is needed)"
+        "anyone who has the secret from the machine of {address} can still access the cluster; \
+         unless you trust that machine, put a new secret into the file on every server and client \
+         (no restart is needed)"
     )
 }
 
@@ -225,14 +247,18 @@ impl PartialEq for Secret {
 
 impl Eq for Secret {}
 
-/// Returns the user of a line with a secret.
+/// Returns the user that a line of a secret file belongs to. Any line that is not a well-formed
+/// per-user secret belongs to root.
 fn user_of(line: &str) -> UserId {
-    let parts = line.strip_prefix(USER_PREFIX).and_then(|rest| rest.split_once('-'));
-    let is_digits =
-        |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let number =
-        parts.filter(|(_, digits)| is_digits(digits)).and_then(|(user, _)| user.parse().ok());
-    number.map_or(UserId::ROOT, UserId)
+    if let Some(rest) = line.strip_prefix(USER_PREFIX)
+        && let Some((user, digits)) = rest.split_once('-')
+        && digits.len() == 64
+        && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+        && let Ok(number) = user.parse()
+    {
+        return UserId(number);
+    }
+    UserId::ROOT
 }
 
 #[cfg(test)]
@@ -257,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_knows_only_the_own_secret() {
+    fn a_user_secret_authenticates_only_that_user() {
         let [old, new] = [(); 2].map(|()| Secret::create());
         let cluster = Secret::parse(&format!("{new}\n{old}")).unwrap();
         let alice = UserId::of_number(17);
@@ -273,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_proves_an_absent_secret() {
+    fn an_empty_secret_accepts_no_proof() {
         let none = Secret::default();
         assert!(none.proven_by(&none.proof(&[1; 32]), &[1; 32]).is_none());
         assert!(Secret::parse(" \n").is_err() && Secret::parse("too short").is_err());

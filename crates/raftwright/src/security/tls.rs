@@ -1,6 +1,8 @@
-//! TLS 1.3 with bare public keys (RFC 7250). Both ends prove that they have the private key of the
-//! public key that they show. There are no certificates, so nothing expires, and neither clocks nor
-//! host names matter.
+//! TLS 1.3 with raw public keys (RFC 7250), and non-blocking TLS I/O on a tokio socket.
+//!
+//! With raw public keys, each end proves that it holds the private key for the public key that it
+//! presents. There are no certificates, so nothing expires, and neither clocks nor host names
+//! matter.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, IoSlice, Read, Write};
@@ -35,16 +37,17 @@ use crate::net::handshake_socket::http_address_error;
 use crate::net::transport::advance;
 use crate::security::secret::KeyHash;
 
-/// Name of the protocol inside TLS.
+/// The ALPN protocol name for connections with raw public keys.
 pub(crate) const KEY_PROTOCOL: &[u8] = b"raft";
 
-/// Plain bytes that are encrypted at once, at most. The socket takes all of them before the next.
+/// Maximum bytes of plaintext that are encrypted in one batch. A batch is written to the socket
+/// completely before the next one is encrypted.
 const ENCRYPTED_BYTES_MAX: usize = 64 * 1024;
 
-/// Slices that are encrypted at once, at most.
+/// Maximum number of slices that are encrypted in one batch.
 const SLICES_MAX: usize = 64;
 
-/// A private key, with the TLS settings that use it.
+/// A key pair, with the client and server TLS configurations that use it.
 #[derive(Clone, derive_more::Debug)]
 #[debug("TlsKey {{ .. }}")]
 pub(crate) struct TlsKey {
@@ -55,49 +58,52 @@ pub(crate) struct TlsKey {
     pub(crate) server: Arc<ServerConfig>,
 }
 
-/// The TLS part of a connection.
+/// The TLS state of a connection. The socket is passed to each call.
 #[derive(derive_more::Debug)]
 pub(crate) struct TlsStream {
     #[debug(skip)]
     connection: Connection,
-    /// Plain bytes that are encrypted already, and that the socket has not taken completely.
+    /// Bytes of plaintext in the batch that has been encrypted but not completely written to the
+    /// socket.
     unsent: usize,
-    /// Encrypted bytes from the socket.
+    /// A reusable buffer for ciphertext that is read from the socket.
     #[debug(skip)]
     received: BytesMut,
 }
 
-/// A socket that does not block.
+/// Adapts a tokio socket to the `Read` and `Write` traits that rustls needs. Calls fail with
+/// `WouldBlock` instead of blocking.
 struct Socket<'a>(&'a TcpStream);
 
-/// Accepts every key, and checks that the other end has the private part. The hash of the key
-/// decides later what the other end may do.
+/// A verifier that accepts any public key, as long as the remote end holds the matching private
+/// key. The caller decides later what the owner of that key may do.
 #[derive(Debug)]
 struct AnyKey(WebPkiSupportedAlgorithms);
 
-/// Creates a private key in the format PKCS#8.
+/// Generates an ECDSA P-256 private key in PKCS#8 format.
 fn create_private_key() -> io::Result<Vec<u8>> {
     let generated_key =
         EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
     let key =
-        generated_key.map_err(|_| io::Error::other("the system provides no random numbers"))?;
+        generated_key.map_err(|_| io::Error::other("the OS random number generator failed"))?;
     Ok(key.as_ref().to_vec())
 }
 
-/// Returns the cryptography that all connections use. Its defaults contain key exchanges that take
-/// many times as long.
+/// Returns the crypto provider for all connections. It restricts the key exchange groups, because
+/// some of the defaults are many times slower.
 pub(crate) fn provider() -> CryptoProvider {
     let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
     CryptoProvider { kx_groups, ..default_provider() }
 }
 
 impl TlsKey {
-    /// Creates a new key, which is not stored.
+    /// Generates a temporary key that is not stored anywhere.
     pub(crate) fn create() -> io::Result<Self> {
         Self::load(create_private_key()?).map_err(invalid_data_error)
     }
 
-    /// Creates the identity of a new data directory, and its key.
+    /// Generates the key and the identity for a new data directory. The directory's unique ID (its
+    /// incarnation) is derived from the hash of the public key.
     pub(crate) fn with_identity(state_machine: &'static str) -> io::Result<(Self, NewIdentity)> {
         let private_key = create_private_key()?;
         let key = Self::load(private_key.clone()).map_err(invalid_data_error)?;
@@ -106,28 +112,30 @@ impl TlsKey {
         Ok((key, NewIdentity { incarnation, private_key, state_machine: Some(state_machine) }))
     }
 
-    /// Reads the key of a data directory. Returns `None` if its incarnation has none.
+    /// Reads the key of a data directory. Returns `None` if the directory was created without a
+    /// key, for example by a restore.
     pub(crate) fn of_directory(dir: &DataDir) -> io::Result<Option<Self>> {
         let incarnation = dir.identity().incarnation();
         if !has_key(incarnation) {
             return Ok(None);
         }
-        let missing = || io::Error::other("missing, and the other members know this server by it");
+        let missing = || {
+            io::Error::other("the key is missing; other members need it to identify this server")
+        };
         let private_key = dir.private_key()?.ok_or_else(missing)?;
         match Self::load(private_key) {
             Ok(key) if incarnation_of_key(&key.hash) == incarnation => Ok(Some(key)),
-            _ => Err(io::Error::other("not the key of this data directory")),
+            _ => Err(io::Error::other("the key does not belong to this data directory")),
         }
     }
 
-    /// Uses a private key that [`create_private_key`] created.
+    /// Builds the TLS configurations for a private key from [`create_private_key`].
     fn load(private_key: Vec<u8>) -> Result<Self, rustls::Error> {
         let provider = Arc::new(provider());
         let private_key = PrivatePkcs8KeyDer::from(private_key).into();
         let key = provider.key_provider.load_private_key(private_key)?;
         let public_key = key.public_key().map(|key| key.as_ref().to_vec());
-        let public_key =
-            public_key.ok_or(rustls::Error::General("a key of another kind".into()))?;
+        let public_key = public_key.ok_or(rustls::Error::General("unsupported key type".into()))?;
         let hash = hash_of_key(&public_key);
         let key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key)], key));
 
@@ -144,7 +152,7 @@ impl TlsKey {
                 Arc::clone(&key),
             )));
 
-        // Each connection proves the keys anew.
+        // Disable session resumption, so that every connection proves both keys.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
@@ -153,7 +161,7 @@ impl TlsKey {
         Ok(Self { hash, pair: key, client: Arc::new(client), server: Arc::new(server) })
     }
 
-    /// Returns the public key, and the signature of a message.
+    /// Signs a message. Returns the public key and the signature.
     pub(crate) fn sign(&self, message: &[u8]) -> io::Result<(&[u8], Vec<u8>)> {
         let signer = self.pair.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
         let signature = signer.ok_or(io::ErrorKind::Unsupported)?.sign(message);
@@ -161,20 +169,21 @@ impl TlsKey {
         Ok((public_key.as_ref(), signature.map_err(invalid_data_error)?))
     }
 
-    /// Does the TLS handshake on a connection that this process opened.
+    /// Runs the TLS handshake on an outbound connection.
     pub(crate) async fn dial(&self, stream: &TcpStream) -> io::Result<TlsStream> {
         let tls = connect(stream, "raft", Arc::clone(&self.client)).await;
         tls.map_err(explain_http_answer)
     }
 }
 
-/// Returns the hash of a public key, if its owner has signed this message with [`TlsKey::sign`].
+/// Verifies a signature from [`TlsKey::sign`]. Returns the hash of the public key if the signature
+/// is valid.
 pub(crate) fn verify(public_key: &[u8], message: &[u8], signature: &[u8]) -> Option<KeyHash> {
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key).verify(message, signature).ok()?;
     Some(hash_of_key(public_key))
 }
 
-/// Replaces the errors of a handshake that an HTTP server causes, with a certificate or without one.
+/// Replaces the handshake errors that indicate an HTTP or HTTPS server with a clearer error.
 fn explain_http_answer(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(
@@ -185,7 +194,7 @@ fn explain_http_answer(error: io::Error) -> io::Error {
     }
 }
 
-/// Waits for the first message of a TLS handshake.
+/// Waits for the `ClientHello` on an inbound connection.
 pub(crate) async fn receive_hello(stream: &TcpStream) -> io::Result<Accepted> {
     let mut acceptor = Acceptor::default();
     loop {
@@ -201,7 +210,7 @@ pub(crate) async fn receive_hello(stream: &TcpStream) -> io::Result<Accepted> {
     }
 }
 
-/// Does the TLS handshake on a connection that this process opened to `host`.
+/// Runs the TLS handshake on an outbound connection to `host`.
 pub(crate) async fn connect(
     stream: &TcpStream,
     host: &str,
@@ -212,7 +221,7 @@ pub(crate) async fn connect(
     complete_handshake(connection.into(), stream).await
 }
 
-/// Does the rest of a TLS handshake, after its first message.
+/// Completes the TLS handshake on an inbound connection, after its `ClientHello` has been received.
 pub(crate) async fn answer_hello(
     stream: &TcpStream,
     hello: Accepted,
@@ -223,14 +232,15 @@ pub(crate) async fn answer_hello(
     complete_handshake(connection.into(), stream).await
 }
 
-/// Tells the other end why the handshake failed. Returns the reason.
+/// Sends a TLS alert that tells the remote end why the handshake failed, and returns `error` as an
+/// I/O error.
 fn send_alert(stream: &TcpStream, error: rustls::Error, mut alert: AcceptedAlert) -> io::Error {
-    // The other end may have gone.
+    // The remote end may have disconnected already.
     let _sent = alert.write(&mut Socket(stream));
     invalid_data_error(error)
 }
 
-/// Exchanges the messages of a TLS handshake until it is complete.
+/// Exchanges TLS messages until the handshake is complete.
 async fn complete_handshake(
     mut connection: Connection,
     stream: &TcpStream,
@@ -249,7 +259,7 @@ async fn complete_handshake(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if let Err(error) = connection.process_new_packets() {
-            // The alert tells the other end why.
+            // Try to send the alert that tells the remote end what went wrong.
             let _sent = connection.write_tls(&mut Socket(stream));
             return Err(invalid_data_error(error));
         }
@@ -257,29 +267,30 @@ async fn complete_handshake(
 }
 
 impl TlsStream {
-    /// Returns the certificate of the other end, or its bare public key.
+    /// Returns the remote end's certificate or raw public key.
     pub(crate) fn peer_certificate(&self) -> io::Result<&CertificateDer<'static>> {
-        let shown = self.connection.peer_certificates().and_then(<[_]>::first);
-        shown.ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let presented = self.connection.peer_certificates().and_then(<[_]>::first);
+        presented.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns the hash of the other end's bare public key.
+    /// Returns the hash of the remote end's raw public key.
     pub(crate) fn peer_key(&self) -> io::Result<KeyHash> {
         Ok(hash_of_key(self.peer_certificate()?))
     }
 
-    /// Returns `true` if both ends have agreed on this protocol.
+    /// Returns `true` if `protocol` was negotiated with ALPN.
     pub(crate) fn speaks(&self, protocol: &[u8]) -> bool {
         self.connection.alpn_protocol() == Some(protocol)
     }
 
-    /// Returns a value that only the two ends of this connection know (RFC 8446, 7.5).
+    /// Exports keying material that only the two ends of this connection know (RFC 8446, section
+    /// 7.5).
     pub(crate) fn unique_value(&self, label: &[u8]) -> io::Result<[u8; 32]> {
         self.connection.export_keying_material([0; 32], label, None).map_err(invalid_data_error)
     }
 
-    /// Reads once from the socket, at most about `room` bytes, and adds the decrypted bytes to
-    /// `buffer`. Returns their number; zero if no record is complete.
+    /// Reads up to about `room` bytes from the socket, and appends the plaintext to `buffer`.
+    /// Returns the number of bytes appended, which is zero if no TLS record is complete yet.
     pub(crate) fn read(
         &mut self,
         stream: &TcpStream,
@@ -307,12 +318,12 @@ impl TlsStream {
         Ok(buffer.len() - before)
     }
 
-    /// Adds the bytes that are decrypted already to `buffer`.
+    /// Appends any plaintext that has already been decrypted to `buffer`.
     pub(crate) fn take_decrypted(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         let mut reader = self.connection.reader();
         loop {
             match reader.fill_buf() {
-                // The other end said that it closes the connection.
+                // The remote end has closed the TLS session.
                 Ok([]) => return Err(io::ErrorKind::ConnectionAborted.into()),
                 Ok(chunk) => {
                     let taken = chunk.len();
@@ -325,9 +336,11 @@ impl TlsStream {
         }
     }
 
-    /// Encrypts some of the bytes in `slices`, and writes them to the socket. Returns their number
-    /// once the socket has taken all of them. An error of the kind `WouldBlock` means that the same
-    /// bytes need another call.
+    /// Removes a batch of bytes from `slices`, encrypts it, and writes it to the socket. Returns
+    /// the size of the batch in plaintext bytes once all of it has been written.
+    ///
+    /// `WouldBlock` means that the batch is still pending. Call this again when the socket is
+    /// writable.
     pub(crate) fn write(
         &mut self,
         stream: &TcpStream,
@@ -352,7 +365,7 @@ impl TlsStream {
     }
 }
 
-/// Converts the error of a socket that has or takes no bytes at present to `None`.
+/// Maps a `WouldBlock` error to `Ok(None)`.
 fn ignore_would_block(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -366,8 +379,8 @@ fn hash_of_key(public_key: &[u8]) -> KeyHash {
     hash
 }
 
-/// Converts an error of a connection. Its kind is `PermissionDenied` if one end does not accept the
-/// certificate of the other.
+/// Converts a TLS error to an I/O error. The kind is `PermissionDenied` if either end rejected the
+/// other's certificate or ALPN protocol, and `InvalidData` otherwise.
 pub(crate) fn invalid_data_error(error: rustls::Error) -> io::Error {
     use AlertDescription as Alert;
     let kind = match error {
@@ -408,7 +421,7 @@ impl Write for Socket<'_> {
     }
 }
 
-/// The error for a signature of an older TLS version, which is never negotiated.
+/// Returns the error for a TLS 1.2 signature. It cannot occur, because only TLS 1.3 is negotiated.
 fn old_version_error() -> rustls::Error {
     rustls::Error::General("only TLS 1.3 is supported".into())
 }

@@ -1,7 +1,8 @@
-//! Takes the place of the modules that need the feature `tls`, so that no other module has to know of it.
+//! Stubs that replace the TLS modules when the `tls` feature is disabled, so that the rest of the
+//! crate needs no feature checks.
 //!
-//! Certificates and encrypted streams are types without values here. Whatever else needs TLS is refused: it never goes
-//! on without encryption.
+//! Certificates and TLS streams are uninhabited types here. Any operation that requires TLS fails.
+//! It never falls back to an unencrypted connection.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,17 +22,17 @@ use crate::security::policy::{Purpose, Security, denied, new_connection};
 use crate::security::secret::{KeyHash, Proof, Secret};
 use crate::{Failure, FailureClass};
 
-/// Certificates of a server for its clients. Only the feature `tls` can load them.
+/// A server's certificates. They cannot be loaded without the `tls` feature.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ServerCertificates {}
 
-/// Certificate of a client. Only the feature `tls` can read one.
+/// A client's certificate. It cannot be loaded without the `tls` feature.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ClientCertificate {}
 
-/// Certificate of a server for the other members. Only the feature `tls` can load one.
+/// A server's peer certificates. They cannot be loaded without the `tls` feature.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum PeerCertificates {}
@@ -45,16 +46,17 @@ impl PeerCertificates {
 #[derive(Debug)]
 pub(crate) enum TlsStream {}
 
-/// The key that a data directory does not have.
+/// A placeholder, because data directories have no key without TLS.
 #[derive(Debug)]
 pub(crate) struct TlsKey;
 
 fn needs_tls(what: &str) -> String {
-    format!("{what} needs TLS, and this program was built without the feature `tls` of raftwright")
+    format!("{what} needs TLS, but raftwright was built without the feature `tls`")
 }
 
 impl Security {
-    /// Checks that a node that listens at this address, and perhaps `joins` with a token, needs no TLS.
+    /// Checks that a node's configuration works without TLS. `open` is its listen address, and
+    /// `joins` is set if it has a join token.
     pub(crate) fn check_without_tls(&self, open: &Address, joins: bool) -> Result<(), Failure> {
         if joins {
             return Err(Failure::new(FailureClass::Usage, needs_tls("a join token")));
@@ -63,7 +65,7 @@ impl Security {
             return Err(Failure::new(FailureClass::Usage, needs_tls("a secret")));
         }
         if !open.is_loopback() && !self.trusts_everybody() {
-            let what = needs_tls(&format!("{open} can be reached from other machines: that"));
+            let what = needs_tls(&format!("{open} can be reached from other machines, so it"));
             return Err(Failure::new(FailureClass::Exposed, what));
         }
         Ok(())
@@ -79,9 +81,10 @@ impl Security {
             return Err(denied(&needs_tls("a secret")));
         }
         if !self.trusts_everybody() && !is_local(stream.local_addr()?, stream.peer_addr()?) {
-            return Err(denied(&needs_tls("a server on another machine")));
+            return Err(denied(&needs_tls("connecting to another machine")));
         }
-        // No key is proved, so the server refuses each member that has one.
+        // This process cannot prove a key, so the server rejects any member whose data directory
+        // has one.
         new_connection(stream, None, Credential::default())
     }
 
@@ -91,7 +94,7 @@ impl Security {
         _access: &LocalAccess,
         _address: &str,
     ) -> io::Result<Option<NewConnection>> {
-        Err(denied(&needs_tls("it has a key or a secret: that")))
+        Err(denied(&needs_tls("accepting a connection that uses a key or a secret")))
     }
 
     pub(crate) async fn ask_for_text(
@@ -103,7 +106,7 @@ impl Security {
         Err(denied(&needs_tls("a join token")))
     }
 
-    /// A node has no secret, and so no join token.
+    /// Returns `None`, because without TLS a node has no secret that a join token could grant.
     pub(crate) fn create_join_token(
         &self,
         _address: &str,
@@ -147,7 +150,7 @@ impl TlsKey {
 
     pub(crate) fn of_directory(dir: &DataDir) -> io::Result<Option<Self>> {
         if has_key(dir.identity().incarnation()) {
-            let what = needs_tls("the other members know this server by this key: that");
+            let what = needs_tls("proving this key to the other members");
             return Err(io::Error::other(what));
         }
         Ok(None)
@@ -176,7 +179,7 @@ impl TlsStream {
     }
 }
 
-/// No dial fails in a TLS handshake.
+/// Returns the error unchanged, because there are no TLS handshake errors to explain.
 pub(crate) fn explain_answer(error: io::Error, _: Option<&ForeignPeers>) -> io::Error {
     error
 }

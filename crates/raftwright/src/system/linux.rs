@@ -1,4 +1,4 @@
-//! The calls that only Linux has.
+//! Linux implementations of the operating system specific functions.
 
 use std::ffi::CString;
 use std::io;
@@ -10,42 +10,50 @@ use nix::unistd::{Gid, User, getgrouplist};
 use rustix::event::PollFlags;
 use socket2::SockRef;
 
-/// The event of `poll` that says that the other end has closed a connection.
+/// The `poll` event that reports that the remote end has closed the connection.
 pub(crate) const CLOSED_BY_PEER: PollFlags = PollFlags::RDHUP;
 
-/// Highest limit on open files that a process may set, if its hard limit is infinite.
+/// The highest soft limit on open files that can be set when the hard limit is unlimited. No such
+/// value is defined for Linux.
 pub(crate) const OPEN_FILES_MAX: Option<u64> = None;
 
-/// Returns the memory of the machine in bytes.
+/// Returns the machine's total memory in bytes.
 pub(crate) fn machine_memory() -> u64 {
     let machine = rustix::system::sysinfo();
     machine.totalram.saturating_mul(u64::from(machine.mem_unit))
 }
 
-/// Lets this thread give way to others: it gets a quarter of the processor time that a busy one gets.
+/// Lowers the scheduling priority of the current thread. When it competes for a CPU, it gets about
+/// a quarter as much CPU time as a thread with normal priority.
 pub(crate) fn lower_thread_priority() {
     const NICE: i32 = 6;
-    // Where it is not allowed, the thread keeps its normal priority.
+    // If this is not permitted, the thread keeps its normal priority.
     let _lowered = rustix::process::setpriority_process(None, NICE);
 }
 
-/// Makes a connection fail if the other end takes none of the sent data for this long. By default the system
-/// retransmits at growing intervals, and after a minute's partition it would wait another minute.
+/// Sets the TCP user timeout: the connection fails if the remote end accepts no data for
+/// `time_limit`.
+///
+/// By default, TCP retransmits with exponential backoff. After a one-minute network partition, a
+/// connection could then stay stalled for another minute.
 ///
 /// # Errors
-/// The connection is broken already.
+/// Fails if the connection is already broken.
 pub fn set_user_timeout(socket: &impl AsFd, time_limit: Duration) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(time_limit))
 }
 
-/// Returns `true` if the user belongs to the group. May wait for the user database.
+/// Returns `true` if `user` belongs to `group`. May block on the system's user database.
 pub(crate) fn is_in_group(user: &User, group: Gid) -> bool {
     let name = CString::new(user.name.clone()).unwrap_or_default();
     getgrouplist(&name, user.gid).is_ok_and(|groups| groups.contains(&group))
 }
 
-/// Returns the user who owns the socket at `local` that is connected to `remote`. Returns `None` if
-/// that socket is not established any more: the system then names root as its owner, whoever it was.
+/// Returns the user ID that owns the TCP socket with these local and remote addresses, using the
+/// `sock_diag` netlink interface.
+///
+/// Returns `None` if the connection is no longer established. The kernel reports root as the owner
+/// of such a socket, regardless of who opened it.
 pub(crate) fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
     use rustix::net::{
@@ -55,36 +63,38 @@ pub(crate) fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Resu
     const ANSWER_BYTES: usize = HEADER_BYTES + 72;
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(SOCK_DIAG))?;
-    let question = socket_question(local, remote);
-    sendto(&socket, &question, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let request = diag_request(local, remote);
+    sendto(&socket, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
 
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
     let number = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[at + byte]));
     let kind = u16::from_ne_bytes([answer[4], answer[5]]);
     if kind != SOCK_DIAG_BY_FAMILY || length < ANSWER_BYTES {
+        // An error response holds a negated errno after the header.
         let code = 0_u32.wrapping_sub(number(HEADER_BYTES));
         let error = io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(0));
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
 
+    // These are the fields `idiag_state`, `idiag_uid` and `idiag_inode` of `struct inet_diag_msg`.
     let state = answer[HEADER_BYTES + 1];
     let user = number(HEADER_BYTES + 64);
     let inode = number(HEADER_BYTES + 68);
     Ok((state == ESTABLISHED && inode != 0).then_some(user))
 }
 
-/// Bytes of a netlink message before its contents.
+/// Size of a netlink message header (`struct nlmsghdr`) in bytes.
 const HEADER_BYTES: usize = 16;
 
-/// Kind of the question and of its answer.
+/// The netlink message type of the request and of its response.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
-/// State of a TCP socket whose connection neither end has closed.
+/// The TCP state of a connection that neither end has closed.
 const ESTABLISHED: u8 = 1;
 
-/// Returns the netlink message that asks for one TCP socket: `struct inet_diag_req_v2`.
-fn socket_question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+/// Builds the netlink request that looks up one TCP socket (`struct inet_diag_req_v2`).
+fn diag_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     const REQUEST: u16 = 1;
     const TCP: u8 = 6;
     let [local, remote] =
@@ -98,19 +108,24 @@ fn socket_question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
         }
         bytes
     };
-    let mut text = Vec::with_capacity(HEADER_BYTES + 56);
-    text.extend_from_slice(&(HEADER_BYTES as u32 + 56).to_ne_bytes());
-    text.extend_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    text.extend_from_slice(&REQUEST.to_ne_bytes());
-    text.extend_from_slice(&[0; 8]);
-    text.extend_from_slice(&[family, TCP, 0, 0]);
-    // Sockets in all states, on any interface, with any cookie.
-    text.extend_from_slice(&[0xff; 4]);
-    text.extend_from_slice(&local.port().to_be_bytes());
-    text.extend_from_slice(&remote.port().to_be_bytes());
-    text.extend_from_slice(&address(local));
-    text.extend_from_slice(&address(remote));
-    text.extend_from_slice(&[0; 4]);
-    text.extend_from_slice(&[0xff; 8]);
-    text
+
+    let mut message = Vec::with_capacity(HEADER_BYTES + 56);
+    // The netlink header: length, type, flags, sequence number and port ID.
+    message.extend_from_slice(&(HEADER_BYTES as u32 + 56).to_ne_bytes());
+    message.extend_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    message.extend_from_slice(&REQUEST.to_ne_bytes());
+    message.extend_from_slice(&[0; 8]);
+    // The request: address family, protocol, extensions and padding.
+    message.extend_from_slice(&[family, TCP, 0, 0]);
+    // Match sockets in any state.
+    message.extend_from_slice(&[0xff; 4]);
+    // The socket's ports and addresses.
+    message.extend_from_slice(&local.port().to_be_bytes());
+    message.extend_from_slice(&remote.port().to_be_bytes());
+    message.extend_from_slice(&address(local));
+    message.extend_from_slice(&address(remote));
+    // Match any interface and any cookie.
+    message.extend_from_slice(&[0; 4]);
+    message.extend_from_slice(&[0xff; 8]);
+    message
 }

@@ -1,4 +1,4 @@
-//! What differs between operating systems. Both modules have the same functions.
+//! Operating system specific code. The Linux and macOS modules provide the same items.
 
 #[cfg(target_os = "linux")]
 mod linux;

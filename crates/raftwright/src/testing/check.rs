@@ -1,8 +1,18 @@
-//! The check that a state machine is deterministic.
+//! Checks that a state machine is deterministic.
 //!
-//! In each round, a first machine applies random entries, and a [`Script`] records them with their results. A second
-//! machine replays the script with one kind of [`Disturbance`]. If its results differ, replays without the disturbance
-//! show whether the disturbance was the cause.
+//! The check runs in rounds. In each round, one instance of the state machine applies random
+//! entries, and a [`Script`] records the entries and their results. A second instance then replays
+//! the script under one kind of [`Disturbance`], such as being restored from a snapshot. If its
+//! results differ, further replays without the disturbance show whether the disturbance was the
+//! cause.
+//!
+//! For example, suppose that a state machine leaves the field `next_id` out of its snapshots:
+//!
+//! 1. The first instance applies 100 entries. Its response to entry 14 is the ID 9.
+//! 2. The second instance restores the snapshot taken after entry 12, which resets `next_id`. Its
+//!    response to entry 14 is the ID 0.
+//! 3. All undisturbed replays match the script, and another replay with restores differs again. The
+//!    check therefore reports entry 14 with [`Cause::Restore`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,32 +30,40 @@ use crate::{Codec, DiskStateMachine, Snapshot, StateMachine};
 /// Number of entries in a round.
 const ENTRIES: u64 = 100;
 
-/// Average number of entries between two disturbances, between two commits, and between two wakes without a command.
+/// Average number of entries between disturbances, between database commits, and between entries
+/// that only trigger a wake.
 const INTERVAL: u64 = 10;
 
-/// Number of undisturbed replays that look for the cause of a difference. A `HashMap` with two keys repeats its order
-/// in about half of them, so a few would not be enough.
+/// Number of undisturbed replays used to diagnose a difference. A few would not be enough, because
+/// a `HashMap` with two keys has the same iteration order in about half of all replays.
 const REPLAYS: usize = 32;
 
-/// A pause after which a clock that counts seconds has changed.
+/// A pause that is long enough for a clock with a resolution of one second to advance.
 const PAUSE: Duration = Duration::from_millis(1050);
 
-/// Latest wake to which a round jumps, in milliseconds of cluster time: about 35 years. A jump to a wake near
-/// `u64::MAX` would overflow the times of the next entries.
+/// The latest wake time that a round jumps to, in milliseconds of cluster time (about 35 years). A
+/// jump to a time near `u64::MAX` would overflow the times of the following entries.
 const WAKE_MAX: u64 = 1 << 40;
 
-/// Checks that a state machine is deterministic, so that all members reach the same state.
+/// Checks that a state machine is deterministic, which all members need in order to reach the same
+/// state.
 ///
-/// Two machines from `create` apply the same random commands and times, 100 in each of about 40 rounds. One of them is
-/// also restored from snapshots, asked to reclaim memory, and once paused for a second. After each entry, their
-/// responses, their [`next_wake`](StateMachine::next_wake) and the [hashes](Snapshot::hash) of their snapshots must be
-/// equal. A snapshot must keep the state at which it was taken, even if it is written after further entries.
+/// The check creates two instances with `create`, and applies the same random commands and times to
+/// both. It runs about 40 rounds of 100 entries. The second instance is also restored from
+/// snapshots, asked to reclaim memory, and paused once for a second.
 ///
-/// `command` makes a command from random numbers. Let it choose among few keys, so that commands use keys that
-/// earlier ones have changed. The seed is random, unless the environment variable `RAFTWRIGHT_SEED` sets it.
+/// After each entry, both instances must have the same response, the same
+/// [`next_wake`](StateMachine::next_wake) and the same [snapshot hash](Snapshot::hash). A snapshot
+/// must also preserve the state at the time it was taken, even if it is written after further
+/// entries have been applied.
+///
+/// `command` generates a random command. Draw keys from a small set, so that commands often touch
+/// keys that earlier commands have changed. The seed is random unless you set the environment
+/// variable `RAFTWRIGHT_SEED`.
 ///
 /// # Errors
-/// The first entry at which the machines differ or one fails, with the likely cause.
+/// Returns the first entry at which the instances differ or one of them fails, with the likely
+/// cause.
 pub fn check<M: StateMachine>(
     create: impl Fn() -> M,
     mut command: impl FnMut(&mut Random) -> M::Command,
@@ -55,14 +73,17 @@ pub fn check<M: StateMachine>(
     run_rounds(&kind, &rounds, &mut command)
 }
 
-/// Like [`check`], for a state on disk, in about 15 rounds. `open` gets a directory for the database of one machine.
+/// Like [`check`], for a state machine that keeps its state in a database. It runs about 15 rounds.
 ///
-/// The machines commit after about every tenth entry, and their snapshots are compared then. One of them also commits
-/// in between, which must change no result. That machine also crashes: it is dropped and opened again, and must then
-/// have the state of its last commit. The check cannot show that a commit survives a loss of power.
+/// `open` receives the directory for one instance's database. Both instances commit after about
+/// every tenth entry, and their snapshots are compared at those points.
+///
+/// The second instance also makes additional commits, which must not change any result. It also
+/// crashes, which means that it is dropped and opened again, and must then have the state of its
+/// last commit. The check cannot verify that a commit survives a power failure.
 ///
 /// # Errors
-/// The same as for [`check`].
+/// Returns the same errors as [`check`].
 pub fn check_on_disk<M: DiskStateMachine>(
     open: impl Fn(&Path) -> io::Result<M>,
     mut command: impl FnMut(&mut Random) -> M::Command,
@@ -75,31 +96,33 @@ pub fn check_on_disk<M: DiskStateMachine>(
     run_rounds(&kind, &rounds, &mut command)
 }
 
-/// What happens to the second machine between its entries.
+/// What happens to the second instance between entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disturbance {
     None,
-    /// It restores the next snapshot of the first machine and skips the entries up to it, like a member that lags.
+    /// The instance restores the first instance's next snapshot and skips the entries that it
+    /// covers, like a lagging member.
     Restore,
+    /// The instance is asked to reclaim memory.
     Reclaim,
-    /// It loses the changes since its last commit, and applies those entries again.
+    /// The instance loses all changes since its last commit, and applies those entries again.
     Crash,
-    /// It also commits after entries at which the first machine does not.
+    /// The instance makes additional commits that the first instance did not make.
     Commit,
-    /// It writes each snapshot only when it takes the next one.
+    /// The instance delays writing each snapshot until it takes the next one.
     LateSnapshot,
-    /// It sleeps once, halfway through the entries. That changes both the readings of a real clock and the time that
-    /// has elapsed since an earlier entry.
+    /// The instance sleeps once, halfway through the entries. This exposes code that reads the wall
+    /// clock or measures the time since an earlier entry.
     Pause,
 }
 
-/// The entries of a round, each with its results on the first machine.
+/// The entries of one round, each with the results that the first instance produced.
 struct Script<'a, M> {
     kind: &'a Kind<'a, M>,
     steps: Vec<(Step, Observation)>,
-    /// The snapshot after the last entry. Replays restore it to put a later state into a database.
+    /// The snapshot after the last entry. Replays restore it to fill a database with a later state.
     last_snapshot: Bytes,
-    /// Seed for the positions of disturbances, so that each replay has them at the same entries.
+    /// The seed that places the disturbances, so that every replay has them at the same entries.
     seed: u64,
 }
 
@@ -108,13 +131,14 @@ struct Script<'a, M> {
 struct Difference {
     /// Position of the entry in the script.
     at: usize,
-    /// The results on the second machine, or its error.
+    /// The results of the second instance, or its error.
     seen: Result<Observation, Fault>,
-    /// Position of the entry before which the last disturbance came.
+    /// Position of the entry that directly followed the last disturbance.
     disturbed_at: Option<usize>,
 }
 
-/// Runs a round for each of `rounds`, then one with late snapshots and one with a pause. Stops at the first difference.
+/// Runs one round for each disturbance in `rounds`, then a round with late snapshots and a round
+/// with a pause. Stops at the first difference.
 fn run_rounds<M: StateMachine>(
     kind: &Kind<'_, M>,
     rounds: &[Disturbance],
@@ -141,8 +165,9 @@ fn run_rounds<M: StateMachine>(
         }
         if let Some(difference) = script.replay(disturbance) {
             let what = script.describe(&difference, disturbance);
-            // The search for the cause needs only the entries up to the difference and the last disturbance. The
-            // disturbance can be the later one, because a crash takes the machine back to its last commit.
+            // The diagnosis needs the entries only up to the difference or the last disturbance,
+            // whichever is later. The disturbance can be later because a crash rewinds the instance
+            // to its last commit.
             script.steps.truncate(difference.at.max(difference.disturbed_at.unwrap_or(0)) + 1);
             let cause = match &difference.seen {
                 Err(Fault { cause: Cause::Codec, .. }) => Cause::Codec,
@@ -155,7 +180,8 @@ fn run_rounds<M: StateMachine>(
 }
 
 impl<M: StateMachine> Script<'_, M> {
-    /// Lets the first machine apply random entries. After an error, the last step is the one that failed.
+    /// Applies random entries to the first instance, and records them. After an error, the last
+    /// recorded step is the one that failed.
     fn record(
         &mut self,
         random: &mut Random,
@@ -163,7 +189,8 @@ impl<M: StateMachine> Script<'_, M> {
     ) -> io::Result<()> {
         let mut first = Subject::new(self.kind)?;
         let mut time_ms = 0;
-        // Less than 2^`bits_max` ms pass between two entries. So in some rounds no time passes, and in others hours do.
+        // Entries are less than 2^`bits_max` ms apart. No time passes in some rounds, and hours
+        // pass in others.
         let bits_max = random.below(25);
         for index in 1..=ENTRIES {
             let bits = random.below(bits_max + 1);
@@ -176,11 +203,13 @@ impl<M: StateMachine> Script<'_, M> {
                 Some(_) => None,
                 None => Some(command(random).encode()?),
             };
-            // A state in memory is compared after each entry. A database is compared only after a commit, and most
-            // entries have none, so that a crash has changes to lose.
+            // An in-memory state is compared after every entry. A database is compared only after a
+            // commit. Most entries are not followed by a commit, so that a crash has changes to
+            // lose.
             let is_saved =
                 self.kind.disk.is_none() || random.below(INTERVAL) == 0 || index == ENTRIES;
-            // Store the step before it is applied, so that the caller can describe it after an error or a panic.
+            // Store the step before it is applied, so that the caller can describe it after an
+            // error or a panic.
             let (step, seen) = self.steps.push_mut((
                 Step { index, time_ms, command, is_saved, snapshot: Bytes::new() },
                 Observation::default(),
@@ -194,7 +223,8 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(())
     }
 
-    /// Applies the entries to a new machine. Returns the first difference from the script, if there is one.
+    /// Applies the entries to a new instance. Returns the first difference from the script, if
+    /// there is one.
     fn replay(&self, disturbance: Disturbance) -> Option<Difference> {
         let mut at = 0;
         let mut disturbed_at = None;
@@ -204,12 +234,18 @@ impl<M: StateMachine> Script<'_, M> {
             }
             _ => self.follow(disturbance, &mut at, &mut disturbed_at),
         };
-        let seen = guarded(follow).transpose()?;
+        let seen = match guarded(follow) {
+            Ok(None) => return None,
+            Ok(Some(observation)) => Ok(observation),
+            Err(fault) => Err(fault),
+        };
         Some(Difference { at, seen, disturbed_at })
     }
 
-    /// Applies the entries with a disturbance, and returns the first results that differ from the script. `at` and
-    /// `disturbed_at` belong to the caller, so that it still has them after a panic.
+    /// Applies the entries under a disturbance, and returns the first results that differ from the
+    /// script.
+    ///
+    /// The caller owns `at` and `disturbed_at`, so that it can still read them after a panic.
     fn follow(
         &self,
         disturbance: Disturbance,
@@ -224,16 +260,19 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::None => false,
                 Disturbance::Commit => random.below(3) == 0,
                 Disturbance::Pause => *at == ENTRIES as usize / 2,
-                // A crash moves `at` back. The next one waits until the replay has passed it, which ensures progress.
+                // A crash moves `at` back. To guarantee progress, the next disturbance waits until
+                // the replay has passed the previous one.
                 _ => random.below(INTERVAL) == 0 && disturbed_at.is_none_or(|last| last < *at),
             };
             if is_due {
                 *disturbed_at = Some(*at);
             }
 
-            // Position of the entry whose state the machine has got without applying it.
+            // Set if a restore or a crash moved the instance to the state after this entry, without
+            // applying the entry.
             let mut jump = None;
-            match if is_due { disturbance } else { Disturbance::None } {
+            let current = if is_due { disturbance } else { Disturbance::None };
+            match current {
                 Disturbance::None | Disturbance::LateSnapshot => {}
                 Disturbance::Commit => second.commit(*at as u64)?,
                 Disturbance::Pause => thread::sleep(PAUSE),
@@ -244,8 +283,9 @@ impl<M: StateMachine> Script<'_, M> {
                         *at = to;
                         let (step, _) = &self.steps[to];
                         if self.kind.disk.is_some() {
-                            // `restore` must remove the keys that the snapshot lacks. Commit a later state first, so that
-                            // the database has such keys even if no command deletes one.
+                            // `restore` must delete keys that are not in the snapshot. Commit a
+                            // later state first, so that the database contains such keys even if no
+                            // command ever deletes a key.
                             second.restore(&self.last_snapshot)?;
                             second.observe(step)?;
                         }
@@ -265,7 +305,7 @@ impl<M: StateMachine> Script<'_, M> {
 
             let (step, expected) = &self.steps[*at];
             let seen = match jump {
-                // The machine has not applied this entry, so it has no response to compare.
+                // The instance did not apply this entry, so there is no response to compare.
                 Some(_) => {
                     Observation { response: expected.response.clone(), ..second.observe(step)? }
                 }
@@ -279,8 +319,8 @@ impl<M: StateMachine> Script<'_, M> {
         Ok(None)
     }
 
-    /// Like [`Self::follow`], but writes each snapshot only when the next one is due. A member also applies further
-    /// entries while another thread writes its snapshot.
+    /// Like [`Self::follow`], but writes each snapshot only when the next one is due. This imitates
+    /// a real member, which keeps applying entries while another thread writes its snapshot.
     fn follow_with_late_snapshots(
         &self,
         at: &mut usize,
@@ -296,7 +336,8 @@ impl<M: StateMachine> Script<'_, M> {
                 *at = taken_at;
                 *disturbed_at = Some(position + 1);
                 let (taken, expected) = &self.steps[taken_at];
-                // The written bytes may differ between machines, so only a restore shows what they contain.
+                // Equal states may serialize to different bytes, so restore the snapshot to find
+                // out what it contains.
                 receiver.restore(&written_bytes(&*snapshot)?)?;
                 let both = [hashed_bytes(&*snapshot)?, receiver.observe(taken)?.hashed];
                 if let Some(hashed) = both.into_iter().find(|hashed| *hashed != expected.hashed) {
@@ -314,15 +355,19 @@ impl<M: StateMachine> Script<'_, M> {
     fn find_cause(&self, disturbance: Disturbance) -> Cause {
         let mut replays: Vec<_> = (0..REPLAYS).map(|_| self.replay(Disturbance::None)).collect();
         if replays.iter().all(Option::is_none) {
-            // Undisturbed replays agree, so the disturbance is the cause if it produces a difference again.
-            return match self.replay(disturbance).map(|_| disturbance) {
-                Some(Disturbance::Restore) => Cause::Restore,
-                Some(Disturbance::Reclaim) => Cause::Reclaim,
-                Some(Disturbance::Crash) => Cause::Reopen,
-                Some(Disturbance::Commit) => Cause::Commit,
-                Some(Disturbance::LateSnapshot) => Cause::NotFrozen,
-                Some(Disturbance::Pause) => Cause::Clock,
-                Some(Disturbance::None) | None => Cause::Chance,
+            // All undisturbed replays match the script. If the disturbance produces a difference
+            // again, it is the cause.
+            if self.replay(disturbance).is_none() {
+                return Cause::Chance;
+            }
+            return match disturbance {
+                Disturbance::Restore => Cause::Restore,
+                Disturbance::Reclaim => Cause::Reclaim,
+                Disturbance::Crash => Cause::Reopen,
+                Disturbance::Commit => Cause::Commit,
+                Disturbance::LateSnapshot => Cause::NotFrozen,
+                Disturbance::Pause => Cause::Clock,
+                Disturbance::None => Cause::Chance,
             };
         }
 
@@ -332,21 +377,24 @@ impl<M: StateMachine> Script<'_, M> {
         if replays.iter().flatten().all(is_reordered) {
             return Cause::Order;
         }
-        // Tell a clock from random numbers. With a coarse clock, consecutive replays mostly agree, the result changes
-        // after a pause, and no earlier result returns.
+        // Distinguish a clock from random numbers. With a coarse clock, consecutive replays mostly
+        // agree, the result changes after a pause, and an earlier result never reappears.
         thread::sleep(PAUSE);
         replays.push(self.replay(Disturbance::None));
         let has_changed = replays[REPLAYS] != replays[REPLAYS - 1];
         replays.dedup();
-        let comes_back = (1..replays.len()).any(|at| replays[..at].contains(&replays[at]));
-        match has_changed && !comes_back && replays.len() <= REPLAYS / 2 {
-            true => Cause::Clock,
-            false => Cause::Chance,
+        let reappears = (1..replays.len()).any(|at| replays[..at].contains(&replays[at]));
+        if has_changed && !reappears && replays.len() <= REPLAYS / 2 {
+            Cause::Clock
+        } else {
+            Cause::Chance
         }
     }
 
-    /// Returns a line that names the first entry that may have caused a difference of the snapshots at `at`: the one
-    /// after their last comparison. It is empty if that is the entry at `at` itself.
+    /// Returns a line that names the earliest entry that could have caused the snapshots to differ
+    /// at `at`. That is the first entry after the previous snapshot comparison.
+    ///
+    /// Returns an empty string if the entry at `at` is the only candidate.
     fn describe_earliest_cause(&self, at: usize) -> String {
         match self.steps[..at].iter().rev().take_while(|(step, _)| !step.is_saved).count() {
             0 => String::new(),
@@ -354,7 +402,8 @@ impl<M: StateMachine> Script<'_, M> {
         }
     }
 
-    /// Returns the text of the error: the values that differ, the entry, and the last disturbance.
+    /// Builds the error message, which shows the differing values, the entry and the last
+    /// disturbance.
     fn describe(&self, difference: &Difference, disturbance: Disturbance) -> String {
         let (step, first) = &self.steps[difference.at];
         let what = match &difference.seen {
@@ -375,20 +424,24 @@ impl<M: StateMachine> Script<'_, M> {
             Disturbance::Restore => "was restored from a snapshot",
             Disturbance::Reclaim => "reclaimed memory",
             Disturbance::Commit => "made an extra commit",
-            Disturbance::LateSnapshot => "wrote that snapshot only",
-            Disturbance::Crash => "crashed, and went back to its last commit,",
+            Disturbance::LateSnapshot => "delayed writing that snapshot until",
+            Disturbance::Crash => "crashed and reverted to its last commit",
             Disturbance::Pause | Disturbance::None => "waited for a second",
         };
-        let last =
-            difference.disturbed_at.map(|at| format!("\n  the second {event} after entry {at}"));
-        format!("{what}{}{}", describe(step), last.unwrap_or_default())
+        let last_disturbance = match difference.disturbed_at {
+            Some(at) => format!("\n  the second state machine {event} after entry {at}"),
+            None => String::new(),
+        };
+        format!("{what}{}{last_disturbance}", describe(step))
     }
 }
 
-/// Returns a line with the command and the time of an entry.
+/// Returns the lines that show an entry's command and time.
 fn describe(step: &Step) -> String {
-    let command =
-        step.command.as_ref().map_or_else(|| "none, only a wake".into(), |it| show(it, 0));
+    let command = match &step.command {
+        Some(command) => show(command, 0),
+        None => "none (the entry only triggers a wake)".to_owned(),
+    };
     format!("\n  command: {command}\n  cluster time: {} ms", step.time_ms)
 }
 
@@ -399,7 +452,8 @@ fn compare(what: &str, first: &[u8], second: &[u8]) -> String {
     format!("the {what} of two state machines differ\n  first:  {first}\n  second: {second}")
 }
 
-/// Returns at most 160 bytes, starting at `from`, as escaped text. Dots mark the ends that are cut off.
+/// Returns up to 160 bytes, starting at `from`, as escaped text. An ellipsis marks each truncated
+/// end.
 fn show(bytes: &[u8], from: usize) -> String {
     let to = bytes.len().min(from + 160);
     // Most commands are JSON, which is hard to read with escaped quotes.

@@ -1,4 +1,4 @@
-//! A cluster of real nodes in the process of a test.
+//! [`Cluster`], which runs real nodes inside a test process and injects crashes and partitions.
 
 use std::fmt::{self, Display};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,24 +14,28 @@ use crate::clients::admin::timeout_ms;
 use crate::frontend::Frontend;
 use crate::{Address, Builder, DiskStateMachine, Faults, Node, ServerRole, StateMachine, block_on};
 
-/// Limit for each wait. It is long, so that a test does not fail because the machine is busy.
+/// Timeout for every wait. It is long so that tests do not fail on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The documentation of [`Cluster::start_with`] states this value.
+/// If you change this value, update the documentation of [`Cluster::start_with`].
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Starts a member from its builder and the directory for its other files.
+/// Starts a member, given its builder and a directory for its other files.
 type Start<M> = dyn Fn(Builder, &Path) -> Result<Node<M>, String> + Send + Sync;
 
-/// Real nodes on free ports of this machine, with temporary directories. The members are numbered from zero. Dropping
-/// the cluster crashes all of them.
+/// A test cluster of real nodes in the current process.
 ///
-/// The methods block their thread. They may be called in async tests too, because the nodes have their own threads.
+/// The nodes listen on free loopback ports and use temporary directories. Members are numbered from
+/// zero. Dropping the cluster crashes all of them.
+///
+/// The methods block the calling thread. You can still call them from async tests, because the
+/// nodes run on their own threads.
 ///
 /// # Panics
-/// Each method panics if it cannot do its work within a minute, or if there is no member of the given number.
+/// Every method panics if it cannot finish within a minute, or if the member number is out of
+/// range.
 pub struct Cluster<M: StateMachine> {
     members: Vec<Member<M>>,
     start: Box<Start<M>>,
@@ -47,8 +51,8 @@ struct Member<M> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Starts three members, and waits until they are ready. `create` returns an empty state machine, as for
-    /// [`Builder::start`].
+    /// Starts three members, and waits until they are ready. `create` returns an empty state
+    /// machine, as for [`Builder::start`].
     pub fn start(create: impl Fn() -> M + Send + Sync + 'static) -> Self {
         let create = Arc::new(create);
         Self::start_with(3, move |builder, _| {
@@ -57,8 +61,8 @@ impl<M: StateMachine> Cluster<M> {
         })
     }
 
-    /// Like [`Self::start`], for a state on disk. `open` gets a directory for the member's database, which is the
-    /// same after a restart.
+    /// Like [`Self::start`], for a state machine that keeps its state in a database. `open`
+    /// receives the directory for the member's database, which stays the same across restarts.
     pub fn start_on_disk(open: impl Fn(&Path) -> io::Result<M> + Send + Sync + 'static) -> Self
     where
         M: DiskStateMachine,
@@ -68,14 +72,17 @@ impl<M: StateMachine> Cluster<M> {
         })
     }
 
-    /// Starts `members` nodes with your own settings, and waits until they are ready. `start` is called for each
-    /// start of a member. It gets a builder with the data directory, the addresses and an election timeout of half a
-    /// second, and a directory for the member's other files.
+    /// Starts `members` nodes with custom settings, and waits until they are ready.
+    ///
+    /// `start` is called every time a member starts or restarts. It receives a builder and a
+    /// directory for the member's other files. The builder already has the data directory, the
+    /// addresses and an election timeout of 500 ms.
     pub fn start_with<E: Display>(
         members: usize,
         start: impl Fn(Builder, &Path) -> Result<Node<M>, E> + Send + Sync + 'static,
     ) -> Self {
-        let members = (0..members).map(|_| must(Member::new(), "a port or a directory is missing"));
+        let members =
+            (0..members).map(|_| must(Member::new(), "cannot create a port or a directory"));
         let start = move |builder, dir: &Path| start(builder, dir).map_err(|why| why.to_string());
         let mut cluster = Self { members: members.collect(), start: Box::new(start) };
         for member in 0..cluster.members.len() {
@@ -85,7 +92,10 @@ impl<M: StateMachine> Cluster<M> {
         cluster
     }
 
-    /// Returns the node of a member, whose operations have a time limit of a minute. Panics if it has crashed.
+    /// Returns a member's node, whose operations have a timeout of one minute.
+    ///
+    /// # Panics
+    /// Panics if the member has crashed and has not been restarted.
     #[must_use]
     pub fn node(&self, member: usize) -> &Node<M> {
         let node = self.members[member].node.as_ref();
@@ -103,23 +113,27 @@ impl<M: StateMachine> Cluster<M> {
         self.members[member].port.address()
     }
 
-    /// Waits until a member leads a majority, and returns its number. On a busy machine, the leader can change at
-    /// any time.
+    /// Waits until there is a leader that a majority follows, and returns its member number. On a
+    /// busy machine, the leader can change again at any time.
     #[must_use]
     pub fn leader(&self) -> usize {
-        // A leader that has lost its majority keeps its role for a while, so `ready` has a majority confirm it. The
-        // timeout is short, because another member may be the leader by then.
+        // A leader that has lost its quorum keeps its role for a while, so call `ready` to have a
+        // majority confirm it. The timeout is short because another member may become the leader in
+        // the meantime.
         let leads = |node: &Node<M>| {
             node.status().wait().is_ok_and(|status| status.role == ServerRole::Leader)
                 && block_on(node.with_timeout(4 * ELECTION_TIMEOUT).ready()).is_ok()
         };
-        wait_for("no member leads a majority", || {
+        wait_for("no leader has a quorum", || {
             self.members.iter().position(|member| member.reachable().is_some_and(leads))
         })
     }
 
-    /// Ends a member like a killed process: it does not transfer leadership, answer requests, or commit its database.
-    /// This method waits for a command or a read that is running, because a thread cannot be killed.
+    /// Stops a member as if its process had been killed. The member does not transfer leadership,
+    /// respond to pending requests, or commit its database.
+    ///
+    /// Because a thread cannot be killed, this method waits for any command or read that is
+    /// currently running.
     pub fn crash(&mut self, member: usize) {
         if let Some(node) = self.members[member].node.take() {
             node.crash();
@@ -127,8 +141,10 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Starts a member again with its data, and ends its partition. If it still runs, it is crashed first. Existing
-    /// handles refer to the node that has ended: call [`Self::node`] for a new one.
+    /// Restarts a member with its existing data, and heals its partition. If the member is still
+    /// running, it is crashed first.
+    ///
+    /// Existing handles still refer to the old node. Call [`Self::node`] to get the new one.
     pub fn restart(&mut self, member: usize) {
         self.crash(member);
         let dir = self.members[member].dir.path();
@@ -136,45 +152,51 @@ impl<M: StateMachine> Cluster<M> {
             .listen(self.address(member).clone())
             .cluster(self.members.iter().map(|member| member.port.address().clone()))
             .election_timeout(ELECTION_TIMEOUT);
-        let node = must((self.start)(builder, &dir.join("own")), "a member does not start");
+        let node = must((self.start)(builder, &dir.join("own")), "a member failed to start");
         self.members[member].node = Some(node.with_timeout(TIMEOUT));
         self.members[member].is_cut_off = false;
     }
 
-    /// Cuts a member off from all others, until [`Self::heal`]. The test and other clients still reach it.
+    /// Partitions a member from all other members until [`Self::heal`] is called. The test and
+    /// other clients can still reach the member.
     pub fn partition(&mut self, member: usize) {
         self.members[member].set_cut_off(true);
     }
 
-    /// Ends all partitions.
+    /// Heals all partitions.
     pub fn heal(&mut self) {
         for member in &mut self.members {
             member.set_cut_off(false);
         }
     }
 
-    /// Advances the cluster time to that of the last applied entry plus `by`. Returns when all members that run and are
-    /// not cut off have applied that time. Each calls [`StateMachine::wake`] once, if a wake is due.
+    /// Advances the cluster time to `by` after the time of the last applied entry.
     ///
-    /// The cluster time also advances with real time. If a deadline in your state must not pass before this call, set
-    /// it minutes or hours ahead.
-    /// Election timeouts and the time limits of operations are not affected.
+    /// Returns when every member that is running and not partitioned has applied the new time. If a
+    /// wake becomes due, each of those members calls [`StateMachine::wake`] once. Election timeouts
+    /// and operation timeouts are not affected.
+    ///
+    /// The cluster time also keeps advancing with real time. If a deadline in your state must not
+    /// expire before this call, set it minutes or hours ahead.
     pub fn advance_time(&self, by: Duration) {
         let skip_to = |time| block_on(self.node(self.leader()).skip_time_to(time));
-        // The time never goes back, so a skip to zero only reads it.
-        let time = wait_for("the leader has ended", || skip_to(0)).saturating_add(timeout_ms(by));
-        // Ask until the entry with that time is applied: a change of the leader can discard it.
-        wait_for("the time does not advance", || skip_to(time).filter(|applied| *applied >= time));
+        // The cluster time never goes back, so skipping to zero just reads it.
+        let time = wait_for("the leader has stopped", || skip_to(0)).saturating_add(timeout_ms(by));
+        // Retry until an entry with the new time is applied, because a leader change can discard
+        // the entry.
+        wait_for("the cluster time did not advance", || {
+            skip_to(time).filter(|applied| *applied >= time)
+        });
         self.catch_up();
     }
 
-    /// Waits until the members that can be reached have applied all committed entries.
+    /// Waits until all reachable members have applied all committed entries.
     fn catch_up(&self) {
         let members = self.members.iter().filter_map(Member::reachable);
         let is_removed = |node: &&Node<M>| {
             node.status().wait().is_ok_and(|status| status.role == ServerRole::Removed)
         };
-        // A removed member gets no more entries, so it would never be ready.
+        // A removed member receives no more entries, so it would never become ready.
         for node in members.filter(|node| !is_removed(node)) {
             must(block_on(node.ready()), "a member is not ready");
         }
@@ -188,7 +210,8 @@ impl<M: StateMachine> Member<M> {
         Ok(Self { node: None, is_cut_off: false, port: FreePort::new()?, dir })
     }
 
-    /// Returns the node, unless it has crashed, was stopped, or is cut off. Panics if it has failed.
+    /// Returns the node, unless it is crashed, stopped or partitioned. Panics if the node has
+    /// failed.
     fn reachable(&self) -> Option<&Node<M>> {
         let node = self.node.as_ref().filter(|_| !self.is_cut_off)?;
         if node.has_ended() {
@@ -202,8 +225,8 @@ impl<M: StateMachine> Member<M> {
         self.is_cut_off = is_cut_off;
         if let Some(node) = &self.node {
             node.set_faults(Faults { is_cut_off, ..Faults::default() });
-            // The node handles requests in order, so it has set the faults when it answers. If it has ended, the error
-            // does not matter.
+            // The node handles requests in order, so the faults are in effect once it responds. An
+            // error only means that the node has stopped, which does not matter here.
             let _status = node.status().wait();
         }
     }
@@ -211,9 +234,14 @@ impl<M: StateMachine> Member<M> {
 
 impl<M: StateMachine> Drop for Cluster<M> {
     fn drop(&mut self) {
-        self.nodes().for_each(Node::crash);
-        // Unlike `crash`, do not wait for the state machines. After a failed test, one may be blocked for ever.
-        self.nodes().for_each(|node| drop(block_on(node.ended())));
+        for node in self.nodes() {
+            node.crash();
+        }
+        // Unlike `crash`, do not wait for the state machines. After a test failure, one of them may
+        // be blocked forever.
+        for node in self.nodes() {
+            let _result = block_on(node.ended());
+        }
     }
 }
 
@@ -223,22 +251,25 @@ impl<M: StateMachine> fmt::Debug for Cluster<M> {
     }
 }
 
-/// A reserved port of 127.0.0.1. Until this value is dropped, the system does not assign it to a socket that asks for
-/// any free port, even while nothing listens there. Nodes and the `TcpListener`s of the standard library and of tokio
-/// can listen at it.
+/// A reserved TCP port on 127.0.0.1.
+///
+/// Until this value is dropped, the operating system does not hand the port to sockets that ask for
+/// any free port, even while nothing listens on it. Nodes can still listen on the port, and so can
+/// the `TcpListener`s of the standard library and tokio.
 #[derive(Debug)]
 pub struct FreePort {
     address: Address,
-    /// Holds the reservation. It never listens, and has the wildcard address. So both Linux and macOS let a listener
-    /// with `SO_REUSEADDR` bind the same port.
+    /// The socket that holds the reservation. It is bound to the wildcard address and never
+    /// listens, so both Linux and macOS allow a listener with `SO_REUSEADDR` to bind the same port.
     _bound: Socket,
 }
 
 impl FreePort {
-    /// Reserves a port, and [raises the limit](crate::budget::raise_open_files_limit) on open files.
+    /// Reserves a port. Also [raises the process's limit](crate::budget::raise_open_files_limit) on
+    /// open files.
     ///
     /// # Errors
-    /// The system has no free port or no free file descriptor.
+    /// Fails if no port or no file descriptor is available.
     pub fn new() -> io::Result<Self> {
         // Tests run many nodes in one process, and each needs a port.
         crate::budget::raise_open_files_limit();
@@ -250,26 +281,26 @@ impl FreePort {
         Ok(Self { address: crate::net::dial::parse(&bound.to_string())?, _bound: socket })
     }
 
-    /// Returns the address with the port.
+    /// Returns the loopback address with the reserved port.
     #[must_use]
     pub const fn address(&self) -> &Address {
         &self.address
     }
 }
 
-/// Returns the value, or fails the test.
+/// Unwraps `result`, or panics with `problem` and the error.
 fn must<T>(result: Result<T, impl Display>, problem: &str) -> T {
     result.unwrap_or_else(|error| panic!("{problem}: {error}"))
 }
 
-/// Calls `poll` until it returns a value, or fails the test.
+/// Calls `poll` until it returns a value. Panics with `problem` after [`TIMEOUT`].
 fn wait_for<T>(problem: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < until, "{problem}, after {} s", TIMEOUT.as_secs());
+        assert!(Instant::now() < until, "timed out after {} s: {problem}", TIMEOUT.as_secs());
         thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,20 +1,25 @@
-//! The result of a check that has failed.
+//! The error that a failed determinism check returns.
 
 use std::fmt;
 
 /// Name of the environment variable that sets the seed of a check.
 pub(super) const SEED_VARIABLE: &str = "RAFTWRIGHT_SEED";
 
-/// The first entry at which two state machines differ, or at which one fails. Its text also shows the command and the
-/// values that differ. `Debug` prints the same text, because `unwrap` and tests that return the error use `Debug`.
+/// Describes the first entry at which two instances of a state machine differed, or at which one of
+/// them failed.
+///
+/// The message also shows the command and the differing values. `Debug` prints the same message as
+/// `Display`, because `unwrap` and tests that return an error use `Debug`.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "entry {entry}: {what}\n  likely cause: {cause}\n  to repeat this check, set {SEED_VARIABLE}={seed}"
+    "entry {entry}: {what}\n  likely cause: {cause}\n  \
+     to repeat this check, set {SEED_VARIABLE}={seed}"
 )]
 pub struct CheckError {
-    /// Seed of the commands. To repeat the check, set the environment variable `RAFTWRIGHT_SEED` to it.
+    /// The random seed of the check. To reproduce the failure, set the environment variable
+    /// `RAFTWRIGHT_SEED` to this value.
     pub seed: u64,
-    /// Index of the entry, from 1.
+    /// The index of the entry, starting at 1.
     pub entry: u64,
     /// The likely cause.
     pub cause: Cause,
@@ -25,47 +30,55 @@ pub struct CheckError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Cause {
-    /// Runs produce the same bytes in different orders, as iteration over a `HashMap` does.
+    /// Different runs produce the same bytes in a different order, which is typical of iterating
+    /// over a `HashMap`.
     #[display("iteration over a HashMap or HashSet; use a BTreeMap or BTreeSet")]
     Order,
-    /// Runs agree unless a second of real time passes.
-    #[display("a clock; use entry.time_ms")]
+    /// The results change when a second of real time passes, so the state machine probably reads a
+    /// clock.
+    #[display("the state machine reads a clock; use entry.time_ms instead")]
     Clock,
-    /// Runs differ, and none of the other causes fits. The state machine may use a random number.
+    /// The results differ between runs, and no other cause fits. The state machine may be using
+    /// random numbers.
     #[display(
-        "a random number, a fine clock, a global variable, or a choice by the order of a HashMap; \
-         use only the state and the entry"
+        "a random number, a high-resolution clock, a global variable, or a decision that depends \
+         on HashMap order; use only the state and the entry"
     )]
     Chance,
-    /// Runs agree unless a snapshot is restored.
+    /// The results differ only after a snapshot is restored.
     #[display("a field is missing from the snapshot, or restore does not replace the whole state")]
     Restore,
-    /// Runs agree unless [`reclaim`](crate::state_machine::Maintenance::reclaim) is called.
-    #[display("reclaim changes the replicated state; it may only do work that nobody sees")]
+    /// The results differ only after [`reclaim`](crate::state_machine::Maintenance::reclaim) is
+    /// called.
+    #[display("reclaim changes the replicated state; it must have no observable effect")]
     Reclaim,
-    /// Runs agree unless the database is closed and opened again.
+    /// The results differ only after the database is closed and reopened.
     #[display(
-        "commit does not store the commit record and the whole state, or changes are stored without commit"
+        "commit does not persist the commit record and the whole state, or changes are persisted \
+         before commit is called"
     )]
     Reopen,
-    /// Runs agree unless the database commits after different entries.
+    /// The results differ only if the database commits at different entries.
     #[display(
-        "a result depends on where commits fall, as after a rollback of the whole transaction"
+        "a result depends on when the database commits, for example because a command rolls back \
+         the whole transaction"
     )]
     Commit,
-    /// Runs agree unless a snapshot is written after further entries.
+    /// The results differ only if a snapshot is written after further entries have been applied.
     #[display(
-        "the snapshot is not frozen: it must keep the state of the moment in which it was taken"
+        "the snapshot changes when later entries are applied; it must preserve the state at the \
+         time it was taken"
     )]
     NotFrozen,
     /// A command, a response or the state cannot be encoded, or its bytes cannot be decoded again.
     #[display(
-        "the encoding cannot represent this value; change its type, or implement Codec with another format"
+        "the encoding cannot represent this value; change its type, or implement Codec with \
+         another format"
     )]
     Codec,
     /// The state machine returned an error or panicked.
     #[display(
-        "a command that cannot be carried out needs a response; after an error or a panic, a member stops"
+        "an error or a panic stops the member; to reject a command, return a response that says so"
     )]
     Failed,
 }

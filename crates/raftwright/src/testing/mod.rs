@@ -1,7 +1,7 @@
-//! Tools for testing your state machine. They need the feature `testing`.
+//! Tools for testing your state machine. This module requires the `testing` feature.
 //!
-//! [`check`] tests that the state machine is deterministic. [`Cluster`] runs real nodes in the process of a test, and
-//! injects crashes and partitions.
+//! [`check`] verifies that the state machine is deterministic. [`Cluster`] runs real nodes inside
+//! the test process, and lets you inject crashes and network partitions.
 //!
 //! ```
 //! # use std::io::{self, Read};

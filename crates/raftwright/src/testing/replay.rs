@@ -1,4 +1,5 @@
-//! Drives one state machine through the entries of a check, and collects the results that the check compares.
+//! Drives one instance of a state machine through the entries of a determinism check, and collects
+//! the results that the check compares.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,18 +13,19 @@ use tempfile::TempDir;
 use super::error::Cause;
 use crate::{Codec, CodecError, Entry, Snapshot, StateMachine};
 
-/// Date of the cluster time zero, in milliseconds since 1970.
+/// The wall-clock date that corresponds to cluster time zero, in milliseconds since the Unix epoch.
 const FIRST_DATE_MS: u64 = 1_800_000_000_000;
 
-/// The functions that open and commit the state machine under test. They let one check serve states in memory and on
-/// disk.
+/// The functions that open and commit the state machine under test. They let the same code check
+/// both in-memory and on-disk state machines.
 pub(super) struct Kind<'a, M> {
     pub(super) open: &'a dyn Fn(&Path) -> io::Result<M>,
-    /// `None` for a state in memory.
+    /// `None` for an in-memory state machine.
     pub(super) disk: Option<Disk<M>>,
 }
 
-/// The methods of `DiskStateMachine`, as pointers, because the check knows `M` only as a `StateMachine`.
+/// The methods of `DiskStateMachine` as function pointers, because the check only has the bound
+/// `M: StateMachine`.
 pub(super) struct Disk<M> {
     pub(super) commit: fn(&mut M, &[u8]) -> io::Result<()>,
     pub(super) committed: fn(&M) -> io::Result<Option<Bytes>>,
@@ -34,11 +36,12 @@ pub(super) struct Disk<M> {
 pub(super) struct Step {
     pub(super) index: u64,
     pub(super) time_ms: u64,
-    /// `None` for an entry that only advances the time, so that a wake is due.
+    /// The encoded command, or `None` if the entry only advances the time to trigger a wake.
     pub(super) command: Option<Bytes>,
-    /// After this entry, each machine commits its database, if it has one, and takes a snapshot.
+    /// Whether each instance commits its database, if it has one, and takes a snapshot after this
+    /// entry.
     pub(super) is_saved: bool,
-    /// The snapshot of the first machine after this entry; empty unless `is_saved`.
+    /// The first instance's snapshot after this entry. Empty unless `is_saved` is set.
     pub(super) snapshot: Bytes,
 }
 
@@ -47,8 +50,8 @@ pub(super) struct Step {
 pub(super) struct Observation {
     pub(super) response: Bytes,
     pub(super) next_wake: Option<u64>,
-    /// The bytes that [`Snapshot::hash`] writes; empty unless [`Step::is_saved`]. Unlike a hash, they can show where
-    /// two states differ.
+    /// The input that [`Snapshot::hash`] produces for the hash function. Unlike the hash value,
+    /// these bytes show where two states differ. Empty unless [`Step::is_saved`] is set.
     pub(super) hashed: Bytes,
 }
 
@@ -65,7 +68,8 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Self { machine: (kind.open)(dir.path())?, kind, dir })
     }
 
-    /// Applies an entry as a member does: first a wake that is due, then the command.
+    /// Applies an entry as a real member does, by running any wake that is due and then the
+    /// command.
     pub(super) fn apply(&mut self, step: &Step) -> io::Result<Observation> {
         let output = &mut Output::default();
         if self.machine.next_wake().is_some_and(|wake| wake <= step.time_ms) {
@@ -75,14 +79,14 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         if let Some(command) = &step.command {
             let command = M::Command::decode(command)?;
             response = self.machine.apply(step.entry(command, output))?.encode()?;
-            // The caller of the command must be able to decode it.
+            // Check that the client would be able to decode the response.
             M::Response::decode(&response)?;
         }
         Ok(Observation { response, ..self.observe(step)? })
     }
 
-    /// Returns the results of `step` without the response, and commits if the step is saved. The machine must have
-    /// the state after `step`.
+    /// Collects the results of `step` except for the response, and commits first if the step is
+    /// saved. The instance must already be in the state after `step`.
     pub(super) fn observe(&mut self, step: &Step) -> io::Result<Observation> {
         let mut hashed = Bytes::new();
         if step.is_saved {
@@ -92,43 +96,47 @@ impl<'a, M: StateMachine> Subject<'a, M> {
         Ok(Observation { next_wake: self.machine.next_wake(), hashed, ..Observation::default() })
     }
 
-    /// Commits the database, if there is one. The commit record is `index`, the index of the last applied entry.
+    /// Commits the database, if there is one. The commit record is `index`, the index of the last
+    /// applied entry.
     pub(super) fn commit(&mut self, index: u64) -> io::Result<()> {
         let Some(disk) = &self.kind.disk else { return Ok(()) };
         (disk.commit)(&mut self.machine, &index.to_le_bytes())
     }
 
-    /// Restores a snapshot as a member does: a state in memory into a new machine, a state on disk into the open
-    /// database.
+    /// Restores a snapshot as a real member does. An in-memory state is restored into a new
+    /// instance, and an on-disk state into the open database.
     pub(super) fn restore(&mut self, mut snapshot: &[u8]) -> io::Result<()> {
         if self.kind.disk.is_some() {
             return self.machine.restore(&mut snapshot);
         }
         self.machine = (self.kind.open)(self.dir.path())?;
-        // The machine is empty and nothing else can fail, so an error means that it cannot decode its own snapshot.
+        // The instance is empty and the input is in memory, so an error means that the state
+        // machine cannot decode its own snapshot.
         let restored = self.machine.restore(&mut snapshot);
         Ok(restored.map_err(|error| CodecError::with_source("restore failed", error))?)
     }
 
-    /// Drops the machine and opens its database again. Fails unless it has the commit record `saved`, which is the index
-    /// of the last commit, or zero if there was none.
+    /// Simulates a crash by dropping the instance and reopening its database.
+    ///
+    /// Fails unless the database's commit record matches `saved`, which is the index of the last
+    /// commit, or zero if there was none.
     pub(super) fn reopen(self, saved: u64) -> io::Result<Self> {
         let Self { machine, kind, dir } = self;
         drop(machine);
         let machine = (kind.open)(dir.path())?;
+        let expected = (saved > 0).then(|| Bytes::copy_from_slice(&saved.to_le_bytes()));
         if let Some(disk) = &kind.disk
-            && (disk.committed)(&machine)?
-                != (saved > 0).then(|| saved.to_le_bytes().to_vec().into())
+            && (disk.committed)(&machine)? != expected
         {
-            return Err(io::Error::other("committed does not return the last commit record"));
+            return Err(io::Error::other("`committed` did not return the last commit record"));
         }
         Ok(Self { machine, kind, dir })
     }
 }
 
 impl Observation {
-    /// Returns the bytes in sorted order, and the next wake. Two observations that differ only in the order of their
-    /// bytes give equal results.
+    /// Returns the bytes in sorted order, and the next wake. Two observations that differ only in
+    /// the order of their bytes give equal results.
     pub(super) fn sorted(&self) -> (Vec<u8>, Option<u64>) {
         let mut bytes = [&self.response[..], &self.hashed[..]].concat();
         bytes.sort_unstable();
@@ -158,7 +166,7 @@ pub(super) fn hashed_bytes(snapshot: &dyn Snapshot) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// An error or a panic of the state machine.
+/// An error or a panic in the state machine.
 #[derive(Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{message}")]
 pub(super) struct Fault {
@@ -167,13 +175,13 @@ pub(super) struct Fault {
     pub(super) cause: Cause,
 }
 
-/// Runs code that calls the state machine, and turns an error or a panic into a fault. So the check can still report
-/// the entry and the seed.
+/// Runs code that calls the state machine, and converts an error or a panic into a [`Fault`]. This
+/// lets the check report the entry and the seed even after a panic.
 pub(super) fn guarded<T>(call: impl FnOnce() -> io::Result<T>) -> Result<T, Fault> {
     let error = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => error,
-        Err(_) => io::Error::other("a panic, whose message is above"),
+        Err(_) => io::Error::other("it panicked; see the panic message above"),
     };
     let cause = if CodecError::inside(&error).is_some() { Cause::Codec } else { Cause::Failed };
     Err(Fault { message: error.to_string(), cause })

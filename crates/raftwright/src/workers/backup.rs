@@ -1,4 +1,8 @@
-//! The thread that uploads the continuous backup. The reactor never waits for it, except briefly at the end of its run.
+//! The thread that uploads the continuous backup.
+//!
+//! The upload logic is in `raftwright_backup`. This module gives it access to the member, and turns
+//! its progress into status reports and log messages. The reactor (the node's event loop) never
+//! waits for this thread, except briefly when the member stops.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,31 +26,34 @@ use crate::notice;
 use crate::observe::{Observed, count};
 use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
-/// Time that a member which stops leaves for the upload of its last entries.
+/// How long a stopping member waits for its last entries to be uploaded.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes of an error that the status has. The whole status must fit into one report.
+/// Error messages in the backup status are truncated to this many bytes, because the whole status
+/// must fit into one report.
 const ERROR_BYTES_MAX: usize = 1024;
 
-/// The backup of a node, over all its runs.
+/// The state of a node's continuous backup. It persists when the node restarts its server.
 #[derive(Debug)]
 pub(crate) struct BackupState {
     target: BackupTarget,
     observed: Arc<Observed>,
     counts: Arc<Counts>,
+    /// Number of times that entries were compacted away before they had been uploaded.
     gaps: AtomicU64,
-    /// `None` unless this node writes the backup.
+    /// The uploader's progress, or `None` if this node is not the one that writes the backup.
     progress: Mutex<Option<Progress>>,
 }
 
-/// Handle of the thread of one run. Dropping it waits for the last upload.
+/// Handle to the backup thread for one run of the server. Dropping it waits for the final upload,
+/// for at most [`LAST_UPLOAD_TIMEOUT`].
 #[derive(Debug)]
 pub(crate) struct BackupThread {
     member: Arc<Member>,
     _thread: JoinOnDrop,
 }
 
-/// The member, as the uploader sees it.
+/// The uploader's interface to the member.
 #[derive(Debug)]
 struct Member {
     state: Arc<BackupState>,
@@ -64,7 +71,7 @@ impl BackupState {
         Arc::new(Self { target, observed, counts, gaps, progress })
     }
 
-    /// Starts the thread for a run as a member.
+    /// Starts the backup thread. Called each time the server starts as a member.
     pub(crate) fn start(
         self: &Arc<Self>,
         log: &LogReader,
@@ -119,32 +126,39 @@ impl BackupState {
         })
     }
 
-    /// Tells the operator what has changed between two states of the backup.
+    /// Logs the changes between two progress reports that matter to an operator.
     fn log_change(&self, before: &Progress, now: &Progress) {
         let backup = format!("the backup {} in {}", now.id, self.target);
         let tell = |notice: Notice| {
             self.observed.record_event("notice", notice.to_string(), None);
             notice::emit(&notice);
         };
-        if let Some((first, last)) = now.gap.filter(|_| now.gap != before.gap) {
+
+        if let Some((first, last)) = now.gap
+            && now.gap != before.gap
+        {
             count(&self.gaps);
             tell(Notice::Warning(format!(
-                "{backup} has a gap: the entries {first} to {last} left the log before their upload. A new checkpoint closes it"
+                "{backup} has a gap: entries {first} to {last} were compacted from the log before \
+                 they were uploaded; a new checkpoint will close the gap"
             )));
         }
         if let (None, Some(error)) = (error_of(before), error_of(now)) {
-            tell(Notice::Warning(format!("the backup fails, and is tried again: {error}")));
+            tell(Notice::Warning(format!("the backup failed and will be retried: {error}")));
         }
-        let was_checked = before.is_restorable();
-        if let Some(why) =
-            now.awaits_checkpoint.as_ref().filter(|_| was_checked && now.gap == before.gap)
+        // The warning about a new gap already mentions the checkpoint.
+        if let Some(why) = &now.awaits_checkpoint
+            && before.is_restorable()
+            && now.gap == before.gap
         {
             tell(Notice::Warning(format!("{backup} needs a new checkpoint: {why}")));
         }
-        let works = |it: &Progress| it.is_restorable() && error_of(it).is_none();
-        if works(now) && !works(before) {
+
+        let is_healthy =
+            |progress: &Progress| progress.is_restorable() && error_of(progress).is_none();
+        if is_healthy(now) && !is_healthy(before) {
             tell(Notice::Fact(format!(
-                "{backup} can be restored up to entry {}, and goes on",
+                "{backup} can be restored up to entry {}; uploads continue",
                 now.index
             )));
         }
@@ -156,7 +170,7 @@ fn error_of(progress: &Progress) -> Option<&Error> {
 }
 
 impl BackupThread {
-    /// Shows the uploader the present state of the member.
+    /// Publishes the member's current state to the uploader.
     pub(crate) fn show(&self, view: Option<BackupView>) {
         *lock(&self.member.view) = view;
     }
@@ -171,7 +185,7 @@ impl Drop for BackupThread {
 
 impl Member {
     async fn upload_until_stop(&self, objects: &Objects, settings: &Settings) {
-        let too_late = async {
+        let stop_timeout = async {
             let stop = self.stop.notified();
             if !self.has_stopped() {
                 stop.await;
@@ -180,7 +194,7 @@ impl Member {
         };
         tokio::select! {
             () = upload(self, objects, settings) => {}
-            () = too_late => self.report(None),
+            () = stop_timeout => self.report(None),
         }
     }
 }
@@ -191,7 +205,7 @@ impl Leader for Member {
     }
 
     fn set_needs(&self, needs: BackupNeeds) {
-        // The run may have ended.
+        // The run of the server may have finished by now.
         let _sent = self.reactor.send(ReactorEvent::BackupNeeds(needs));
     }
 

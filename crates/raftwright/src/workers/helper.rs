@@ -1,6 +1,7 @@
-//! The helper thread, for slow disk work that must not delay the writing of the log. It reads old
-//! entries for members that lag and for a state machine that catches up, and creates spare
-//! segments.
+//! The helper thread, which does slow disk I/O that must not delay writes to the log.
+//!
+//! It reads old entries for lagging members and for a state machine that is catching up. It also
+//! preallocates spare WAL segments and measures disk usage.
 
 use std::io;
 use std::sync::Arc;
@@ -15,18 +16,18 @@ use crate::event::ReactorEvent;
 use crate::workers::worker::Worker;
 use crate::{Failure, FailureClass};
 
-/// Disk work that the helper thread does, so that the reactor does not wait for it.
+/// A job for the helper thread.
 #[derive(Debug)]
 pub(crate) enum HelperJob {
     /// Read entries back from the log.
     Read(LogRead),
-    /// Create a spare segment, if the log needs one.
+    /// Preallocate a spare WAL segment, if the log needs one.
     Spare,
-    /// Check how full the disk is.
+    /// Measure disk usage and free space.
     Disk,
 }
 
-/// Pause between two steps of creating a segment, while the log does not need it sooner.
+/// Pause between the steps of preallocating a segment, unless the log needs the segment urgently.
 const PAUSE: Duration = Duration::from_millis(4);
 
 /// Starts the helper thread.
@@ -47,8 +48,7 @@ pub(crate) fn start(
     })
 }
 
-/// State of the helper thread, which reads old log entries, checks the free disk space and creates
-/// log segments.
+/// The state of the helper thread.
 struct Helper {
     reader: LogReader,
     spares: SpareMaker,
@@ -63,8 +63,8 @@ impl Helper {
         let LogRead { request, first, last, bytes_max } = *read;
         match self.reader.read(first, last, bytes_max) {
             Ok(read) => ReactorEvent::LogRead { request, chunk: Some(read) },
-            // The entries were removed after they were requested. The requester then asks for what
-            // is there.
+            // The entries were removed from the log after they were requested. The requester then
+            // asks again for entries that still exist.
             Err(ReadError::Missing { .. }) => ReactorEvent::LogRead { request, chunk: None },
             Err(error @ ReadError::Io { .. }) => {
                 ReactorEvent::WorkFailed { failure: Failure::from_error(FailureClass::Disk, error) }
@@ -73,7 +73,8 @@ impl Helper {
         }
     }
 
-    /// Measures the free disk space, and the size of the data directory. First removes the spares that are not needed.
+    /// Removes spare segments that are not needed, and then measures the free disk space and the
+    /// size of the data directory.
     fn measure_disk(&self) -> ReactorEvent {
         self.spares.fit_to_disk(self.free_space());
         let free = self.free_space();
@@ -81,14 +82,17 @@ impl Helper {
         ReactorEvent::Disk { used: used_bytes(&*self.disk), free }
     }
 
-    /// If the free space is unknown, no shortage is assumed: a write that finds no space reports it.
+    /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.
+    /// A write that runs out of space still reports the problem.
     fn free_space(&self) -> Space {
         self.disk.free_space().unwrap_or(Space::Unknown)
     }
 
-    /// Creates a spare log segment slowly, and reads old entries in the pauses. Gives up when the
-    /// reactor ends. A disk check waits for the end, because half a segment is neither free space
-    /// nor a segment.
+    /// Preallocates a spare WAL segment in small steps, and serves log reads between the steps.
+    /// Gives up if the reactor stops.
+    ///
+    /// Disk measurements are postponed until the segment is complete, because a partial segment
+    /// would count neither as free space nor as a spare.
     fn make_segment(&self, other_jobs: &Receiver<HelperJob>) -> ReactorEvent {
         self.spares.fit_to_disk(self.free_space());
         let Some(bytes) = self.spares.needed_spare_bytes() else {
@@ -97,25 +101,28 @@ impl Helper {
         let mut must_poll_disk = false;
         let result = self.spares.make_slowly(bytes, &mut || {
             match other_jobs.recv_timeout(PAUSE) {
-                // If the reactor has ended, the next pause notices it.
-                Ok(HelperJob::Read(read)) => drop(self.answers.send(self.read(&read))),
+                // If the reactor has stopped, the next `recv_timeout` detects it.
+                Ok(HelperJob::Read(read)) => {
+                    let _sent = self.answers.send(self.read(&read));
+                }
                 Ok(HelperJob::Disk) => must_poll_disk = true,
-                // A segment is being created already.
+                // A segment is already being created.
                 Ok(HelperJob::Spare) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return false,
             }
             true
         });
         if must_poll_disk {
-            // Report the segment first, then the space that is left beside it.
-            drop(self.answers.send(ReactorEvent::Spare { result }));
+            // Report the new segment first, and then the remaining free space.
+            let _sent = self.answers.send(ReactorEvent::Spare { result });
             return self.measure_disk();
         }
         ReactorEvent::Spare { result }
     }
 }
 
-/// Returns the size of all files in the data directory. Files that cannot be read count as zero.
+/// Returns the total size of the files in the data directory, in bytes. Files whose size cannot be
+/// read count as zero.
 fn used_bytes(disk: &dyn Disk) -> u64 {
     let dir_bytes = |dir: &str, prefix: &str| -> u64 {
         let names = disk.list(dir).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Threads for work that blocks, so that the event loop never waits for a disk or a terminal.
+//! Worker threads for blocking operations, so that the event loop never waits for a disk or a
+//! terminal.
 
 #[cfg(feature = "backup")]
 pub(crate) mod backup;

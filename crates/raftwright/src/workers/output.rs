@@ -1,5 +1,8 @@
-//! The output thread, which writes the shown mark and then the lines of the state machine. It is
-//! separate, so that a stopped pager or a closed pipe never delays consensus.
+//! The output thread, which prints the lines that the state machine produces. Printing has its own
+//! thread so that a paused pager or a closed pipe never delays consensus.
+//!
+//! Before it prints the lines of an entry, the thread stores that entry's index in the
+//! [`ShownMark`]. Entries that are applied again after a restart are therefore not printed twice.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,42 +17,43 @@ use raftwright_server::notice::Notice;
 use crate::notice;
 use crate::threads::lock;
 
-/// Bytes of lines that may wait for a reader. Further lines are counted, but not kept.
+/// Maximum bytes of lines that may be queued. Further lines are dropped and counted.
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Approximate memory of a waiting view, in bytes. It shares its text with the state machine.
+/// Approximate memory use of a queued line apart from its text, in bytes. A [`Show::View`] needs
+/// nothing more, because it shares its data with the state machine.
 const VIEW_BYTES: usize = 256;
 
-/// A line of the state machine, as passed to the program that embeds a node.
+/// An output line of the state machine, as passed to the application that embeds the node.
 #[derive(Clone, Debug)]
 pub struct Line {
     /// Index of the entry that produced the line.
     pub index: Index,
-    /// Text of the line, without a line feed.
+    /// The content of the line, without a trailing newline.
     pub show: Show,
 }
 
-/// Function that receives the output lines of the state machine. An error ends the output, not the
-/// node.
+/// A callback that receives the state machine's output lines. If it returns an error, it is not
+/// called again, but the node keeps running.
 pub type Lines = Box<dyn FnMut(Line) -> io::Result<()> + Send>;
 
-/// Longest time that a node waits at its end for its last lines to be read.
+/// How long a stopping node waits for its remaining lines to be printed.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Handle of the thread that writes the state machine's output lines.
+/// Handle to the thread that prints the state machine's output lines.
 #[derive(Debug)]
 pub(crate) struct OutputThread {
     shared: Arc<SharedOutput>,
 }
 
-/// Output lines that the reactor shares with the output thread.
+/// State shared between the event loop and the output thread.
 #[derive(Debug, Default)]
 struct SharedOutput {
     queue: Mutex<OutputQueue>,
     ready: Condvar,
 }
 
-/// Output lines that wait to be written.
+/// Output lines that are waiting to be printed.
 #[derive(Debug, Default)]
 struct OutputQueue {
     waiting: VecDeque<(Index, Vec<Show>)>,
@@ -60,11 +64,12 @@ struct OutputQueue {
 }
 
 impl OutputThread {
-    /// Starts the thread that writes the state machine's output lines.
+    /// Starts the output thread.
     pub(crate) fn start(mark: ShownMark, lines: Lines) -> io::Result<Self> {
         let shared = Arc::<SharedOutput>::default();
         let thread_shared = Arc::clone(&shared);
-        // Never joined: a reader that does not read must not keep a node from ending.
+        // The thread is never joined, because a blocked consumer must not keep the node from
+        // stopping.
         notice::spawn("raft-output", move || {
             run(&thread_shared, mark, lines);
             lock(&thread_shared.queue).has_ended = true;
@@ -73,7 +78,7 @@ impl OutputThread {
         Ok(Self { shared })
     }
 
-    /// Queues the output lines of one log entry.
+    /// Queues the output lines of one log entry, or drops them if the queue is full.
     pub(crate) fn show(&self, index: Index, lines: Vec<Show>) {
         let mut queue = lock(&self.shared.queue);
         let size = lines.iter().map(counted_bytes).sum::<usize>();
@@ -89,7 +94,7 @@ impl OutputThread {
 }
 
 impl Drop for OutputThread {
-    /// Lets the thread write the waiting lines, for a limited time.
+    /// Waits up to [`LAST_LINES_TIMEOUT`] for the queued lines to be printed.
     fn drop(&mut self) {
         let mut queue = lock(&self.shared.queue);
         queue.must_stop = true;
@@ -98,12 +103,13 @@ impl Drop for OutputThread {
             .shared
             .ready
             .wait_timeout_while(queue, LAST_LINES_TIMEOUT, |queue| !queue.has_ended);
-        // The next process that opens the directory shows the lines that still wait.
+        // Discard the lines that are still queued. The next process that opens the data directory
+        // prints them.
         waited.unwrap_or_else(PoisonError::into_inner).0.waiting.clear();
     }
 }
 
-/// Returns the bytes that an output line counts towards the limit for waiting lines.
+/// Returns how many bytes a line counts toward [`WAITING_BYTES_MAX`].
 fn counted_bytes(show: &Show) -> usize {
     match show {
         Show::Text(text) => text.len() + VIEW_BYTES,
@@ -111,7 +117,7 @@ fn counted_bytes(show: &Show) -> usize {
     }
 }
 
-/// Writes the queued output lines, on the output thread.
+/// Runs the output thread: prints queued lines until it is told to stop.
 fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
     let mut open = true;
     loop {
@@ -126,7 +132,7 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
             }
             let count = std::mem::take(&mut queue.skipped_lines);
             drop(queue);
-            let what = format!("{count} lines were not written: the output was not read in time");
+            let what = format!("dropped {count} output lines because the reader was too slow");
             notice::emit(&Notice::Warning(what));
             continue;
         };
@@ -139,18 +145,21 @@ fn run(shared: &SharedOutput, mut mark: ShownMark, mut lines: Lines) {
     }
 }
 
-/// Writes the output lines of one log entry; returns `false` if the output is closed. The mark is
-/// written first, so that after a crash at most these lines are missing, and none are repeated.
+/// Prints the output lines of one log entry. Returns `false` if the output is closed.
+///
+/// The entry's index is stored first. A crash can therefore lose the lines of this entry, but it
+/// never causes a line to be repeated.
 fn show(index: Index, shows: Vec<Show>, mark: &mut ShownMark, lines: &mut Lines) -> bool {
     if let Err(error) = mark.advance(index) {
         let what = format!(
-            "the shown mark could not be written ({error}): lines may repeat after a restart"
+            "cannot record which output lines were printed ({error}); lines may be printed again \
+             after a restart"
         );
         notice::emit(&Notice::Warning(what));
     }
     for show in shows {
         if let Err(error) = lines(Line { index, show }) {
-            let what = format!("no more lines are written: the output is closed ({error})");
+            let what = format!("the output is closed ({error}); no more lines will be printed");
             notice::emit(&Notice::Warning(what));
             return false;
         }

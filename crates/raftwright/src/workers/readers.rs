@@ -1,4 +1,4 @@
-//! The threads that run the closures of `Node::read`, and slow queries.
+//! A thread pool for reads that may block: the closures passed to `Node::read`, and slow queries.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -8,15 +8,16 @@ use tokio::sync::Semaphore;
 
 use crate::threads::DetachedRuntime;
 
-/// Maximum number of threads. It is above that of most processors, because reads may wait for a disk.
+/// Maximum number of threads. This exceeds the core count of most machines, because reads may be
+/// waiting for the disk.
 const READERS_MAX: u32 = 32;
 
-/// Threads that start on demand, and end after ten idle seconds.
+/// A pool of threads that are started on demand and exit after 10 s of inactivity.
 #[derive(Debug)]
 pub(crate) struct Readers {
-    /// Only its pool of blocking threads is used.
+    /// A tokio runtime, of which only the blocking thread pool is used.
     pool: DetachedRuntime,
-    /// Reads wait for a permit instead of in the queue of the pool, so that dropping a waiting read
+    /// Reads wait for a permit rather than in the pool's queue, so that dropping a waiting read
     /// cancels it.
     permits: Arc<Semaphore>,
 }
@@ -25,14 +26,16 @@ impl Default for Readers {
     fn default() -> Self {
         let threads = READERS_MAX as usize;
         let mut pool = Builder::new_current_thread();
-        // Without sockets and timers, a runtime needs nothing that the system could refuse.
+        // Building the runtime cannot fail, because without I/O and timers it needs no OS
+        // resources.
         let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build().ok();
         Self { pool: DetachedRuntime(pool), permits: Arc::new(Semaphore::new(threads)) }
     }
 }
 
 impl Readers {
-    /// Runs `read` on one of the threads, and passes its panic on. Returns `None` if the threads have ended.
+    /// Runs `read` on the pool and returns its result, or `None` if the pool has shut down. If
+    /// `read` panics, the panic is propagated to the caller.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -48,16 +51,17 @@ impl Readers {
         }
     }
 
-    /// Starts `read` on one of the threads, and does not wait for it. The caller must limit the number of such reads.
+    /// Starts `read` on the pool without waiting for it. This bypasses the permits, so the caller
+    /// must limit the number of such reads.
     pub(crate) fn spawn(&self, read: impl FnOnce() + Send + 'static) {
         if let Some(pool) = &self.pool.0 {
             pool.spawn_blocking(read);
         }
     }
 
-    /// Waits until the reads that have begun are done.
+    /// Waits until all reads that [`Self::run`] has started are finished.
     #[cfg(feature = "testing")]
     pub(crate) async fn finish(&self) {
-        drop(self.permits.acquire_many(READERS_MAX).await);
+        let _all_permits = self.permits.acquire_many(READERS_MAX).await;
     }
 }

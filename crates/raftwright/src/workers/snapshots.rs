@@ -1,6 +1,8 @@
-//! The threads that work on snapshots and on the files of the state machine. Those may be large, so segments and old
-//! entries are left to the helper thread and never wait behind them. Where processors are scarce, these threads give way
-//! to those that serve.
+//! The threads that work on snapshots and on the state machine's files.
+//!
+//! These jobs can take a long time. They are kept apart from the helper thread, so that log reads
+//! and segment preallocation never queue behind them. On Linux they also run at a lower priority,
+//! so that serving requests comes first when CPU time is scarce.
 
 use std::io;
 
@@ -13,13 +15,17 @@ use crate::system;
 use crate::workers::readers::Readers;
 use crate::workers::worker::Worker;
 
-/// The threads for snapshot jobs. A checkpoint frees memory and log, so it waits neither for a hash nor for a merge.
+/// The threads that run snapshot jobs.
+///
+/// State hashing and file maintenance (such as LSM compaction) each have their own thread. They
+/// must not delay a checkpoint, because a checkpoint frees memory and allows the log to be
+/// compacted.
 #[derive(Debug)]
 pub(crate) struct SnapshotThreads {
     snapshots: Worker<SnapshotJob>,
     hashes: Worker<SnapshotJob>,
     merges: Worker<SnapshotJob>,
-    /// Clients wait for these, so they keep their priority.
+    /// Runs slow queries at normal priority, because clients are waiting for them.
     queries: Readers,
     answers: UnboundedSender<ReactorEvent>,
 }
@@ -46,7 +52,7 @@ impl SnapshotThreads {
             SnapshotJob::Query(query) => {
                 let answers = self.answers.clone();
                 self.queries.spawn(move || {
-                    // The reactor may have ended.
+                    // The reactor may have stopped already.
                     let _sent =
                         answers.send(ReactorEvent::Snapshot(SnapshotDone::Answered(query.run())));
                 });

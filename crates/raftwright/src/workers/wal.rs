@@ -1,5 +1,7 @@
-//! The WAL thread, which writes the log. [`GroupCommit`] decides what is written and reported; this
-//! file provides the thread, the clock and the disk.
+//! The thread that writes the write-ahead log (WAL).
+//!
+//! [`GroupCommit`] decides what goes into each batch and which results are reported. This module
+//! supplies the thread, the clock and the disk I/O.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,25 +19,26 @@ use crate::observe::Observed;
 use crate::threads::{JoinOnDrop, lock};
 use crate::{Failure, FailureClass};
 
-/// Handle of the thread that writes the log.
+/// Handle to the WAL thread.
 #[derive(Debug)]
 pub(crate) struct Wal {
     shared: Arc<SharedCommits>,
     _thread: JoinOnDrop,
 }
 
-/// Queue of log writes that the reactor shares with the log's thread.
+/// The queue of log writes, shared between the reactor (the event loop) and the WAL thread.
 #[derive(Debug, Default)]
 struct SharedCommits {
     commits: Mutex<GroupCommit>,
+    /// Wakes the WAL thread when there is a new task.
     ready: Condvar,
-    /// Notified when there are results.
+    /// Wakes the reactor when there are results.
     wake: Arc<Notify>,
     has_panicked: AtomicBool,
 }
 
 impl Wal {
-    /// Starts the thread that writes the log. `wake` is notified whenever there are results.
+    /// Starts the WAL thread. `wake` is notified whenever [`Self::take_report`] has new results.
     pub(crate) fn start(
         writer: LogWriter,
         wake: Arc<Notify>,
@@ -45,7 +48,7 @@ impl Wal {
         let thread_shared = Arc::clone(&shared);
         let thread = thread::Builder::new().name("raft-wal".into()).spawn(move || {
             if catch_unwind(AssertUnwindSafe(|| run(writer, &thread_shared, &observed))).is_err() {
-                // Queued writes will never be made.
+                // Tell the reactor, because the queued writes will never complete.
                 thread_shared.has_panicked.store(true, Ordering::Release);
                 thread_shared.wake.notify_one();
             }
@@ -53,12 +56,13 @@ impl Wal {
         Ok(Self { shared, _thread: JoinOnDrop(Some(thread)) })
     }
 
-    /// Queues a durable write to the log. Without a write id, its completion is not reported.
+    /// Queues a durable write to the log. If `write_id` is `None`, its completion is not reported.
     pub(crate) fn submit(&self, write_id: Option<WriteId>, write: Write) {
         self.shared.update_queue(|commits| commits.submit(write_id, write));
     }
 
-    /// Keeps a commit hint for the next attestation.
+    /// Records the commit index, which is stored with the next attestation. An attestation is a
+    /// block that records that the preceding batch was synced.
     pub(crate) fn note_commit(&self, commit_hint: Index) {
         let has_task = lock(&self.shared.commits).note_commit(commit_hint);
         if has_task {
@@ -66,13 +70,13 @@ impl Wal {
         }
     }
 
-    /// Requests a compaction of the log, which runs before all queued writes.
+    /// Requests a log compaction, which runs before any queued write.
     pub(crate) fn compact(&self, compaction: Compaction) {
         self.shared.update_queue(|commits| commits.compact(compaction));
     }
 
-    /// Returns the results of log writes since the last call, or the failure that ended the log's
-    /// thread.
+    /// Returns the results of the log writes since the last call. Fails if a write has failed or
+    /// the WAL thread has panicked.
     pub(crate) fn take_report(&self) -> Result<CommitReport, Failure> {
         if self.shared.has_panicked.load(Ordering::Acquire) {
             return Err(Failure::for_panicked_thread());
@@ -86,14 +90,14 @@ impl Wal {
 }
 
 impl Drop for Wal {
-    /// Writes what is queued, attests it, and ends the thread.
+    /// Stops the WAL thread, which first writes and attests everything that is queued.
     fn drop(&mut self) {
         self.shared.update_queue(GroupCommit::stop);
     }
 }
 
 impl SharedCommits {
-    /// Changes the queue of log writes, and wakes the log's thread.
+    /// Updates the queue and wakes the WAL thread.
     fn update_queue(&self, update: impl FnOnce(&mut GroupCommit)) {
         update(&mut lock(&self.commits));
         self.ready.notify_one();
@@ -105,7 +109,7 @@ impl SharedCommits {
         self.wake.notify_one();
     }
 
-    /// Waits for the next task of the log's thread.
+    /// Blocks until the WAL thread has a task to run.
     fn next_task(&self, clock: Instant, batch: &mut Vec<Write>) -> Task {
         let mut commits = lock(&self.commits);
         loop {
@@ -123,7 +127,7 @@ impl SharedCommits {
     }
 }
 
-/// Carries out the tasks of the log's thread until one fails or the [`Wal`] is dropped.
+/// Runs the WAL thread: executes tasks until a write fails fatally or the [`Wal`] is dropped.
 fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
     let clock = Instant::now();
     let mut batch: Vec<Write> = Vec::new();
@@ -197,12 +201,12 @@ mod tests {
         let log = data.open_log(raftwright_log::Options::default()).unwrap();
         let wake = Arc::new(Notify::new());
         let wal = Wal::start(log.writer, Arc::clone(&wake), Observed::new(".".as_ref())).unwrap();
-        // An entry that cannot follow the empty log.
+        // Entry 5 cannot follow an empty log, so the writer panics.
         let entry = encode_entry(Index(5), Term(1), Kind::NOOP, &[]);
         let write = Write { first: Index(5), count: 1, entries: vec![entry], ..Write::default() };
         wal.submit(Some(WriteId(1)), write);
         let woken = tokio::time::timeout(Duration::from_secs(20), wake.notified()).await;
-        assert!(woken.is_ok(), "the reactor is not told");
+        assert!(woken.is_ok(), "the reactor was not woken");
         assert_eq!(wal.take_report(), Err(Failure::for_panicked_thread()));
     }
 }

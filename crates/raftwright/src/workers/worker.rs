@@ -1,4 +1,5 @@
-//! A thread that runs jobs for the reactor, one after another, and sends back the results.
+//! A generic worker thread. It runs jobs one at a time and sends their results to the reactor (the
+//! node's event loop).
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,7 +11,7 @@ use crate::Failure;
 use crate::event::ReactorEvent;
 use crate::threads::JoinOnDrop;
 
-/// Handle of a thread that runs jobs for the reactor. Dropping it waits for the submitted jobs.
+/// Handle to a worker thread. Dropping it waits until the submitted jobs have finished.
 #[derive(Debug)]
 pub(crate) struct Worker<Job> {
     jobs: mpsc::Sender<Job>,
@@ -18,8 +19,10 @@ pub(crate) struct Worker<Job> {
 }
 
 impl<Job: Send + 'static> Worker<Job> {
-    /// Starts the thread. The result of `work` for each job is sent to the reactor. `work` may also
-    /// take jobs that were submitted meanwhile.
+    /// Starts a thread that calls `work` for each job and sends any resulting event to `answers`.
+    ///
+    /// `work` also receives the job queue, so that it can handle other jobs in the middle of a long
+    /// one.
     pub(crate) fn start(
         name: &str,
         answers: UnboundedSender<ReactorEvent>,
@@ -36,7 +39,8 @@ impl<Job: Send + 'static> Worker<Job> {
                 }
             };
             if catch_unwind(AssertUnwindSafe(run_jobs)).is_err() {
-                // Submitted jobs will never be answered. The reactor may have ended.
+                // Tell the reactor, if it is still running, because the submitted jobs will never
+                // complete.
                 let failure = Failure::for_panicked_thread();
                 let _sent = answers.send(ReactorEvent::WorkFailed { failure });
             }
@@ -47,7 +51,8 @@ impl<Job: Send + 'static> Worker<Job> {
 
     /// Queues a job for the thread.
     pub(crate) fn submit(&self, job: Job) {
-        // The thread ends only after this end is dropped.
+        // This fails only if the thread has panicked, which it reports itself, or if the reactor
+        // has stopped.
         let _sent = self.jobs.send(job);
     }
 }

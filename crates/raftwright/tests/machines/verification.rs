@@ -81,7 +81,10 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
     assert_eq!(sum(&impatient, Consistency::Local), None);
     let status = cluster.node(2).status().wait().expect("a status");
     let problems = &status.stats.problems;
-    assert!(problems.iter().any(|it| it.to_string().contains("a resync mends it")), "{problems:?}");
+    assert!(
+        problems.iter().any(|it| it.to_string().contains("; resync the member")),
+        "{problems:?}"
+    );
     let metrics = String::from(MetricsPage::default().with_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 

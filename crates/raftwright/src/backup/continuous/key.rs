@@ -1,14 +1,15 @@
-//! Encryption of a continuous backup.
+//! Encryption for the continuous backup.
 //!
-//! A key is 32 random bytes. Each object is encrypted with AES-256-GCM under a key of its own, which HKDF-SHA256
-//! derives from the backup key and a random salt. A backup writes an object every second for years, from several
-//! machines, and a derived key means that no nonce can repeat.
+//! A backup key is 32 random bytes. A backup writes an object every second, for years and from
+//! several machines, so reusing a nonce under one key would be a real risk. Each object is
+//! therefore encrypted with AES-256-GCM under its own key, which HKDF-SHA256 derives from the
+//! backup key and a random salt. An encrypted object has this layout:
 //!
 //! ```text
 //! "raftaes1" | key fingerprint (8 bytes) | salt (32 bytes) | ciphertext | tag (16 bytes)
 //! ```
 //!
-//! The fingerprint lets an error distinguish the wrong key from a corrupt object.
+//! The fingerprint makes it possible to tell a wrong key from a corrupt object.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,14 +25,15 @@ use crate::{Failure, FailureClass};
 /// The first bytes of each encrypted object.
 pub(super) const ENCRYPTED_MAGIC: &[u8] = b"raftaes1";
 
-/// The first bytes of an encrypted object, and a part of a key file, of version 0.4.0.
+/// The first bytes of an object that version 0.4.0 encrypted.
 pub(super) const OLD_ENCRYPTED_MAGIC: &[u8] = b"age-encryption.org/";
+/// A string that occurs in the key files of version 0.4.0.
 const OLD_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
 
-/// A key file has this prefix, followed by the key in hexadecimal.
+/// A key file consists of this prefix, followed by the key in hexadecimal.
 const KEY_PREFIX: &str = "raft-backup-key-";
 
-/// Upper limit for the bytes that are read from a key file, so that a wrong path cannot exhaust the memory.
+/// Maximum number of bytes to read from a key file, so that a wrong path cannot exhaust memory.
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 
 const KEY_BYTES: usize = 32;
@@ -39,8 +41,8 @@ const FINGERPRINT_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const HEADER_BYTES: usize = ENCRYPTED_MAGIC.len() + FINGERPRINT_BYTES + SALT_BYTES;
 
-/// A secret key that encrypts and authenticates a backup with AES-256-GCM. Without the key, nobody can read or restore
-/// the backup, or forge an object in it.
+/// A secret key that encrypts and authenticates a backup with AES-256-GCM. Without the key, nobody
+/// can read or restore the backup, or forge an object in it.
 #[derive(Clone, derive_more::Debug)]
 #[debug("BackupKey")]
 pub struct BackupKey {
@@ -56,11 +58,12 @@ pub(super) enum DecryptError {
 }
 
 impl BackupKey {
-    /// Reads a file that [`Self::create_file`] has written: `raft-backup-key-` and 64 hexadecimal digits.
+    /// Reads a key file that [`Self::create_file`] wrote. The file contains `raft-backup-key-`
+    /// followed by 64 hexadecimal digits.
     ///
     /// # Errors
-    /// [`FailureClass::Usage`] if the file cannot be read, or does not contain a backup key;
-    /// [`FailureClass::TooOld`] for a key of version 0.4.0.
+    /// Fails with [`FailureClass::Usage`] if the file cannot be read or does not contain a backup
+    /// key, and with [`FailureClass::TooOld`] if the key is from version 0.4.0.
     pub fn read(file: impl AsRef<Path>) -> Result<Self, Failure> {
         let file = file.as_ref();
         let mut text = Vec::new();
@@ -73,7 +76,8 @@ impl BackupKey {
             Some(secret) => Ok(Self::new(secret)),
             None if String::from_utf8_lossy(&text).contains(OLD_KEY_PREFIX) => {
                 let what = format!(
-                    "{} is a backup key of version 0.4.0. This version cannot read its backups, and needs a new key",
+                    "{} is a backup key from version 0.4.0, whose backups this version cannot \
+                     read; create a new key",
                     file.display()
                 );
                 Err(Failure::new(FailureClass::TooOld, what))
@@ -88,7 +92,8 @@ impl BackupKey {
     /// Creates a file with a new random key. Only the current user can read the file.
     ///
     /// # Errors
-    /// [`FailureClass::Refused`] if the file exists, and [`FailureClass::SecretFile`] if it cannot be written.
+    /// Fails with [`FailureClass::Refused`] if the file already exists, and with
+    /// [`FailureClass::SecretFile`] if it cannot be written.
     pub fn create_file(file: impl AsRef<Path>) -> Result<(), Failure> {
         let file = file.as_ref();
         let write = |mut to: File| {
@@ -118,7 +123,8 @@ impl BackupKey {
     }
 
     pub(super) fn encrypt(&self, plain: &[u8]) -> io::Result<Vec<u8>> {
-        // The salt comes from the operating system each time, so that it also differs between clones of a virtual machine.
+        // Get every salt from the operating system, so that salts differ even between clones of a
+        // virtual machine.
         let mut salt = [0; SALT_BYTES];
         aws_lc_rs::rand::fill(&mut salt).map_err(io::Error::other)?;
         let mut object = Vec::with_capacity(HEADER_BYTES + plain.len() + AES_256_GCM.tag_len());
@@ -137,7 +143,7 @@ impl BackupKey {
         Ok(object)
     }
 
-    /// Decrypts an object. A change of any byte is an error.
+    /// Decrypts and authenticates an object. Fails if any byte of the object was modified.
     pub(super) fn decrypt(&self, object: &[u8]) -> Result<Vec<u8>, DecryptError> {
         if object.len() < HEADER_BYTES || !object.starts_with(ENCRYPTED_MAGIC) {
             return Err(DecryptError::Corrupt);
@@ -148,7 +154,8 @@ impl BackupKey {
         let mut plain = sealed.to_vec();
         let opened =
             self.object_key(salt).open_in_place(nonce(), Aad::from(ENCRYPTED_MAGIC), &mut plain);
-        // Decryption is tried first, so that a flipped bit in the fingerprint is not blamed on the key.
+        // Look at the fingerprint only after trying to decrypt, so that a flipped bit in the
+        // fingerprint is reported as corruption and not as a wrong key.
         match (opened, fingerprint == self.fingerprint) {
             (Ok(opened), true) => {
                 let length = opened.len();
@@ -167,7 +174,8 @@ impl BackupKey {
     }
 }
 
-/// Each derived key encrypts one object, so the nonce can be constant.
+/// Returns the nonce for all objects. It can be constant because each derived key encrypts only one
+/// object.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

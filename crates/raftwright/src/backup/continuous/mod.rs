@@ -1,4 +1,8 @@
-//! The continuous backup: its target, and the restore from it. The crate `raftwright-backup` makes the decisions.
+//! The public API of the continuous backup: configuring a target, listing its backups, and
+//! restoring from one.
+//!
+//! The upload and restore logic is in the crate `raftwright-backup`. This module connects that
+//! logic to real storage, compression and encryption.
 
 mod key;
 pub(crate) mod objects;
@@ -14,11 +18,14 @@ use crate::{Builder, Failure, FailureClass};
 pub use key::BackupKey;
 use objects::Objects;
 
-/// Default of [`BackupTarget::retention`].
+/// The default for [`BackupTarget::retention`].
 const RETENTION: Duration = Duration::from_secs(2 * 86_400);
 
-/// The place of continuous backups: a directory, or a prefix in a bucket of S3. Each cluster that uses it writes a folder
-/// of its own there, whose name is the id of its backup.
+/// The location where continuous backups are stored, either a directory or a prefix in an S3
+/// bucket.
+///
+/// Several clusters can share a target. Each cluster writes to its own subdirectory, which is named
+/// after the ID of its backup.
 #[derive(Clone, Debug, derive_more::Display)]
 #[display("{location}")]
 pub struct BackupTarget {
@@ -35,7 +42,7 @@ enum Location {
     S3 { bucket: String, prefix: object_store::path::Path },
 }
 
-/// One backup in a target.
+/// One of the backups in a [`BackupTarget`].
 #[derive(Clone, Debug)]
 pub struct Backup {
     target: BackupTarget,
@@ -43,17 +50,21 @@ pub struct Backup {
 }
 
 impl BackupTarget {
-    /// Returns the target at a path, or at `s3://BUCKET/PREFIX`. It is not used yet. The bucket must exist, and its server
-    /// must support conditional writes (`If-None-Match`). Its login, region and endpoint come from the variables
-    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION` and `AWS_ENDPOINT_URL`, or from the role of the machine or
-    /// of the pod.
+    /// Creates a target from a directory path or a URL of the form `s3://BUCKET/PREFIX`. This does
+    /// not access the target yet.
+    ///
+    /// An S3 bucket must already exist, and the server must support conditional writes
+    /// (`If-None-Match`). The credentials, region and endpoint come from the environment variables
+    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION` and `AWS_ENDPOINT_URL`.
+    /// Credentials can also come from the IAM role of the machine or pod.
     ///
     /// # Errors
-    /// [`FailureClass::Usage`] for another kind of URL, or for variables that make no sense.
+    /// Fails with [`FailureClass::Usage`] if the URL is not supported or the environment variables
+    /// are invalid.
     pub fn new(location: &str) -> Result<Self, Failure> {
         let invalid =
-            |why: String| Failure::usage(format!("'{location}' is no target for backups: {why}"));
-        // A mistyped URL, such as s3:/bucket, must not pass for a directory.
+            |why: String| Failure::usage(format!("invalid backup target '{location}': {why}"));
+        // Do not mistake a mistyped URL, such as `s3:/bucket`, for a directory.
         let has_scheme = location.split('/').next().is_some_and(|first| first.contains(':'));
         let location = match location.split_once("://") {
             None if !has_scheme => Location::Directory(
@@ -71,23 +82,28 @@ impl BackupTarget {
         Ok(Self { location, key: None, retention: RETENTION })
     }
 
-    /// Encrypts all objects with this key, and reads no others. A cluster that gets another key begins a new backup.
+    /// Encrypts all objects with `key`. When reading, objects that are not encrypted with this key
+    /// are rejected.
+    ///
+    /// If you change the key of a cluster, the cluster starts a new backup.
     #[must_use]
     pub fn key(self, key: BackupKey) -> Self {
         Self { key: Some(key), ..self }
     }
 
-    /// Sets the time for which each state can be restored, two days by default. It is cluster time, which stands still
-    /// while the cluster is down. The newest state stays for ever.
+    /// Sets how far back point-in-time recovery is possible. The default is two days.
+    ///
+    /// Retention is measured in cluster time, which does not advance while the cluster is down. The
+    /// most recent state is never deleted.
     #[must_use]
     pub fn retention(self, retention: Duration) -> Self {
         Self { retention, ..self }
     }
 
-    /// Returns the backups in the target, by their ids. Blocks.
+    /// Lists the backups in the target, ordered by ID. This call blocks.
     ///
     /// # Errors
-    /// The target does not exist, or cannot be listed.
+    /// Fails if the target does not exist or cannot be listed.
     pub fn backups(&self) -> Result<Vec<Backup>, Failure> {
         if let Location::Directory(dir) = &self.location
             && let Err(error) = dir.read_dir()
@@ -103,27 +119,33 @@ impl BackupTarget {
 }
 
 impl Backup {
-    /// Returns the id, which is the name of the backup's folder.
+    /// Returns the backup's ID, which is also the name of its subdirectory in the target.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Says what can be restored. It lists all objects, and reads few. Blocks.
+    /// Returns a summary of what can be restored from this backup. This call blocks. It lists all
+    /// objects, but downloads only a few.
     ///
     /// # Errors
-    /// The target cannot be read, or a newer version has written the backup.
+    /// Fails if the target cannot be read, or if the backup was written by a newer version.
     pub fn summary(&self) -> Result<BackupSummary, Failure> {
         Ok(Objects::use_blocking(&self.target, async |objects| list(objects, &self.id).await)??)
     }
 }
 
 impl Builder {
-    /// Writes a continuous backup while this node leads: the committed entries every second, and a checkpoint every hour in
-    /// which something has changed. Give all members the same target. [`Self::restore`] reads it.
+    /// Enables the continuous backup. Configure the same target on all members, and use
+    /// [`Self::restore`] to restore from it.
     ///
-    /// No write waits for the target. If that is down for long, the backup gets a gap, which a new checkpoint closes.
-    /// `stats.backup` in the [status](crate::Admin::status) of the leader says how far it is behind.
+    /// While this node is the leader, it uploads the newly committed entries every second. It also
+    /// uploads a checkpoint, which is a full snapshot of the state, every hour if anything has
+    /// changed.
+    ///
+    /// Writes never wait for the backup target. If the target is unavailable for a long time, the
+    /// backup has a gap, and resumes with a new checkpoint. `stats.backup` in the leader's
+    /// [status](crate::Admin::status) shows the backup lag.
     #[must_use]
     pub fn backup(mut self, target: BackupTarget) -> Self {
         self.backup = Some(target);

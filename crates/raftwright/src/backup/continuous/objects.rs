@@ -1,4 +1,6 @@
-//! The objects of a target, through the crate `object_store`. Each is compressed with zstd, and then encrypted if there is a key.
+//! Reads and writes the objects of a backup target, using the crate `object_store`.
+//!
+//! Each object is compressed with zstd, and then encrypted if the target has a key.
 
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -28,31 +30,37 @@ use crate::observe::{Observed, add, count};
 use crate::threads::{DetachedRuntime, lock};
 use crate::{Failure, block_on};
 
-/// The fastest usual level. Higher ones gain little on keys and values, and take the processor from the server.
+/// The fastest standard zstd level. Higher levels gain little on keys and values, and take CPU time
+/// away from the server.
 const ZSTD_LEVEL: i32 = 1;
 
-/// The first bytes of an object that is not encrypted (RFC 8878).
+/// The first bytes of an unencrypted object, which is a zstd frame (RFC 8878).
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-/// Upper limit for the bytes of an object. A larger one is damaged, and must not fill the memory.
+/// Maximum size of a decompressed object. A larger object is corrupt, and must not be allowed to
+/// exhaust memory.
 const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
-/// An upload may take this long, and a second more for each [`UPLOAD_BYTES_PER_SECOND`]. So a connection that has died
-/// delays the entries only briefly, and a slow link still gets its chunks through.
+/// The base timeout for an upload. One second is added for every [`UPLOAD_BYTES_PER_SECOND`] bytes.
+///
+/// This way, a dead connection delays a small upload of log entries only briefly, while a large
+/// checkpoint chunk can still complete over a slow link.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15);
 const UPLOAD_BYTES_PER_SECOND: u64 = 32 << 10;
 
-/// Time for any other call of S3, which may have many requests.
+/// Timeout for every other S3 call. One call may consist of many HTTP requests.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A backup on the volume of the data directory leaves this many times the size of that directory free, and as much as it
-/// takes itself. So the data can still grow.
+/// If the backup shares a volume with the data directory, it must leave room for the data to grow.
+/// Uploads fail if the free space is less than this multiple of the data directory's size, or less
+/// than the backup's own size.
 const FREE_FACTOR: u64 = 2;
 
-/// Time after which the size of such a backup is counted anew.
+/// How often to recompute the size of a backup that shares a volume with the data directory.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A target that is in use. Its calls run as tasks of a runtime, so they go on while their caller computes.
+/// An open backup target. Each call runs as a task on a tokio runtime, so that I/O continues while
+/// the caller does other work.
 #[derive(Clone)]
 pub(crate) struct Objects {
     target: BackupTarget,
@@ -61,27 +69,32 @@ pub(crate) struct Objects {
     prefix: Path,
     runtime: Handle,
     pub(crate) counts: Arc<Counts>,
-    /// The node that writes the backup.
+    /// The statistics of the node that writes the backup, including the path and size of its data
+    /// directory. `None` if the backup is only read.
     pub(crate) writer: Option<Arc<Observed>>,
-    /// For a backup on the volume of that node: when its bytes were counted, and those with all since.
+    /// If the backup shares a volume with the data directory, the time when its size was last
+    /// measured, and that size plus all bytes written since.
     size: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
-/// What a node has asked of its target.
+/// Counts a node's calls and uploads to its backup target.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) calls: AtomicU64,
     pub(crate) uploaded_bytes: AtomicU64,
 }
 
-/// Returns the client of a bucket, with the settings of the environment. It opens no connection yet.
+/// Creates an S3 client for a bucket, configured from the environment. This does not open a
+/// connection yet.
 pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
     let builder = AmazonS3Builder::from_env();
-    // An endpoint with http:// needs no second variable that allows it.
+    // Allow plain HTTP if the endpoint starts with `http://`, without requiring a second
+    // environment variable.
     let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
     let mut endpoints = endpoints.iter().filter_map(|key| builder.get_config_value(key));
     let is_plain = endpoints.any(|url| url.starts_with("http://"));
-    // The uploader tries again by itself, and should report a failure soon. A restore gets over a short one.
+    // Keep the retries short. The uploader has its own retry loop and should report failures
+    // promptly, but a restore still has to survive a brief outage.
     let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() };
     let retry = RetryConfig { backoff, max_retries: 5, retry_timeout: UPLOAD_TIMEOUT };
     let call_timeout = format!("{}s", CALL_TIMEOUT.as_secs());
@@ -89,7 +102,8 @@ pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
         .with_bucket_name(bucket)
         .with_retry(retry)
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), call_timeout);
-    if is_plain { builder.with_allow_http(true) } else { builder }.build()
+    let builder = if is_plain { builder.with_allow_http(true) } else { builder };
+    builder.build()
 }
 
 impl Objects {
@@ -114,7 +128,8 @@ impl Objects {
         })
     }
 
-    /// Runs `work` on this thread, and its calls on others.
+    /// Opens the target and runs `work` on the current thread. The calls to the target run on
+    /// background threads.
     pub(super) fn use_blocking<T>(
         target: &BackupTarget,
         work: impl AsyncFnOnce(&Self) -> T,
@@ -135,7 +150,8 @@ impl Objects {
         name.split('/').fold(self.prefix.clone(), Path::join)
     }
 
-    /// Runs a call as a task. It goes on if the result is dropped, until its time is over.
+    /// Runs a call to the target as a task. If the returned future is dropped, the task continues
+    /// until it finishes or times out.
     async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &self,
         limit: Duration,
@@ -143,17 +159,19 @@ impl Objects {
     ) -> Result<T, Error> {
         count(&self.counts.calls);
         let call = call(self.clone());
-        // A call of a file system cannot be ended, so each further attempt would leave another thread behind.
-        let is_of_directory = matches!(self.target.location, Location::Directory(_));
-        let limit = if is_of_directory { Duration::MAX } else { limit };
-        let late = format!("{} has not answered in {} s", self.target, limit.as_secs());
+        // Calls to a directory have no timeout. A file system call cannot be canceled, so every
+        // retry would leak another blocked thread.
+        let is_directory = matches!(self.target.location, Location::Directory(_));
+        let limit = if is_directory { Duration::MAX } else { limit };
+        let timed_out = format!("{} did not respond within {} s", self.target, limit.as_secs());
         match self.runtime.spawn(async move { timeout(limit, call).await }).await {
-            Ok(result) => result.unwrap_or(Err(Error::Target(late))),
+            Ok(result) => result.unwrap_or(Err(Error::Target(timed_out))),
             Err(error) => Err(Error::Local(error.to_string())),
         }
     }
 
-    /// Describes a failure of the target, with all its causes.
+    /// Converts an error from the target into an [`Error`] whose message includes the whole chain
+    /// of causes.
     fn failure(&self, error: &(dyn std::error::Error + 'static)) -> Error {
         let mut text = format!("{}: {error}", self.target);
         for cause in
@@ -167,14 +185,17 @@ impl Objects {
         if matches!(self.target.location, Location::S3 { .. })
             && env::var_os("AWS_ACCESS_KEY_ID").is_none()
         {
-            text +=
-                " (AWS_ACCESS_KEY_ID is not set, so the login is the role of this machine or pod)";
+            text += " (AWS_ACCESS_KEY_ID is not set, so the credentials come from the role of \
+                     this machine or pod)";
         }
         Error::Target(text)
     }
 
-    /// Creates the folder of an object in a directory, which only this user may enter. Refuses to take the space of the
-    /// data directory.
+    /// If the target is a directory, creates the backup's subdirectory for the object `name`,
+    /// accessible only to the current user.
+    ///
+    /// Fails if the backup shares a volume with the data directory and too little space is left.
+    /// See [`FREE_FACTOR`].
     fn prepare_directory(&self, name: &str, bytes: u64) -> io::Result<()> {
         let Location::Directory(dir) = &self.target.location else { return Ok(()) };
         let folder = dir.join(name.split('/').next().unwrap_or_default());
@@ -191,7 +212,8 @@ impl Objects {
         let needed = (FREE_FACTOR * node.disk_used.load(Ordering::Relaxed)).max(*taken);
         if Volume::of(&folder).free.as_limit() < needed {
             let why = format!(
-                "it is on the volume of the data directory, and leaves {} MiB free for that; move it to another volume",
+                "the backup shares a volume with the data directory, and less than the required \
+                 {} MiB is free; move the backup to another volume",
                 needed >> 20
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -201,13 +223,16 @@ impl Objects {
     }
 }
 
-/// Returns the space that the files in a folder and its subfolders take.
+/// Returns the disk space used by all files below a directory. Files that cannot be examined count
+/// as zero.
 fn bytes_below(folder: &std::path::Path) -> u64 {
+    let Ok(entries) = fs::read_dir(folder) else { return 0 };
     let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(it) if it.is_dir() => bytes_below(&entry.path()),
-        found => found.map_or(0, |it| it.blocks() * 512),
+        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
     };
-    fs::read_dir(folder).into_iter().flatten().flatten().map(size).sum()
+    entries.flatten().map(size).sum()
 }
 
 impl Target for Objects {
@@ -226,7 +251,8 @@ impl Target for Objects {
             let length = packed.len() as u64;
             match objects.store.put_opts(&path, packed.into(), PutMode::Create.into()).await {
                 Ok(_) => add(&objects.counts.uploaded_bytes, length),
-                // S3 also says so while another write of that name is under way, which may still fail.
+                // S3 also returns this error while a concurrent upload of the same name is in
+                // progress. That upload may still fail, so check that the object exists.
                 Err(object_store::Error::AlreadyExists { .. }) => {
                     objects.store.head(&path).await.map_err(|error| objects.failure(&error))?;
                 }
@@ -291,8 +317,8 @@ impl Target for Objects {
     }
 }
 
-/// Reduces the XML of an error of S3 to its code and its message. The rest may repeat the login, and every user can read
-/// the status.
+/// Reduces the XML body of an S3 error to its code and message. The rest of the body may contain
+/// credentials, and the error appears in the status, which every user can read.
 fn without_details(error: &str) -> String {
     let Some((before, xml)) = error.split_once('<') else { return error.into() };
     let field = |name| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
@@ -305,9 +331,13 @@ fn without_dots(dir: &std::path::Path) -> std::path::PathBuf {
     let resolve =
         |base: &std::path::Path| Some(base.canonicalize().ok()?.join(dir.strip_prefix(base).ok()?));
     let has_dots = dir.components().any(|part| part == std::path::Component::ParentDir);
-    dir.ancestors().filter(|_| has_dots).find_map(resolve).unwrap_or_else(|| dir.into())
+    if !has_dots {
+        return dir.into();
+    }
+    dir.ancestors().find_map(resolve).unwrap_or_else(|| dir.into())
 }
 
+/// Compresses an object, and encrypts it if there is a key.
 fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>> {
     let compressed = zstd::bulk::compress(plain, ZSTD_LEVEL)?;
     match key {
@@ -316,7 +346,10 @@ fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>> {
     }
 }
 
-/// With a key, an object that is not encrypted is refused: whoever can write to the target could have made it.
+/// Decrypts and decompresses an object.
+///
+/// If there is a key, an unencrypted object is rejected, because anyone with write access to the
+/// target could have forged it.
 fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes, Error> {
     if packed.starts_with(OLD_ENCRYPTED_MAGIC) {
         return Err(Error::TooOld(name));
@@ -324,9 +357,9 @@ fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes,
     let other_key = |why: &str| Error::OtherKey { name: name.clone(), why: why.into() };
     let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
         (None, false) => decompress(packed),
-        (None, true) => return Err(other_key("is encrypted, and no key was given")),
+        (None, true) => return Err(other_key("is encrypted, but no key was given")),
         (Some(_), false) if packed.starts_with(ZSTD_MAGIC) => {
-            return Err(other_key("is not encrypted, and a key was given"));
+            return Err(other_key("is not encrypted, but a key was given"));
         }
         (Some(_), false) => Err(io::Error::other("its header is invalid")),
         (Some(key), true) => match key.decrypt(packed) {
@@ -355,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_s3_does_not_repeat_the_login() {
+    fn an_s3_error_does_not_leak_credentials() {
         let error = "403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
             <Message>It has expired.</Message><Token-0>secret</Token-0></Error>";
         assert_eq!(super::without_details(error), "403 Forbidden: ExpiredToken: It has expired.");

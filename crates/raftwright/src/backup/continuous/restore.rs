@@ -1,4 +1,4 @@
-//! A new cluster from a continuous backup.
+//! Restores the initial state of a new cluster from a continuous backup.
 
 use std::error::Error as _;
 
@@ -13,7 +13,8 @@ use crate::backup::{Progress, Restore, Source};
 use crate::{Builder, Failure, FailureClass};
 
 impl Builder {
-    /// Downloads a checkpoint into `state`, and applies the entries after it.
+    /// Downloads a checkpoint into `state`, and applies the log entries that follow it, up to
+    /// `until`.
     pub(in crate::backup) fn read_backup(
         &self,
         backup: &Backup,
@@ -22,8 +23,8 @@ impl Builder {
         state: impl DynStateMachine + 'static,
     ) -> Result<Restore, Failure> {
         let finish = self.begin_restore(source.token)?;
-        let place = crate::frontend::scratch_files(&self.dir);
-        let place = &place.map_err(|error| Failure::of_directory("create", &self.dir, error))?;
+        let place = &crate::frontend::scratch_files(&self.dir)
+            .map_err(|error| Failure::of_directory("create", &self.dir, error))?;
         let empty = self.offline_machine(state, Membership::default());
         let new_machine = &|| empty.fresh();
         let progress = &|step| match step {
@@ -50,8 +51,9 @@ impl Builder {
 }
 
 impl Failure {
-    /// If a point of a [continuous backup](Source::backup) could not be restored, returns the last earlier point that
-    /// can be, with [`Until::Index`].
+    /// If a [continuous backup](Source::backup) could not be restored to the requested point,
+    /// returns the latest earlier point that can be restored. Pass its index to [`Until::Index`] to
+    /// try again.
     #[must_use]
     pub fn last_good_point(&self) -> Option<Point> {
         match self.source()?.downcast_ref()? {
@@ -64,12 +66,12 @@ impl Failure {
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Self {
-        let is_of_key = |fault: &Error| matches!(fault, Error::OtherKey { .. });
+        let is_wrong_key = |fault: &Error| matches!(fault, Error::OtherKey { .. });
         let class = match &error {
             RestoreError::Failed(cause) => return cause.clone().into(),
-            // All objects of a backup have the same key, so the first one says it all.
+            // All objects of a backup use the same key, so it is enough to report the first error.
             RestoreError::Incomplete { faults, last_good: None }
-                if faults.iter().all(is_of_key) =>
+                if faults.iter().all(is_wrong_key) =>
             {
                 let first = faults.first().map(ToString::to_string).unwrap_or_default();
                 return Self::new(FailureClass::OtherSecret, first).with_source(error);

@@ -1,7 +1,16 @@
-//! The check of a certificate that is trusted itself, or signed directly by a trusted issuer.
+//! A fallback check for certificates that webpki rejects but etcd accepts. It accepts a certificate
+//! only if the certificate is itself trusted, or is signed directly by a trusted certificate
+//! authority (CA).
 //!
-//! It builds no chain, so nothing that the other end sends can act as an issuer. It relies on no check that webpki
-//! has made before, because webpki stops at the first fault.
+//! For example, webpki rejects a client certificate that has `CA:TRUE`. This check then:
+//!
+//! 1. finds the trusted certificates whose subject matches the certificate's issuer;
+//! 2. verifies the certificate's signature with their keys;
+//! 3. checks that the signer is a currently valid CA without name constraints;
+//! 4. checks the certificate's own validity period, extended key usage and revocation status.
+//!
+//! No chain is built, so nothing that the remote end sends can act as an issuer. The check also
+//! assumes nothing about what webpki has verified, because webpki stops at the first problem.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
@@ -16,37 +25,44 @@ use super::revocation::RevocationLists;
 use super::signed::Signed;
 use super::{bad_encoding, refusal};
 
-/// What a certificate is checked against.
+/// The inputs for checking a certificate.
 pub(super) struct DirectCheck<'a> {
     pub(super) trusted: &'a [CertificateDer<'static>],
     pub(super) revoked: &'a RevocationLists,
-    /// The extended key usage of a client, or that of a server.
+    /// The required extended key usage: client authentication or server authentication.
     pub(super) purpose: ObjectIdentifier,
     pub(super) now: UnixTime,
 }
 
 impl DirectCheck<'_> {
-    /// Returns the last word on a certificate that webpki has refused for this reason.
-    pub(super) fn reconsider(&self, shown: &CertificateDer<'_>, why: Error) -> Result<(), Error> {
-        if self.trusted.contains(shown) && why != CertificateError::Revoked.into() {
-            return self.check_leaf(shown, None);
+    /// Makes the final decision on a certificate that webpki has rejected with the error `why`.
+    pub(super) fn reconsider(
+        &self,
+        presented: &CertificateDer<'_>,
+        why: Error,
+    ) -> Result<(), Error> {
+        if self.trusted.contains(presented) && why != CertificateError::Revoked.into() {
+            return self.check_leaf(presented, None);
         }
         let Some(kind) = unusual_kind(&why) else { return Err(why) };
-        let name = issuer_of(shown).ok_or(CertificateError::BadEncoding)?;
+        let name = issuer_of(presented).ok_or(CertificateError::BadEncoding)?;
+
         let mut verdict =
             Err(refusal(format!("{kind}, and it is not signed directly by a trusted CA")));
         let mut is_authentic = false;
-        // While a CA is renewed, several certificates have its name.
+        // While a CA is being renewed, several trusted certificates have the same subject.
         for issuer in self.trusted.iter().filter(|it| subject_of(it) == Some(name)) {
-            // The signature comes first, so that nothing from a stranger is decoded in depth.
-            match Signed::parse(shown)?.verify(issuer) {
+            // Verify the signature first, so that unauthenticated input is never parsed in depth.
+            match Signed::parse(presented)?.verify(issuer) {
                 Ok(()) => {
                     is_authentic = true;
                     verdict = self.check_issuer(issuer);
                     if verdict.is_ok() {
-                        return self.check_leaf(shown, Some(issuer));
+                        return self.check_leaf(presented, Some(issuer));
                     }
                 }
+                // If an issuer did sign the certificate, keep the more useful error from that
+                // issuer.
                 Err(_) if is_authentic => {}
                 Err(error) => verdict = Err(error),
             }
@@ -54,18 +70,20 @@ impl DirectCheck<'_> {
         verdict
     }
 
+    /// Checks the presented certificate itself, including its revocation status.
     fn check_leaf(
         &self,
         leaf: &CertificateDer<'_>,
         issuer: Option<&CertificateDer<'_>>,
     ) -> Result<(), Error> {
-        let parsed = self.check_alone(leaf)?;
+        let parsed = self.check_common(leaf)?;
         let name = issuer_of(leaf).ok_or(CertificateError::BadEncoding)?;
         self.revoked.check(name, parsed.tbs_certificate().serial_number().as_bytes(), issuer)
     }
 
+    /// Checks that a trusted certificate is currently allowed to issue certificates.
     fn check_issuer(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
-        let parsed = self.check_alone(issuer).map_err(|error| match error {
+        let parsed = self.check_common(issuer).map_err(|error| match error {
             Error::InvalidCertificate(why) => refusal(format!("its issuer is not valid: {why}")),
             other => other,
         })?;
@@ -75,16 +93,18 @@ impl DirectCheck<'_> {
         }
         if extension::<NameConstraints>(&parsed)?.is_some() {
             return Err(refusal(
-                "its issuer has name constraints, which cannot be checked for this kind of certificate",
+                "its issuer has name constraints, which cannot be checked for this kind of \
+                 certificate",
             ));
         }
         Ok(())
     }
 
-    /// Checks what holds for a certificate and its issuer alike.
-    fn check_alone(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
+    /// Runs the checks that apply to both a certificate and its issuer, and returns the parsed
+    /// certificate.
+    fn check_common(&self, certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
         if !is_version_1(certificate) {
-            // This refuses other versions, and extensions that are critical but unknown.
+            // This rejects versions other than 3, and unknown critical extensions.
             EndEntityCert::try_from(certificate).map_err(refusal)?;
         }
         let parsed = Certificate::from_der(certificate).map_err(bad_encoding)?;
@@ -106,9 +126,10 @@ impl DirectCheck<'_> {
     }
 }
 
-/// Returns `true` if a trusted certificate also vouches for others.
+/// Returns `true` if a trusted certificate may issue other certificates.
 pub(super) fn is_ca(trusted: &CertificateDer<'_>) -> Result<bool, Error> {
-    // Version 1 cannot say `CA:TRUE`. Its roots are known by being their own issuers.
+    // Version 1 has no extensions and so no `CA:TRUE`. Treat a self-issued certificate as a root
+    // CA.
     if is_version_1(trusted) {
         return Ok(issuer_of(trusted) == subject_of(trusted));
     }
@@ -116,16 +137,17 @@ pub(super) fn is_ca(trusted: &CertificateDer<'_>) -> Result<bool, Error> {
     Ok(extension::<BasicConstraints>(&parsed)?.is_some_and(|constraints| constraints.ca))
 }
 
-/// Describes a refusal by webpki, if it is one for which etcd may accept the certificate.
+/// Describes a webpki error if etcd might accept the certificate despite that error. Returns `None`
+/// for all other errors.
 fn unusual_kind(why: &Error) -> Option<&'static str> {
     match why {
         Error::InvalidCertificate(CertificateError::InvalidPurposeContext { .. }) => {
-            Some("an extended key usage in its chain does not name this use")
+            Some("an extended key usage in its chain does not allow this use")
         }
         Error::InvalidCertificate(CertificateError::Other(other)) => {
             match other.0.downcast_ref()? {
                 webpki::Error::UnsupportedCertVersion => {
-                    Some("its chain is not all of X.509 version 3")
+                    Some("its chain has a certificate that is not X.509 version 3")
                 }
                 webpki::Error::CaUsedAsEndEntity => Some("it has CA:TRUE"),
                 _ => None,

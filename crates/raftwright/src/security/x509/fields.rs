@@ -1,4 +1,4 @@
-//! What a certificate says. Nothing here checks that it is true.
+//! Extracts fields from X.509 certificates. These functions do not verify the certificate.
 
 use std::time::SystemTime;
 
@@ -14,19 +14,23 @@ use x509_cert::time::Validity;
 
 use super::signed::Signed;
 
-/// A decoded certificate. `Raw` allows serial numbers of any length, as webpki does.
+/// A fully parsed certificate. The `Raw` profile allows serial numbers of any length, as webpki
+/// does.
 pub(super) type Certificate = CertificateInner<Raw>;
 
-/// Fields that are not decoded yet. To find them takes little time whatever a stranger sends, and works for all
-/// that webpki accepts, even with an extension that [`Certificate`] cannot hold.
-struct Outline<'a> {
+/// The main fields of a certificate, still DER-encoded.
+///
+/// Locating them is cheap even for malicious input. It also works for every certificate that webpki
+/// accepts, including those with extensions that [`Certificate`] cannot represent.
+struct RawFields<'a> {
     issuer: AnyRef<'a>,
     validity: AnyRef<'a>,
     subject: AnyRef<'a>,
 }
 
-/// Returns the name in the certificate of a client: its first URI, or else its first DNS name. With
-/// [`CERTIFICATE_PREFIX`](raftwright_protocol::users::CERTIFICATE_PREFIX), it is the name of a user.
+/// Returns the name that identifies a client: the certificate's first URI, or otherwise its first
+/// DNS name. The user name is
+/// [`CERTIFICATE_PREFIX`](raftwright_protocol::users::CERTIFICATE_PREFIX) followed by this name.
 #[must_use]
 pub fn name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = EndEntityCert::try_from(certificate).ok()?;
@@ -34,28 +38,32 @@ pub fn name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
     name.map(str::to_owned)
 }
 
-/// Returns the common name (CN) of a certificate's subject; the last one if there are several.
+/// Returns the common name (CN) of a certificate's subject. If there are several, this returns the
+/// last one.
 #[must_use]
 pub fn common_name_in_certificate(certificate: &CertificateDer<'_>) -> Option<String> {
-    let subject: Name = outline(certificate)?.subject.decode_as().ok()?;
+    let subject: Name = raw_fields(certificate)?.subject.decode_as().ok()?;
     let name = &subject.iter().filter(|attribute| attribute.oid == COMMON_NAME).last()?.value;
-    let is_text = matches!(name.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String);
-    str::from_utf8(name.value()).ok().filter(|_| is_text).map(str::to_owned)
+    if !matches!(name.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String) {
+        return None;
+    }
+    str::from_utf8(name.value()).ok().map(str::to_owned)
 }
 
-/// Returns the name of a certificate's issuer in the format DER, without its tag and length.
+/// Returns the DER-encoded name of a certificate's issuer, without the outer tag and length.
 #[must_use]
 pub fn issuer_of(certificate: &[u8]) -> Option<&[u8]> {
-    Some(outline(certificate)?.issuer.value())
+    Some(raw_fields(certificate)?.issuer.value())
 }
 
 /// Returns the time at which a certificate expires.
 pub(crate) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let validity: Validity<Raw> = outline(certificate)?.validity.decode_as().ok()?;
+    let validity: Validity<Raw> = raw_fields(certificate)?.validity.decode_as().ok()?;
     SystemTime::UNIX_EPOCH.checked_add(validity.not_after.to_unix_duration())
 }
 
-/// Returns `true` if a certificate has no names but that of its subject, like all of version 1.
+/// Returns `true` if a certificate has no subject alternative name extension. Version 1
+/// certificates never have one.
 pub(crate) fn lacks_alternative_names(certificate: &[u8]) -> bool {
     Certificate::from_der(certificate).is_ok_and(|parsed| {
         matches!(parsed.tbs_certificate().get_extension::<SubjectAltName>(), Ok(None))
@@ -64,18 +72,19 @@ pub(crate) fn lacks_alternative_names(certificate: &[u8]) -> bool {
 
 /// Returns the name of a certificate's subject, in the same form as [`issuer_of`].
 pub(super) fn subject_of(certificate: &[u8]) -> Option<&[u8]> {
-    Some(outline(certificate)?.subject.value())
+    Some(raw_fields(certificate)?.subject.value())
 }
 
-/// Returns `true` for a certificate that has neither a version nor extensions.
+/// Returns `true` for an X.509 version 1 certificate, which has no version field and no extensions.
 pub(super) fn is_version_1(certificate: &CertificateDer<'_>) -> bool {
     matches!(EndEntityCert::try_from(certificate), Err(webpki::Error::UnsupportedCertVersion))
         && webpki::anchor_from_trusted_cert(certificate).is_ok()
 }
 
-fn outline(certificate: &[u8]) -> Option<Outline<'_>> {
+fn raw_fields(certificate: &[u8]) -> Option<RawFields<'_>> {
     let fields: Vec<AnyRef<'_>> = Signed::parse(certificate).ok()?.content.decode_as().ok()?;
-    // An optional version, the serial number and the algorithm come first (RFC 5280, 4.1).
+    // Skip the optional version, the serial number and the signature algorithm (RFC 5280, section
+    // 4.1).
     let mut rest = fields.into_iter().skip_while(|field| field.tag() != Tag::Integer).skip(2);
-    Some(Outline { issuer: rest.next()?, validity: rest.next()?, subject: rest.next()? })
+    Some(RawFields { issuer: rest.next()?, validity: rest.next()?, subject: rest.next()? })
 }

@@ -1,4 +1,5 @@
-//! The key in a certificate. The functions of rustls for it refuse certificates of version 1.
+//! Key and signature checks for certificates. These replace the equivalent rustls functions, which
+//! reject X.509 version 1 certificates.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,14 +18,15 @@ use super::bad_encoding;
 use super::fields::is_version_1;
 use crate::security::tls::provider;
 
-/// The algorithms for all signatures. MD5, SHA-1 and RSA with less than 2048 bits are not among them.
+/// The accepted signature algorithms. They exclude MD5, SHA-1, and RSA keys shorter than 2048 bits.
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| provider().signature_verification_algorithms);
 
-/// Returns a chain of certificates with the key of the first one, to show them in handshakes.
+/// Combines a certificate chain with the private key of its first certificate, for use in TLS
+/// handshakes.
 ///
 /// # Errors
-/// The certificate or the key cannot be read, or they do not belong together.
+/// Fails if the certificate or the key cannot be parsed, or if they do not match.
 pub fn own_certificate(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -36,10 +38,11 @@ pub fn own_certificate(
     Ok(Arc::new(pair.into()))
 }
 
-/// Checks that the other end of a handshake of TLS 1.2 has the key of its certificate.
+/// Verifies the TLS 1.2 handshake signature, which proves that the remote end holds the private key
+/// of `certificate`.
 ///
 /// # Errors
-/// The signature does not prove it.
+/// Fails if the signature is invalid or uses an unsupported scheme.
 pub fn verify_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -48,17 +51,18 @@ pub fn verify_tls12(
     if !is_version_1(certificate) {
         return verify_tls12_signature(message, certificate, signed, &ALGORITHMS);
     }
-    // In TLS 1.2 a scheme names no curve, so it stands for several algorithms.
+    // A TLS 1.2 signature scheme does not specify the curve, so it can map to several algorithms.
     let known = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
     let (_, algorithms) = known.ok_or(CertificateError::BadSignature)?;
     verify_signature(certificate, algorithms, message, signed.signature())?;
     Ok(HandshakeSignatureValid::assertion())
 }
 
-/// Checks that the other end of a handshake of TLS 1.3 has the key of its certificate.
+/// Verifies the TLS 1.3 handshake signature, which proves that the remote end holds the private key
+/// of `certificate`.
 ///
 /// # Errors
-/// The signature does not prove it.
+/// Fails if the signature is invalid or uses an unsupported scheme.
 pub fn verify_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -67,7 +71,8 @@ pub fn verify_tls13(
     verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &ALGORITHMS)
 }
 
-/// Checks that the key of a certificate has signed a message with one of these algorithms.
+/// Verifies that `message` was signed with the key of the certificate `signer`, using one of
+/// `algorithms`.
 pub(super) fn verify_signature(
     signer: &CertificateDer<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
@@ -82,6 +87,7 @@ pub(super) fn verify_signature(
 }
 
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-    // Only this parser of webpki reads version 1. To call it puts no trust in the certificate.
+    // The trust anchor parser is the only webpki parser that supports version 1. Despite its name,
+    // calling it does not make the certificate trusted.
     Ok(spki_for_anchor(&anchor_from_trusted_cert(certificate).map_err(bad_encoding)?))
 }

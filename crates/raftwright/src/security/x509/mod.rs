@@ -1,7 +1,12 @@
-//! Reads and checks certificates (X.509).
+//! Parses and verifies X.509 certificates.
 //!
-//! webpki follows the rules of the public web. Private issuers often do not, and etcd accepts their certificates.
-//! So there is a second, narrow check for three kinds that webpki refuses.
+//! The webpki crate enforces the rules of the public web PKI. Private certificate authorities (CAs)
+//! often break those rules, and etcd accepts their certificates anyway. For compatibility, a
+//! second, narrow check in `direct` can accept three kinds of certificates that webpki rejects:
+//!
+//! - X.509 version 1 certificates
+//! - end-entity certificates with `CA:TRUE`
+//! - certificates whose extended key usage is `anyExtendedKeyUsage`
 
 mod direct;
 pub(crate) mod fields;
@@ -13,7 +18,7 @@ pub(crate) mod trust;
 
 use rustls::{CertificateError, Error, OtherError};
 
-/// Returns the error for a reason that rustls has no name for.
+/// Wraps a rejection reason for which rustls has no error variant.
 fn refusal(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     CertificateError::Other(OtherError(why.into().into())).into()
 }

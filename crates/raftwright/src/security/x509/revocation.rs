@@ -1,4 +1,4 @@
-//! Lists of revoked certificates (CRL).
+//! Parses and checks certificate revocation lists (CRLs).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use x509_cert::ext::pkix::CrlNumber;
 use super::refusal;
 use super::signed::Signed;
 
-/// The lists that count, the newest first, because webpki looks only at the first one that fits.
+/// The CRLs that are in effect. They are sorted newest first, because webpki uses only the first
+/// list that matches a certificate.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationLists(Vec<List>);
 
@@ -24,29 +25,32 @@ pub(crate) struct RevocationLists(Vec<List>);
 struct List {
     bytes: CertificateRevocationListDer<'static>,
     parsed: CertRevocationList<'static>,
-    edition: Edition,
+    recency: Recency,
 }
 
-/// Is greater for a newer list of the same issuer (RFC 5280, 5.2.3).
+/// A sort key that is greater for a newer CRL of the same issuer. It compares the CRL number (RFC
+/// 5280, section 5.2.3), and then the issue date.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Edition {
+struct Recency {
+    /// Length of `number` in bytes. Comparing the length first gives numeric order.
     digits: usize,
     number: Vec<u8>,
     date: Duration,
 }
 
 impl RevocationLists {
-    /// Reads lists in the format PEM, or one in the format DER.
+    /// Parses any number of CRLs in PEM format, or a single CRL in DER format.
     pub(crate) fn parse(file: Vec<u8>) -> Result<Self, String> {
         let found = CertificateRevocationListDer::pem_slice_iter(&file);
         let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
         let found = if found.is_empty() { vec![file.into()] } else { found };
         let lists = found.into_iter().map(List::parse).collect::<Result<Vec<_>, _>>();
         let mut lists = lists.map_err(|why| format!("a CRL could not be parsed: {why}"))?;
-        // If nothing tells two apart, the later one is newer.
-        lists.sort_by(|a, b| a.edition.cmp(&b.edition));
+        // The sort is stable, so if two lists are tied, the later one in the file counts as newer.
+        lists.sort_by(|a, b| a.recency.cmp(&b.recency));
         lists.reverse();
-        // An issuer may divide its certificates among lists, which do not replace each other.
+        // Keep only the newest list for each issuer and distribution point. An issuer may partition
+        // its certificates across distribution points, and those lists do not replace each other.
         let mut scopes = BTreeSet::new();
         lists.retain(|List { parsed, .. }| {
             let part = parsed.issuing_distribution_point().map(<[u8]>::to_vec);
@@ -59,7 +63,8 @@ impl RevocationLists {
         self.0.iter().map(|list| list.bytes.clone())
     }
 
-    /// Checks that no list of the issuer with this name has a serial number, and that `signer` has signed them.
+    /// Checks that no CRL from `issuer` revokes the certificate with the serial number `serial`. If
+    /// `signer` is given, this also verifies that it signed those CRLs.
     pub(super) fn check(
         &self,
         issuer: &[u8],
@@ -83,21 +88,19 @@ impl List {
     fn parse(bytes: CertificateRevocationListDer<'static>) -> Result<Self, String> {
         let parsed =
             OwnedCertRevocationList::from_der(&bytes).map_err(|error| error.to_string())?;
-        let edition = Edition::of(&bytes).map_err(|error| error.to_string())?;
-        Ok(Self { bytes, parsed: parsed.into(), edition })
+        let recency = Recency::of(&bytes).map_err(|error| error.to_string())?;
+        Ok(Self { bytes, parsed: parsed.into(), recency })
     }
 }
 
-impl Edition {
+impl Recency {
     fn of(list: &[u8]) -> der::Result<Self> {
         let list = CertificateList::<Raw>::from_der(list)?.tbs_cert_list;
-        let number =
-            match list.crl_extensions.iter().flatten().find(|it| it.extn_id == CrlNumber::OID) {
-                Some(found) => {
-                    CrlNumber::from_der(found.extn_value.as_bytes())?.0.as_bytes().to_vec()
-                }
-                None => Vec::new(),
-            };
+        let mut extensions = list.crl_extensions.iter().flatten();
+        let number = match extensions.find(|extension| extension.extn_id == CrlNumber::OID) {
+            Some(found) => CrlNumber::from_der(found.extn_value.as_bytes())?.0.as_bytes().to_vec(),
+            None => Vec::new(),
+        };
         Ok(Self { digits: number.len(), number, date: list.this_update.to_unix_duration() })
     }
 }

@@ -1,4 +1,5 @@
-//! The envelope of certificates and revocation lists: a content, and the signature of its issuer.
+//! The outer structure that certificates and revocation lists share: the signed content, the
+//! signature algorithm, and the issuer's signature.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error};
@@ -8,7 +9,8 @@ use x509_cert::der::{Decode, Encode};
 use super::keys::{ALGORITHMS, verify_signature};
 use super::{bad_encoding, refusal};
 
-/// The parts as they were sent. A content that is decoded and encoded again may differ from what was signed.
+/// The three parts, exactly as they were received. The content is not decoded, because encoding it
+/// again might not reproduce the bytes that were signed.
 pub(super) struct Signed<'a> {
     pub(super) content: AnyRef<'a>,
     algorithm: AnyRef<'a>,
@@ -24,12 +26,12 @@ impl<'a> Signed<'a> {
         Ok(Self { content, algorithm, signature: signature.decode_as().map_err(bad_encoding)? })
     }
 
-    /// Checks that the key of this issuer has signed the content.
+    /// Verifies that the content was signed with the key of `issuer`.
     pub(super) fn verify(&self, issuer: &CertificateDer<'_>) -> Result<(), Error> {
         let mut algorithms = ALGORITHMS.all.to_vec();
         algorithms.retain(|known| known.signature_alg_id().as_ref() == self.algorithm.value());
         if algorithms.is_empty() {
-            return Err(refusal("the algorithm of its signature is weak or unknown"));
+            return Err(refusal("its signature algorithm is weak or unknown"));
         }
         let content = self.content.to_der().map_err(bad_encoding)?;
         let signature = self.signature.as_bytes().ok_or(CertificateError::BadEncoding)?;

@@ -1,4 +1,5 @@
-//! Decides in a handshake whether the other end's certificate is accepted: by webpki, or else by a [`DirectCheck`].
+//! The rustls verifiers that decide whether the remote end's certificate is trusted. They try
+//! webpki first, and fall back to a [`DirectCheck`].
 
 use std::sync::Arc;
 
@@ -21,26 +22,27 @@ use super::refusal;
 use super::revocation::RevocationLists;
 use crate::security::tls::provider;
 
-/// The check for the certificates of servers.
+/// A verifier for server certificates.
 #[derive(Debug)]
 pub struct TrustedServers {
     trusted: Vec<CertificateDer<'static>>,
     issuers: RootCertStore,
 }
 
-/// The check for the certificates of clients, and of members that dial.
+/// A verifier for the certificates of clients, and of members that connect to this server.
 #[derive(Debug)]
 pub(crate) struct TrustedClients {
     trusted: Vec<CertificateDer<'static>>,
     subjects: Vec<DistinguishedName>,
     revoked: RevocationLists,
     allowed: AllowedNames,
-    /// `None` if no trusted certificate is that of a CA.
+    /// `None` if none of the trusted certificates is a CA.
     webpki: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl TrustedServers {
-    /// Accepts these certificates, and those that the CAs among them have issued.
+    /// Creates a verifier that accepts the `trusted` certificates themselves, and any certificate
+    /// issued by a CA among them.
     #[must_use]
     pub fn new(trusted: Vec<CertificateDer<'static>>) -> Self {
         Self { issuers: issuers_among(&trusted), trusted }
@@ -58,7 +60,7 @@ impl TrustedClients {
         let issuers = Arc::new(issuers_among(&trusted));
         let built = WebPkiClientVerifier::builder_with_provider(issuers, Arc::new(provider()))
             .with_crls(revoked.encoded())
-            // An issuer without a list has revoked nothing.
+            // If an issuer has no revocation list, assume that it has revoked nothing.
             .allow_unknown_revocation_status()
             .build();
         let webpki = match built {
@@ -72,22 +74,22 @@ impl TrustedClients {
 impl ServerCertVerifier for TrustedServers {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // As in etcd, a common name does not count as the name of a host.
-        if is_version_1(shown) {
-            return Err(refusal("it is of X.509 version 1, so it names no host"));
+        // As in etcd, the common name is not accepted as a host name.
+        if is_version_1(presented) {
+            return Err(refusal("it is an X.509 version 1 certificate, so it names no host"));
         }
-        let parsed = ParsedCertificate::try_from(shown)?;
+        let parsed = ParsedCertificate::try_from(presented)?;
         let Self { trusted, issuers } = self;
         let revoked = &RevocationLists::default();
         let direct = DirectCheck { trusted, revoked, purpose: ID_KP_SERVER_AUTH, now };
         verify_server_cert_signed_by_trust_anchor(&parsed, issuers, chain, now, ALGORITHMS.all)
-            .or_else(|why| direct.reconsider(shown, why))?;
+            .or_else(|why| direct.reconsider(presented, why))?;
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -122,18 +124,18 @@ impl ClientCertVerifier for TrustedClients {
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let Self { trusted, revoked, allowed, webpki, .. } = self;
         let verdict = match webpki {
-            Some(webpki) => webpki.verify_client_cert(shown, chain, now),
+            Some(webpki) => webpki.verify_client_cert(presented, chain, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         let direct = DirectCheck { trusted, revoked, purpose: ID_KP_CLIENT_AUTH, now };
-        verdict.map(drop).or_else(|why| direct.reconsider(shown, why))?;
-        allowed.check(shown).map_err(refusal)?;
+        verdict.map(drop).or_else(|why| direct.reconsider(presented, why))?;
+        allowed.check(presented).map_err(refusal)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -160,8 +162,11 @@ impl ClientCertVerifier for TrustedClients {
     }
 }
 
-/// Leaves out the certificates that are known to be no CA. webpki lets all that it gets issue others, so a client
-/// whose own certificate is trusted could give itself any name.
+/// Builds webpki's root store from the trusted certificates, leaving out those that are known not
+/// to be CAs.
+///
+/// webpki treats every root as an issuer. Without this filter, a client whose own certificate is
+/// trusted could issue itself a certificate with any name.
 fn issuers_among(trusted: &[CertificateDer<'static>]) -> RootCertStore {
     let mut issuers = RootCertStore::empty();
     issuers.add_parsable_certificates(trusted.iter().filter(|it| is_ca(it) != Ok(false)).cloned());
