@@ -1,5 +1,8 @@
-//! Counters of calls, for metrics. Each thread has its own, in a table by the number of the method. So a call takes
-//! no lock and no memory, and shares no cache line with other threads.
+//! Counts gRPC calls for the Prometheus metrics.
+//!
+//! Each serving thread has its own counters, in a table indexed by method. Counting a call
+//! therefore needs no lock and no allocation, and threads never share a cache line. The counters of
+//! all threads are summed only when the metrics are rendered.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +14,7 @@ use raftwright::metrics::Durations;
 use crate::method::{Method, Row, Shape};
 use crate::{locked, metrics_page};
 
-/// Names of gRPC's status codes, by number.
+/// Names of the gRPC status codes, indexed by their numeric value.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -50,7 +53,7 @@ struct MethodCounters {
     durations: Durations<AtomicU64>,
 }
 
-/// A gRPC call in progress. It counts as handled when it is dropped.
+/// A gRPC call in progress. Dropping this guard counts the call as handled.
 pub(crate) struct CountedCall {
     counters: Arc<CallCounters>,
     method: usize,
@@ -59,22 +62,23 @@ pub(crate) struct CountedCall {
     code: usize,
 }
 
-/// A write in progress. It counts as failed when it is dropped, as at the time limit of its call.
+/// A write in progress. Dropping this guard counts the write as failed, unless [`Self::end`]
+/// reported success. This also covers writes that are abandoned when their deadline expires.
 pub(crate) struct CountedWrite<'a>(Option<&'a AtomicU64>);
 
-/// The counters of all threads since the start.
+/// The call counters of all serving threads, accumulated since startup.
 #[derive(Debug, Default)]
 pub struct CallCounts(Mutex<Vec<Arc<CallCounters>>>);
 
-fn add(counter: &AtomicU64, many: usize) {
-    counter.fetch_add(many as u64, Ordering::Relaxed);
+fn add(counter: &AtomicU64, amount: usize) {
+    counter.fetch_add(amount as u64, Ordering::Relaxed);
 }
 
 fn sum<'a>(counters: impl Iterator<Item = &'a AtomicU64>) -> u64 {
     counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
 }
 
-/// Returns the labels that gRPC's metrics give a method.
+/// Returns the Prometheus labels that the standard gRPC metrics use for `method`.
 fn labels_of(method: Method) -> String {
     let Row { name, service, shape, .. } = method.row();
     let kind = match shape {
@@ -108,12 +112,14 @@ impl CallCounters {
 }
 
 impl CountedCall {
-    /// Sets the number of the call's status code. Without one, its client has cancelled it.
+    /// Sets the numeric status code of the call. A call that never gets a code is counted as
+    /// canceled by its client.
     pub(crate) const fn set_code(&mut self, code: usize) {
         self.code = code;
     }
 
-    /// Drops the call, which counts it, with a time that the caller has already read from the clock.
+    /// Counts the call as handled at `now`. This saves a clock read if the caller already has the
+    /// time.
     pub(crate) fn end_at(mut self, now: Instant) {
         self.ended = Some(now);
     }
@@ -144,7 +150,7 @@ impl Drop for CountedWrite<'_> {
 }
 
 impl CallCounts {
-    /// Returns new counters for a thread.
+    /// Registers and returns the counters for one more serving thread.
     pub(crate) fn add_thread(&self) -> Arc<CallCounters> {
         let methods = Method::ALL.iter().map(|_| MethodCounters::default()).collect();
         let counters = Arc::new(CallCounters { methods, ..CallCounters::default() });
@@ -152,24 +158,29 @@ impl CallCounts {
         counters
     }
 
-    /// Returns their sums as metrics. Those of a gRPC method appear with its first call.
+    /// Renders the sums over all threads in the Prometheus text format.
+    ///
+    /// The series for a gRPC method appear only after the method has been called once.
     #[must_use]
     pub fn render(&self) -> String {
         let threads = locked(&self.0).clone();
         let mut page = metrics_page();
+
         let total = |of: fn(&CallCounters) -> &AtomicU64| sum(threads.iter().map(|one| of(one)));
-        let help = "Writes that found no leader, or timed out.";
+        let help = "Writes that failed because there was no leader or they timed out.";
         page.counter("etcd_server_proposals_failed_total", help, total(|it| &it.failed_writes));
         let name = "etcd_network_client_grpc_received_bytes_total";
-        page.counter(name, "Bytes of gRPC requests.", total(|it| &it.received_bytes));
+        page.counter(name, "Bytes received in gRPC requests.", total(|it| &it.received_bytes));
         let name = "etcd_network_client_grpc_sent_bytes_total";
-        page.counter(name, "Bytes of gRPC responses.", total(|it| &it.sent_bytes));
+        page.counter(name, "Bytes sent in gRPC responses.", total(|it| &it.sent_bytes));
+
         let mut started = Vec::new();
         let mut handled = Vec::new();
         let mut durations = Vec::new();
         for (method, call) in Method::ALL.iter().enumerate() {
             let all = || threads.iter().map(|thread| &thread.methods[method]);
-            // The ends are read before the starts, so that they are never more.
+            // Read the handled counts before the started count, so that a concurrent call cannot
+            // make the metrics show more handled calls than started ones.
             let ended = |(code, name): (usize, _)| (name, sum(all().map(|one| &one.handled[code])));
             let mut ends: BTreeMap<_, _> = CODES.into_iter().enumerate().map(ended).collect();
             let times = Durations::sum(all().map(|one| &one.durations));
@@ -184,10 +195,11 @@ impl CallCounts {
                 durations.push((labels, times));
             }
         }
+
         let started = started.into_iter();
         let handled = handled.into_iter();
-        page.counters("grpc_server_started_total", "gRPC calls that have begun.", started);
-        page.counters("grpc_server_handled_total", "gRPC calls that have ended.", handled);
+        page.counters("grpc_server_started_total", "gRPC calls started.", started);
+        page.counters("grpc_server_handled_total", "gRPC calls completed.", handled);
         page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
         page.into()
     }

@@ -1,4 +1,4 @@
-//! Memory and CPU limits of one connection.
+//! Per-connection limits on memory and CPU time, which keep one client from starving the others.
 
 use std::sync::Arc;
 
@@ -6,33 +6,36 @@ use raftwright::budget::Account;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::yield_now;
 
-/// Work after which a connection yields to the other tasks of its thread. One unit of work is the time to copy a
-/// byte.
-const TURN_BYTES: usize = 256 * 1024;
+/// How much work a connection may do before it yields to the other tasks on its thread. One unit of
+/// work is the time that it takes to copy one byte.
+const WORK_PER_YIELD: usize = 256 * 1024;
 
-/// Maximum number of requests of one connection for renewals of leases that are in progress.
+/// Maximum number of lease renewal requests that one connection may have in progress.
 pub(crate) const RENEWALS_MAX: usize = 64;
 
-/// Maximum number of reads of one connection that have a thread, or wait for one. All connections share 32 threads.
+/// Maximum number of disk reads of one connection that may be running on a reader thread or waiting
+/// for one. All connections share the same 32 reader threads.
 const DISK_READS_MAX: usize = 8;
 
-/// The state of one connection.
+/// The memory accounts, work meters and concurrency limits of one connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    /// Memory of requests and responses.
+    /// Pays for the memory of requests and responses.
     pub(crate) account: Arc<Account>,
-    /// Memory of watchers. They are long-lived, and must not use up the budget that their events need.
+    /// Pays for the memory of watchers. Watchers are long-lived, so they have a separate account
+    /// and cannot use up the memory that is needed to send their events.
     pub(crate) watcher_account: Arc<Account>,
-    /// Memory of lease renewals, which must proceed even if `account` is exhausted.
+    /// Pays for the memory of lease renewals, which must proceed even if `account` is exhausted.
     pub(crate) renewal_account: Arc<Account>,
     pub(crate) work: Meter,
-    /// Renewals do not wait for the other work of their connection.
+    /// A separate meter, so that lease renewals do not wait behind the connection's other work.
     pub(crate) renewal_work: Meter,
     pub(crate) renewals: Semaphore,
     pub(crate) disk_reads: Arc<Semaphore>,
 }
 
-/// Counts work, and lets the other tasks of the thread run when it adds up.
+/// Accumulates the work of a connection and yields to other tasks after every [`WORK_PER_YIELD`]
+/// units.
 #[derive(Debug)]
 pub(crate) struct Meter(Mutex<usize>);
 
@@ -55,12 +58,14 @@ impl Caller {
 }
 
 impl Meter {
+    /// Adds work equivalent to copying `bytes` bytes, and yields if the connection has used up its
+    /// time slice.
     pub(crate) async fn throttle(&self, bytes: usize) {
-        // The lock is held while yielding, so that the other calls of this connection wait, too.
+        // Hold the lock while yielding, so that the other calls on this connection also wait.
         let mut spent = self.0.lock().await;
         *spent = spent.saturating_add(bytes);
-        while *spent >= TURN_BYTES {
-            *spent -= TURN_BYTES;
+        while *spent >= WORK_PER_YIELD {
+            *spent -= WORK_PER_YIELD;
             yield_now().await;
         }
     }

@@ -1,5 +1,5 @@
-//! Converts between etcd's messages and the records and permissions of this server, for the services and for etcd's
-//! database files.
+//! Conversions between etcd's protobuf messages and this server's record and permission types. They
+//! are shared by the gRPC services and by the code for etcd's database files.
 
 use bytes::Bytes;
 use raftwright::users::{Permission, Scope};
@@ -19,7 +19,10 @@ pub(crate) fn key_value(record: &Record) -> KeyValue {
     }
 }
 
-/// Returns the keys of a permission.
+/// Converts etcd's `key` and `range_end` pair to the set of keys that a permission covers.
+///
+/// An empty `range_end` means the single key `key`. A `range_end` of one zero byte means all keys
+/// from `key` onward.
 pub(crate) fn scope_of(key: &Bytes, range_end: &Bytes) -> Scope {
     match (&**key, &**range_end) {
         ([] | [0], [0]) => Scope::all_keys(),
@@ -35,7 +38,8 @@ pub(crate) fn permission_of(message: &AuthPermission) -> Permission {
     Permission { scope, read: kind != Type::Write, write: kind != Type::Read }
 }
 
-/// Returns a permission as etcd's clients know it, unless it is for the messages.
+/// Converts a permission to etcd's message. Returns `None` if etcd cannot express the permission,
+/// because it applies to the message log or grants neither read nor write access.
 pub(crate) fn message_of(permission: &Permission) -> Option<AuthPermission> {
     let Scope::Keys(from, until) = &permission.scope else { return None };
     let zero = || Bytes::from_static(&[0]);

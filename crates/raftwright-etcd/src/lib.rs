@@ -1,11 +1,15 @@
-//! etcd's API for the built-in state machine: gRPC over HTTP/2, and JSON over HTTP/1.1.
+//! Implements etcd's API on top of the built-in key-value store, as gRPC over HTTP/2 and as JSON
+//! over HTTP/1.1.
 //!
-//! Both use the handlers of [`Etcd`], which read the state of the server's own [`Node`] and send commands to
-//! it. The JSON gateway converts requests and responses between JSON and protobuf, so no handler knows JSON.
+//! Both protocols use the handlers of [`Etcd`], which read the state of the server's own [`Node`]
+//! and send commands to it. The JSON gateway converts requests to protobuf and responses back to
+//! JSON, so the handlers only ever see protobuf.
 //!
-//! `transport/` has the two protocols, and finds the call of a request. `services/` has a module for each gRPC
-//! service. `database/` reads and writes etcd's files. [`client`] makes calls to other servers.
-//! [`top`] measures the load and the sizes for `raft top`.
+//! - `transport/` implements the two protocols and routes each request to its method.
+//! - `services/` has one module for each gRPC service.
+//! - `database/` reads and writes etcd's database files.
+//! - [`client`] makes gRPC calls to other servers.
+//! - [`top`] measures client load and data sizes for `raft top`.
 //!
 //! [`Node`]: raftwright::Node
 
@@ -58,25 +62,27 @@ pub use services::{Counts, Etcd, StandbyLag};
 pub use status::{Code, Status};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 
-/// The members of etcd, which never share a cluster with this server.
+/// Describes how to recognize an etcd member that connects to the peer port, and what to tell the
+/// operator. etcd and this server can never be members of the same cluster.
 pub const ETCD_PEERS: ForeignPeers = ForeignPeers {
     name: "etcd",
     paths: &["/raft", "/members", "/version", "/downgrade", "/leases"],
     cluster_header: "x-etcd-cluster-id",
-    advice: "etcd and this server cannot share a cluster; stop etcd on all members and start this server on \
-             their data directories, or move while etcd serves: raft standby cutover",
+    advice: "etcd and this server cannot share a cluster; either stop etcd on all members and \
+             start this server on their data directories, or migrate while etcd is running: raft \
+             standby cutover",
 };
 
 pub use raftwright_protocol::member_data::MEMBER_NAME;
 
-/// Name of the member data with the URLs at which clients reach a server, separated by commas.
+/// The member data key under which a server publishes its client URLs, as a comma-separated list.
 pub const MEMBER_CLIENT_URLS: &str = "client_url";
 
-/// Shortest and longest time of a lease in seconds, as in etcd.
+/// Minimum and maximum lease TTL in seconds, as in etcd.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// Returns the milliseconds since 1970.
+/// Returns the current wall-clock time in milliseconds since the Unix epoch.
 #[must_use]
 pub fn date_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64

@@ -1,5 +1,24 @@
-//! Responses that refer to the records of the store. They are encoded chunk by chunk while their client reads, and a
-//! value is copied only once: into the buffer of the socket.
+//! Encodes protobuf responses lazily, without copying the values that they contain.
+//!
+//! A range response can be as large as the store, so encoding it up front would need a second copy
+//! of all its values in memory. Instead, a [`Message`] holds references to the store's records and
+//! encodes them one [`Chunk`] at a time, as fast as the client reads. A large value is copied only
+//! once, into the socket's output buffer.
+//!
+//! This works because protobuf fields can be encoded separately and concatenated in any order. Only
+//! the total length must be known in advance, for the gRPC frame header. For example, a range
+//! response with 1,000 records, of which the first 200 have been read into memory, has these parts:
+//!
+//! ```text
+//! Encoded   the 5-byte gRPC frame header, with the total length
+//! Encoded   the response header and the other small fields
+//! Records   200 references to records in memory
+//! Unread    a key range with the 800 records that are still on disk
+//! ```
+//!
+//! The sender calls [`Message::next_chunk`] repeatedly. When the `Unread` part reaches the front,
+//! the sender reads a batch of its records from disk and passes the batch to
+//! [`Message::add_batch`], which inserts a new `Records` part in front of the remaining range.
 
 use std::collections::VecDeque;
 use std::vec;
@@ -11,47 +30,52 @@ use raftwright_store::{Batch, KeyChange, ReadError, Record};
 
 use crate::unread::{Listed, Unread};
 
-/// Bytes after which a chunk gets no further record.
+/// Target size of a chunk. Once a chunk has reached this size, no more records are added to it.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Size of a value below which a reference costs more than a copy.
+/// Values smaller than this are copied into the chunk, because a reference would cost more than the
+/// copy.
 const SHARED_BYTES_MIN: usize = 128;
 
-/// Numbers of fields in `proto/`: the events of a `WatchResponse`, and the two records of an `Event`.
+/// Field numbers from `proto/`: `WatchResponse.events`, `Event.kv` and `Event.prev_kv`.
 const EVENTS: u32 = 11;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 
-/// Encoded field `type` of an event that is a deletion.
+/// The encoding of the field `Event.type` for a delete event.
 const DELETION: [u8; 2] = [1 << 3, 1];
 
-/// A protobuf message, or several with their gRPC frames. Encoded fields can be joined in any order.
+/// A protobuf message, or a sequence of gRPC-framed messages, stored as a list of parts that are
+/// encoded on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Message {
     parts: VecDeque<Part>,
-    /// Bytes of the encoding that are not in a chunk yet.
+    /// Number of encoded bytes that have not been moved into a chunk yet.
     len: usize,
     /// Number of records and events.
     items: usize,
-    /// Bytes of the largest of them.
+    /// Encoded size of the largest record or event.
     largest: usize,
-    /// The part of `len` and of `items` that is still in the files.
+    /// How much of `len` and of `items` belongs to records that are still on disk.
     unread_len: usize,
     unread_items: usize,
-    /// Revision from which on the store's history has all these records; `None` if they are copies.
+    /// If set, the store's history also references all these records for as long as it retains this
+    /// revision, so they cost no extra memory until then. `None` if the records are copies.
     pub(crate) shared_at: Option<u64>,
     pub(crate) kind: Kind,
 }
 
-/// What a response answers. This decides what happens if its connection has no room for it.
+/// The kind of call that a response belongs to. It determines what happens if the response does not
+/// fit into the connection's memory budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A call that may have changed something. A large response is dropped, and the error says so.
+    /// The call may have changed something. A large response is dropped, and the error tells the
+    /// client that the call was applied.
     #[default]
     Write,
-    /// A call that has changed nothing. It is refused.
+    /// The call changed nothing, so it is rejected.
     Read,
-    /// A stream, which has waited for room.
+    /// The response is part of a stream, which has already waited for memory to become available.
     Stream,
 }
 
@@ -63,35 +87,38 @@ enum Part {
     Events(vec::IntoIter<KeyChange>),
 }
 
-/// Records for a field of the type `KeyValue`, with the length of their encoding.
+/// The records for a repeated `KeyValue` field, together with their encoded length.
 #[derive(Debug)]
 pub(crate) struct Records {
     list: Vec<Record>,
-    /// Records after those in the list.
+    /// The records that follow those in `list` and are still on disk.
     unread: Option<Box<Unread>>,
     has_values: bool,
     len: usize,
     largest: usize,
 }
 
-/// A piece of a response, on its way to the socket.
+/// A piece of an encoded response that is ready to be written to the socket. Read it through its
+/// [`Buf`] implementation.
 #[derive(Debug, Default)]
 pub struct Chunk {
-    /// Everything except the large values.
+    /// The encoded bytes, except for the large values, which are referenced by `values`.
     bytes: Bytes,
     values: VecDeque<Value>,
     remaining: usize,
-    /// Memory that is free when the chunk is written.
+    /// The memory charged to the connection for this chunk. It is released when the chunk has been
+    /// written and is dropped.
     pub charge: Option<Charge>,
 }
 
-/// The value of a record in a chunk.
+/// A large value that a chunk references instead of copying it.
 #[derive(Debug)]
 struct Value {
-    /// Number of the chunk's own bytes between the previous value and this one.
+    /// How many bytes of [`Chunk::bytes`] must be written between the previous value and this
+    /// value.
     gap: usize,
     record: Record,
-    /// Bytes at the end of the value that are not written yet.
+    /// Number of bytes at the end of the value that have not been written yet.
     left: usize,
 }
 
@@ -99,12 +126,13 @@ struct Value {
 struct ChunkWriter {
     bytes: Vec<u8>,
     values: VecDeque<Value>,
-    /// Length of `bytes` at the last value.
+    /// The length that `bytes` had when the last value was added.
     at_last_value: usize,
     value_bytes: usize,
 }
 
-/// Returns the length of a field with a number below 16, and with this many bytes.
+/// Returns the encoded length of a length-delimited field with a payload of `bytes` bytes. The
+/// field number must be below 16, so that the tag fits in one byte.
 const fn field_len(bytes: usize) -> usize {
     1 + encoded_len_varint(bytes as u64) + bytes
 }
@@ -114,7 +142,8 @@ fn put_field_head(field: u32, bytes: usize, to: &mut Vec<u8>) {
     encode_varint(bytes as u64, to);
 }
 
-/// Returns the fields of a `KeyValue` that are numbers. Protobuf leaves out zeros.
+/// Returns the integer fields of a `KeyValue` as pairs of field number and value. Zero values are
+/// omitted, as protobuf requires.
 fn numbers(record: &Record) -> impl Iterator<Item = (u32, u64)> {
     let created = record.create_revision();
     let modified = record.mod_revision();
@@ -126,7 +155,7 @@ fn record_len(record: &Record, has_value: bool) -> usize {
     len_with_value(record, if has_value { record.value().len() } else { 0 })
 }
 
-/// Returns the length that a record has with a value of this length.
+/// Returns the encoded length of `record`, assuming that its value has `value` bytes.
 fn len_with_value(record: &Record, value: usize) -> usize {
     let numbers =
         numbers(record).map(|(field, number)| key_len(field) + encoded_len_varint(number));
@@ -141,7 +170,7 @@ fn event_len(KeyChange { record, before }: &KeyChange) -> usize {
     kind + records.map(|record| field_len(record_len(record, true))).sum::<usize>()
 }
 
-/// Returns the length of all fields with these bytes, and that of the largest.
+/// Returns the total and the maximum encoded length of fields with the given payload lengths.
 fn sum_and_max(fields: impl Iterator<Item = usize>) -> (usize, usize) {
     fields.map(field_len).fold((0, 0), |(sum, max), len| (sum + len, max.max(len)))
 }
@@ -177,19 +206,20 @@ impl Records {
         self.list.len() + self.unread.as_deref().map_or(0, Unread::count)
     }
 
-    /// Returns the length of their encoding.
+    /// Returns the encoded length of all records.
     pub(crate) const fn bytes(&self) -> usize {
         self.len
     }
 
-    /// Returns the records that are in memory: all of a range that is sorted or filtered.
+    /// Returns the records that are in memory. For a sorted or filtered range, these are all of its
+    /// records.
     pub(crate) fn list(&self) -> &[Record] {
         &self.list
     }
 }
 
 impl Message {
-    /// Creates a message that begins with these fields.
+    /// Creates a message that starts with the encoding of `fields`.
     pub(crate) fn of(fields: &impl prost::Message) -> Self {
         Self::from(fields.encode_to_vec())
     }
@@ -203,7 +233,7 @@ impl Message {
         self.items
     }
 
-    /// Returns the bytes of the encoding whose records are still in the files.
+    /// Returns the encoded length of the records that are still on disk.
     pub(crate) const fn unread_len(&self) -> usize {
         self.unread_len
     }
@@ -213,7 +243,8 @@ impl Message {
         self.items - self.unread_items
     }
 
-    /// Returns the maximum bytes of a chunk, which has only whole records and events.
+    /// Returns an upper bound for the size of a chunk. A chunk can exceed [`CHUNK_BYTES`] because
+    /// records and events are never split.
     pub(crate) const fn chunk_bytes_max(&self) -> usize {
         CHUNK_BYTES + self.largest
     }
@@ -224,7 +255,7 @@ impl Message {
         self.largest = self.largest.max(largest);
     }
 
-    /// Adds records as a repeated field.
+    /// Appends `records` as the repeated field with number `field`.
     pub(crate) fn with_records(mut self, field: u32, records: Records) -> Self {
         let Records { list, unread, has_values, len, largest } = records;
         self.count(len, list.len(), largest);
@@ -238,7 +269,8 @@ impl Message {
         self
     }
 
-    /// Returns the records that must be [read](Self::add_batch) before the next chunk.
+    /// Returns the range of records that must be read from disk and passed to [`Self::add_batch`]
+    /// before the next chunk can be encoded, if there is one.
     pub(crate) fn next_unread(&self) -> Option<&Unread> {
         match self.parts.front()? {
             Part::Unread { records, .. } => Some(records),
@@ -246,7 +278,9 @@ impl Message {
         }
     }
 
-    /// Takes the first batch of [`Self::next_unread`].
+    /// Adds a batch of records that was read from the start of [`Self::next_unread`].
+    ///
+    /// Fails if the records do not have the length that was computed from the store's index.
     pub(crate) fn add_batch(&mut self, batch: Batch) -> Result<(), ReadError> {
         let Some(Part::Unread { field, has_values, records: unread }) = self.parts.front_mut()
         else {
@@ -254,10 +288,13 @@ impl Message {
         };
         let Records { list, len, .. } = Records::new(batch.records, *has_values);
         let rest = batch.next.filter(|_| list.len() < unread.count());
-        // The client has been told the length.
+        // The total length has already been sent to the client, so the records must match it
+        // exactly.
         let fits = if rest.is_some() { len < unread.len } else { len == unread.len };
         if !fits {
-            return Err(ReadError::Failed("the records differ from their index".into()));
+            return Err(ReadError::Failed(
+                "the records on disk do not match the lengths in the index".into(),
+            ));
         }
 
         self.unread_len -= len;
@@ -268,13 +305,15 @@ impl Message {
             Part::Records { field: *field, has_values: *has_values, records: list.into_iter() };
         match rest {
             Some(next) => unread.range.keys = unread.range.keys.starting_at(next),
-            None => drop(self.parts.pop_front()),
+            None => {
+                self.parts.pop_front();
+            }
         }
         self.parts.push_front(read);
         Ok(())
     }
 
-    /// Adds events to a `WatchResponse`.
+    /// Appends `events` to a `WatchResponse`.
     pub(crate) fn with_events(mut self, events: Vec<KeyChange>) -> Self {
         let (len, largest) = sum_and_max(events.iter().map(event_len));
         self.count(len, events.len(), largest);
@@ -282,22 +321,22 @@ impl Message {
         self
     }
 
-    /// Returns this message as a field of another one.
+    /// Wraps this message as the field with number `field` of an enclosing message.
     pub(crate) fn into_field(self, field: u32) -> Self {
         let mut head = Vec::new();
         put_field_head(field, self.len, &mut head);
-        self.after(head)
+        self.prepend(head)
     }
 
-    /// Returns this message with the five bytes that gRPC puts before it.
+    /// Prepends the 5-byte gRPC frame header: the compression flag and the length.
     pub(crate) fn into_frame(self) -> Self {
         let mut head = Vec::with_capacity(5);
         head.put_u8(0);
         head.put_u32(self.len as u32);
-        self.after(head)
+        self.prepend(head)
     }
 
-    fn after(mut self, head: Vec<u8>) -> Self {
+    fn prepend(mut self, head: Vec<u8>) -> Self {
         self.len += head.len();
         self.parts.push_front(Part::Encoded(head));
         self
@@ -311,7 +350,9 @@ impl Message {
         self.parts.append(&mut other.parts);
     }
 
-    /// Encodes and removes the next [`CHUNK_BYTES`] or a little more. It stops at unread records, and may be empty.
+    /// Encodes the next [`CHUNK_BYTES`] bytes, or slightly more, and removes them from the message.
+    ///
+    /// Encoding stops early at records that are still on disk, so the chunk may be empty.
     pub(crate) fn next_chunk(&mut self) -> Chunk {
         let bytes = Vec::with_capacity(self.len.min(256 + 96 * self.items).min(CHUNK_BYTES / 8));
         let mut to = ChunkWriter { bytes, ..ChunkWriter::default() };
@@ -338,9 +379,12 @@ impl Message {
         Chunk { bytes: to.bytes.into(), values: to.values, remaining, charge: None }
     }
 
-    /// Encodes the whole message, which must have no unread records.
+    /// Encodes the whole message.
+    ///
+    /// # Panics
+    /// Panics if some records have not been read from disk yet.
     pub(crate) fn into_bytes(mut self) -> Bytes {
-        assert_eq!(self.unread_len, 0, "the records of a message are not read");
+        assert_eq!(self.unread_len, 0, "all records must be read from disk before encoding");
         let mut bytes = Vec::with_capacity(self.len);
         while self.len > 0 {
             bytes.put(self.next_chunk());
@@ -351,7 +395,7 @@ impl Message {
 
 impl From<Vec<u8>> for Message {
     fn from(encoded: Vec<u8>) -> Self {
-        // Room for the frame before it, and for records after it.
+        // Leave room for a frame header in front and for records at the end.
         let len = encoded.len();
         let mut parts = VecDeque::with_capacity(3);
         parts.push_back(Part::Encoded(encoded));
@@ -374,7 +418,8 @@ impl ChunkWriter {
         }
         put_field_head(5, left, &mut self.bytes);
         if left < SHARED_BYTES_MIN {
-            return self.bytes.extend_from_slice(record.value());
+            self.bytes.extend_from_slice(record.value());
+            return;
         }
         self.values.push_back(Value { gap: self.bytes.len() - self.at_last_value, record, left });
         self.at_last_value = self.bytes.len();
@@ -408,7 +453,7 @@ impl Buf for Chunk {
         match self.values.front() {
             None => &self.bytes,
             Some(Value { gap: 0, record, left }) => {
-                // The value is the end of its record.
+                // The value is stored at the end of its record.
                 let bytes = record.as_bytes();
                 &bytes[bytes.len() - left..]
             }

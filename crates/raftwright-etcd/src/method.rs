@@ -1,8 +1,9 @@
-//! The table of all gRPC methods, and the rules that differ between them.
+//! The table of all gRPC methods: their service, their call type, who may call them, and their
+//! paths in the JSON gateway. Other per-method rules are methods of [`Method`].
 
 use std::fmt;
 
-/// A gRPC service. etcd has all but the last two.
+/// A gRPC service. `Console` and `Admin` are specific to this server; all others exist in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
     Kv,
@@ -18,43 +19,45 @@ pub(crate) enum Service {
     Admin,
 }
 
-/// Number of messages in each direction of a call.
+/// The call type of a method: how many messages are sent in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// One request, and one response.
+    /// One request and one response.
     Unary,
-    /// One request, and one response that is sent as several messages.
+    /// One request and one logical response, which is sent as several messages.
     Pieces,
-    /// One request, and a stream of responses.
+    /// One request and a stream of responses.
     Stream,
     /// A stream in each direction.
     Bidi,
 }
 
-/// Who may call a method while the cluster requires logins.
+/// Who may call a method while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Callers {
-    /// Clients call it before they log in. Patroni before version 4.1 lists the members first.
+    /// Anyone, because clients call the method before they authenticate. For example, Patroni
+    /// before version 4.1 lists the members first.
     Everybody,
-    /// All users. The handler checks the permissions that the request needs.
+    /// Any authenticated user. The handler checks the permissions that the request needs.
     Users,
     /// Users with the role `root`.
     Administrators,
 }
 
-/// One row of the table.
+/// The properties of one method: a row of the method table below.
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     pub(crate) service: Service,
     pub(crate) shape: Shape,
     pub(crate) callers: Callers,
-    /// Paths of the JSON gateway, below `/v3/`.
+    /// The method's paths in the JSON gateway, relative to `/v3/`.
     json_paths: &'static [&'static str],
 }
 
 macro_rules! methods {
     ($($name:ident $(($on_wire:literal))? $service:ident $shape:ident $callers:ident $json_paths:tt)*) => {
-        /// A gRPC method, with its name in `proto/`, unless two services share that name.
+        /// A gRPC method. Each variant has the method's name from `proto/`, except where two
+        /// services use the same name.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "`proto/` describes them")]
         pub enum Method {
@@ -165,45 +168,51 @@ impl Service {
 }
 
 impl Method {
-    /// Finds the method behind a path of the JSON gateway, such as `kv/put`.
+    /// Looks up the method for a path of the JSON gateway, such as `kv/put`.
     pub(crate) fn of_json_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.row().json_paths.contains(&path))
     }
 
-    /// Returns `true` if the handler produces responses for as long as the call lasts.
+    /// Returns `true` if the handler keeps producing responses until the call is closed.
     pub(crate) const fn is_stream(self) -> bool {
         matches!(self.row().shape, Shape::Stream | Shape::Bidi)
     }
 
-    /// Returns `true` if the method shows no data, and an operator needs it while there is no leader.
+    /// Returns `true` if the method only reports on the cluster. Such a method exposes no stored
+    /// data, and operators need it while there is no leader.
     pub(crate) const fn is_report(self) -> bool {
         matches!(self, Self::MemberList | Self::Status)
     }
 
-    /// Returns `true` if the server makes the call with its own rights, whoever has asked. A new leader refuses other
-    /// users until it has committed an entry. And another member may require logins already.
+    /// Returns `true` if the server runs the call as root, regardless of who the caller is.
+    ///
+    /// The call could otherwise fail for two reasons. A new leader rejects all users except root
+    /// until it has committed an entry, and authentication may already be enabled on another
+    /// member.
     pub(crate) fn runs_as_root(self) -> bool {
         self.is_report() || self.row().callers == Callers::Everybody
     }
 
-    /// Returns `true` if a learner answers the method, as in etcd. A range must also be serializable.
+    /// Returns `true` if a learner serves the method, as in etcd. A learner serves `Range` only if
+    /// the request is serializable.
     pub(crate) fn is_served_by_learners(self) -> bool {
         matches!(self, Self::Range | Self::Status | Self::Snapshot)
             || matches!(self.row().service, Service::Admin | Service::Health)
     }
 
-    /// Returns `true` for a write that etcd's Go client sends again after a timeout, although a second one has an
-    /// effect or another answer.
+    /// Returns `true` for a write that etcd's Go client retries after a timeout even though it is
+    /// not idempotent: the retry may have an additional effect or a different response.
     pub(crate) const fn is_repeated_by_go_client(self) -> bool {
         matches!(self, Self::LeaseGrant | Self::LeaseRevoke)
     }
 
-    /// Returns `true` if the call waits by design, so that its duration says nothing about the server.
+    /// Returns `true` if the call blocks by design, so its duration says nothing about the server's
+    /// performance.
     pub(crate) const fn waits(self) -> bool {
         matches!(self, Self::Lock | Self::Campaign | Self::Send)
     }
 
-    /// Returns `true` for a method outside of the service KV that changes nothing, and whose response may be long.
+    /// Returns `true` for a read-only method outside the KV service whose response may be large.
     pub(crate) const fn is_long_read(self) -> bool {
         matches!(
             self,
@@ -222,7 +231,7 @@ impl Method {
     }
 }
 
-/// Writes service and method, as in `KV/Put`.
+/// Formats the method as `Service/Method`, for example `KV/Put`.
 impl fmt::Display for Method {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.row().service.name(), self.row().name)

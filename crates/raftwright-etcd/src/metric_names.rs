@@ -1,8 +1,11 @@
-//! The names of the server's metrics. What etcd's standard dashboards and alerts read has etcd's name, and no other.
+//! Chooses the names of the server's metrics.
+//!
+//! A metric that etcd's standard dashboards and alerts use is exported under etcd's name only. The
+//! other metrics get the prefix `raft_`.
 
 use raftwright::metrics::MetricsPage;
 
-/// Metrics of the library, each with etcd's name for it.
+/// Maps the library's metric names to the names that etcd uses for the same metrics.
 const ETCD_NAMES: [(&str, &str); 12] = [
     ("has_leader", "etcd_server_has_leader"),
     ("is_leader", "etcd_server_is_leader"),
@@ -18,7 +21,8 @@ const ETCD_NAMES: [(&str, &str); 12] = [
     ("peer_received_bytes_total", "etcd_network_peer_received_bytes_total"),
 ];
 
-/// Returns an empty page. Its names get the prefix `raft_`, unless they are those of etcd or of gRPC.
+/// Returns an empty metrics page that applies the server's naming rules. A metric gets the prefix
+/// `raft_` unless it has an etcd or gRPC name.
 #[must_use]
 pub fn metrics_page() -> MetricsPage {
     MetricsPage::with_names(|name| match ETCD_NAMES.iter().find(|(own, _)| *own == name) {

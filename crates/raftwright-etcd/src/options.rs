@@ -1,4 +1,5 @@
-//! The settings of the API at one server. Members may differ in them: no state depends on them.
+//! Per-server settings for etcd's API. They may differ between members, because the replicated
+//! state does not depend on them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +10,21 @@ use crate::services::auth::login::TOKEN_TTL;
 use crate::services::request_limits::RequestLimits;
 use crate::services::watch::PROGRESS_INTERVAL;
 
-/// Settings of etcd's API.
+/// Settings for etcd's API.
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
-    /// Interval at which idle watchers are told the revision, if they ask for it; by default ten minutes.
+    /// How often an idle watcher receives a progress notification with the current revision, if it
+    /// has requested them. The default is 10 minutes.
     pub progress_interval: Duration,
-    /// Limits of a request; by default those of etcd.
+    /// Size limits for requests. The defaults are the same as etcd's.
     pub limits: RequestLimits,
-    /// Validity of a token after its last use, in whole seconds; by default ten minutes. Not for JSON Web Tokens.
+    /// How long an authentication token stays valid after its last use, in whole seconds. The
+    /// default is 10 minutes. This does not apply to JSON Web Tokens.
     pub token_ttl: Duration,
-    /// With keys, the server creates and accepts only JSON Web Tokens.
+    /// The keys for JSON Web Tokens. If set, the server issues and accepts only JSON Web Tokens.
     pub jwt: Option<Arc<JwtKeys>>,
-    /// Cost of the hash of a new password: one of [`BCRYPT_COSTS`](crate::BCRYPT_COSTS), by default 10.
+    /// The bcrypt cost for hashing new passwords. It must be within
+    /// [`BCRYPT_COSTS`](crate::BCRYPT_COSTS). The default is 10.
     pub bcrypt_cost: u32,
 }
 

@@ -1,5 +1,8 @@
-//! Hashes of passwords. They are slow on purpose, so that few passwords can be tried, and nobody finds out those
-//! in a stolen data directory. They are bcrypt, as in etcd, so passwords work after a move in either direction.
+//! Password hashing and verification.
+//!
+//! Hashing is deliberately slow. This limits how fast an attacker can guess passwords, both online
+//! and against a stolen data directory. The algorithm is bcrypt, as in etcd, so passwords keep
+//! working after a migration in either direction.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -13,64 +16,72 @@ use tokio::task::spawn_blocking;
 
 use crate::status::{Code, Status};
 
-/// Number of passwords that may wait for their turn. More are refused.
+/// Maximum number of passwords that may be queued for hashing or verification. Further requests are
+/// rejected.
 const WAITING_MAX: usize = 64;
 
-/// Default cost of a new hash, as in etcd. Each step doubles the time.
+/// The default bcrypt cost for new hashes, as in etcd. Each increment doubles the hashing time.
 pub const BCRYPT_COST: u32 = 10;
 
-/// Costs that a hash may have. The highest takes about a second, for which other logins wait.
+/// The range of accepted bcrypt costs. A hash at the highest cost takes about one second, during
+/// which other logins have to wait.
 pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
 
-/// Maximum bytes of a new password. bcrypt would ignore the rest.
+/// Maximum length of a new password in bytes. bcrypt would ignore any further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Computes hashes on a thread of its own, one at a time: each takes a processor.
+/// Hashes and verifies passwords on a blocking thread. Only one hash is computed at a time, because
+/// each one keeps a CPU core busy.
 #[derive(Debug)]
 pub(crate) struct PasswordHashes {
+    /// Bounds the queue at [`WAITING_MAX`] requests.
     waiting: Semaphore,
-    turn: Arc<Semaphore>,
-    /// Cost of a new hash.
+    /// Has a single permit, which is held while a hash is being computed.
+    running: Arc<Semaphore>,
+    /// The bcrypt cost for new hashes.
     cost: u32,
 }
 
 fn failed(error: impl Display) -> Status {
-    Status::refusal(Code::Internal, format_args!("the password cannot be hashed: {error}"))
+    Status::refusal(Code::Internal, format_args!("cannot hash the password: {error}"))
 }
 
 fn invalid(why: String) -> Status {
     Status::refusal(Code::InvalidArgument, why)
 }
 
-/// Returns a new salted hash of a password. This takes a while.
+/// Hashes a password with a new random salt at the default cost. This is deliberately slow and
+/// blocks the calling thread.
 ///
 /// # Errors
-/// The password is too long.
+/// Fails if the password is longer than 72 bytes.
 pub fn hash_password(password: &str) -> Result<String, String> {
     hash_at_cost(password, BCRYPT_COST)
 }
 
 fn hash_at_cost(password: &str, cost: u32) -> Result<String, String> {
     if password.len() > PASSWORD_BYTES_MAX {
-        return Err(format!("a password has at most {PASSWORD_BYTES_MAX} bytes"));
+        return Err(format!("a password may have at most {PASSWORD_BYTES_MAX} bytes"));
     }
     let hash = bcrypt::hash_with_salt(password, cost, rand::random());
     hash.map(|hash| hash.to_string()).map_err(|error| error.to_string())
 }
 
-/// Returns a hash that was made elsewhere as text, if passwords can be checked with it.
+/// Validates a hash that was computed elsewhere and returns it as text. It must be a bcrypt hash
+/// with a cost within [`BCRYPT_COSTS`].
 pub(crate) fn checked_hash(hash: &[u8]) -> Result<String, String> {
     let text = String::from_utf8_lossy(hash);
     match text.parse().as_ref().map(HashParts::get_cost) {
         Ok(cost) if BCRYPT_COSTS.contains(&cost) => Ok(text.into()),
         Ok(cost) => {
-            Err(format!("the password's hash has the cost {cost}; use one of {BCRYPT_COSTS:?}"))
+            let (min, max) = BCRYPT_COSTS.into_inner();
+            Err(format!("the password hash has bcrypt cost {cost}; use a cost from {min} to {max}"))
         }
-        Err(_) => Err("the password's hash is not one of bcrypt".into()),
+        Err(_) => Err("the password hash is not a bcrypt hash".into()),
     }
 }
 
-/// Returns the hash in the field `hashedPassword` of a request.
+/// Decodes and validates the base64 `hashedPassword` field of a request.
 pub(crate) fn decode_hash(field: &str) -> Result<String, Status> {
     let hash = BASE64_STANDARD.decode(field);
     let hash = hash.map_err(|_| invalid("hashedPassword is not base64; encode the hash".into()))?;
@@ -79,36 +90,41 @@ pub(crate) fn decode_hash(field: &str) -> Result<String, Status> {
 
 impl PasswordHashes {
     pub(crate) fn new(cost: u32) -> Self {
-        Self { waiting: Semaphore::new(WAITING_MAX), turn: Arc::new(Semaphore::new(1)), cost }
+        Self { waiting: Semaphore::new(WAITING_MAX), running: Arc::new(Semaphore::new(1)), cost }
     }
 
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let too_many = |_| Status::too_many_requests("many passwords wait to be checked");
+        let too_many = |_| Status::too_many_requests("too many password checks are queued");
         let _permit = self.waiting.try_acquire().map_err(too_many)?;
-        let turn = Arc::clone(&self.turn).acquire_owned().await.map_err(failed)?;
-        // The work goes on if the client leaves. So the turn ends with it, not with this call.
+        let running = Arc::clone(&self.running).acquire_owned().await.map_err(failed)?;
+        // The blocking task keeps running if the client disconnects and this future is dropped. The
+        // task therefore owns the permit, so that the next hash cannot start early.
         let work = spawn_blocking(move || {
             let result = work();
-            drop(turn);
+            drop(running);
             result
         });
         work.await.map_err(failed)?
     }
 
-    /// Returns a new salted hash of a password.
+    /// Hashes a password with a new random salt.
     pub(crate) async fn hash(&self, password: String) -> Result<String, Status> {
         let cost = self.cost;
         self.run(move || hash_at_cost(&password, cost).map_err(invalid)).await
     }
 
-    /// Returns `true` if the password has this hash. Takes the same time if there is no hash.
+    /// Returns `true` if `password` matches the hash `expected`.
+    ///
+    /// If there is no valid hash, this computes a dummy hash anyway, so that the response time does
+    /// not reveal the difference.
     pub(crate) async fn verify(&self, password: String, expected: String) -> Result<bool, Status> {
         let cost = self.cost;
         let verify = move || match checked_hash(expected.as_bytes()) {
-            // etcd also stores the hash of an empty password, with which nobody logs in here.
+            // etcd also stores a hash for an empty password, but this server never accepts an empty
+            // password.
             Ok(hash) if !password.is_empty() => bcrypt::verify(password, &hash).map_err(failed),
             _ => hash_at_cost("", cost).map(|_| false).map_err(failed),
         };
@@ -128,7 +144,11 @@ mod tests {
         let passwords = PasswordHashes::new(BCRYPT_COST);
         let hash = passwords.hash("beer".into()).await.unwrap();
         assert!(hash.starts_with("$2b$10$"), "{hash}");
-        assert_ne!(hash, passwords.hash("beer".into()).await.unwrap(), "it has a salt");
+        assert_ne!(
+            hash,
+            passwords.hash("beer".into()).await.unwrap(),
+            "each hash has its own salt"
+        );
         assert!(passwords.verify("beer".into(), hash.clone()).await.unwrap());
         assert!(!passwords.verify("wine".into(), hash).await.unwrap());
         assert!(!passwords.verify(String::new(), String::new()).await.unwrap());
@@ -145,18 +165,18 @@ mod tests {
     #[tokio::test]
     async fn a_flood_of_passwords_is_refused() {
         let passwords = PasswordHashes::new(BCRYPT_COST);
-        let turn = passwords.turn.acquire().await.unwrap();
+        let running = passwords.running.acquire().await.unwrap();
         let mut tries: Vec<_> = (0..WAITING_MAX)
             .map(|_| Box::pin(passwords.verify("wine".into(), String::new())))
             .collect();
-        // All of them wait for their turn.
+        // While the test holds the only permit, all of these requests stay queued.
         for waiting in &mut tries {
             assert!(waiting.as_mut().now_or_never().is_none());
         }
         let refused = passwords.verify("wine".into(), String::new()).await.unwrap_err();
         assert_eq!(refused.code, Code::ResourceExhausted);
         tries.truncate(1);
-        drop(turn);
+        drop(running);
         assert_eq!(join_all(tries).await, [Ok(false)]);
     }
 }

@@ -1,4 +1,5 @@
-//! Refused clients in the server's log. Anybody can cause refusals, so their rate is limited.
+//! Logs rejected calls and connections. The log is rate-limited, because anyone who can reach the
+//! server can cause rejections.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -6,15 +7,18 @@ use std::mem;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// In each period, the log gets each cause once, and at most [`CAUSES_MAX`] causes.
+/// The rate limit: within each period, every distinct cause is logged once, up to [`CAUSES_MAX`]
+/// causes.
 const PERIOD: Duration = Duration::from_secs(10);
 const CAUSES_MAX: usize = 20;
 
-/// Maximum characters of a line. Parts of it come from the client.
+/// Maximum length of a log line in characters. Parts of the line are controlled by the client.
 const LINE_CHARS_MAX: usize = 600;
 
-/// Logs the refusals of one server. Each server has its own rate limit, so that a flood at one server does not hide the
-/// refusals of another server in the same process.
+/// Logs the calls and connections that one server rejects.
+///
+/// Each server has its own rate limit, so that a flood at one server does not hide the rejections
+/// of another server in the same process.
 #[derive(Debug, Default)]
 pub struct RefusalLog(Mutex<RateLimit>);
 
@@ -22,34 +26,38 @@ pub struct RefusalLog(Mutex<RateLimit>);
 struct RateLimit {
     period_began: Option<Instant>,
     causes: BTreeSet<String>,
-    /// Refusals without a line since the last line.
+    /// Number of rejections that were suppressed since the last logged line.
     skipped: u64,
 }
 
 impl RefusalLog {
-    /// Reports a refusal as a `tracing` event with the target `raft`. `what` names the call or connection, and
-    /// `cause` includes the remedy.
+    /// Logs a rejection as a `tracing` warning with the target `raft`, unless the rate limit
+    /// suppresses it.
+    ///
+    /// `what` identifies the call or connection. `cause` says why it was rejected and how to fix
+    /// that.
     pub fn log(&self, what: impl Display, cause: &str) {
         let mut limit = crate::locked(&self.0);
         let Some(skipped) = limit.admit(Instant::now(), cause) else { return };
         drop(limit);
         let line = printable(&format!("refused {what}: {cause}"));
-        match skipped {
-            0 => tracing::warn!(target: "raft", "{line}"),
-            _ => {
-                tracing::warn!(target: "raft", "{line} ({skipped} earlier refusals are not shown)")
-            }
+        if skipped == 0 {
+            tracing::warn!(target: "raft", "{line}");
+        } else {
+            tracing::warn!(target: "raft", "{line} ({skipped} earlier refusals were not logged)");
         }
     }
 }
 
+/// Truncates `text` and replaces control characters, so that a client cannot forge log lines.
 fn printable(text: &str) -> String {
     let replace = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
     text.chars().take(LINE_CHARS_MAX).map(replace).collect()
 }
 
 impl RateLimit {
-    /// If this refusal gets a line, returns the number of those that got none since the last one.
+    /// Decides whether to log a rejection. Returns `None` to suppress it, or else the number of
+    /// rejections that were suppressed since the last logged line.
     fn admit(&mut self, now: Instant, cause: &str) -> Option<u64> {
         if self.period_began.is_none_or(|began| now >= began + PERIOD) {
             self.period_began = Some(now);

@@ -1,16 +1,19 @@
-//! Errors of calls, as gRPC statuses.
+//! Converts the errors of API calls to gRPC statuses.
 //!
-//! An error that etcd has keeps etcd's code and text, because clients compare them. Its cause and remedy go into
-//! the header `raft-reason` and into the server's log. Any other error has them in its text.
+//! If etcd has the same error, the status keeps etcd's exact code and text, because clients compare
+//! them. The cause and the suggested fix then go into the `raft-reason` header and the server's
+//! log. For an error that etcd does not have, the status text itself contains the cause and the
+//! fix.
 //!
-//! The code decides whether etcd's Go client sends a call again (`client/v3/retry_interceptor.go`):
+//! The choice of status matters because it determines whether etcd's Go client retries a call (see
+//! `client/v3/retry_interceptor.go` in etcd):
 //!
-//! | status | the client sends again | so this server uses it |
+//! | status | what the Go client retries | when this server returns it |
 //! |---|---|---|
-//! | `DeadlineExceeded`, `Canceled` | every call | never: [`Code`] does not have them |
-//! | `invalid auth token`, `user name is empty` | every call, after a new login | only before a call begins |
-//! | `no leader` | reads, but it ends watches for good | only if the client requires a leader |
-//! | `Unavailable` | reads, watches, and grants and revocations of leases | for an unknown outcome; see [`Status::without_retry`] |
+//! | `DeadlineExceeded`, `Canceled` | every call | never; [`Code`] omits these codes |
+//! | `invalid auth token`, `user name is empty` | every call, after authenticating again | only before a call has started |
+//! | `no leader` | reads, but it closes watches permanently | only if the client requires a leader |
+//! | `Unavailable` | reads, watches, lease grants and lease revocations | for an unknown outcome; see [`Status::without_retry`] |
 //! | any other | nothing | |
 
 use std::fmt::Display;
@@ -21,18 +24,22 @@ use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
 use raftwright_store::{ReadError, Refusal};
 
-/// A gRPC status other than success.
+/// etcd's error text for a transaction that exceeds the limit on operations.
+const TOO_MANY_OPS: &str = "too many operations in txn request";
+
+/// A gRPC error status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub(crate) code: Code,
     pub(crate) text: String,
-    /// Cause and remedy, for people. An ordinary answer of the store, such as a missing lease, has none.
+    /// The cause and the suggested fix, for a human reader. `None` for routine results from the
+    /// store, such as a lease that does not exist.
     pub(crate) reason: Option<Box<str>>,
-    /// The call may have been applied.
+    /// Whether the call may have been applied despite the error.
     pub(crate) is_outcome_unknown: bool,
 }
 
-/// Status codes of gRPC.
+/// The gRPC status codes that this server returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "gRPC defines them")]
 pub enum Code {
@@ -51,33 +58,34 @@ pub enum Code {
 }
 
 impl Status {
-    /// Creates an error that etcd does not have. The text names cause and remedy.
+    /// Creates an error that has no equivalent in etcd. `text` should state the cause and the fix.
     pub fn refusal(code: Code, text: impl Display) -> Self {
         Self::with_text(code, text.to_string()).because(text)
     }
 
-    /// Creates an error with one of etcd's texts.
+    /// Creates an error with one of etcd's error texts, and adds etcd's prefix `etcdserver: `.
     pub(crate) fn new(code: Code, text: &str) -> Self {
         Self::with_text(code, format!("etcdserver: {text}"))
     }
 
-    /// Creates an error with one of etcd's texts that has no prefix.
+    /// Creates an error with exactly this text, for those etcd errors that have no prefix.
     pub(crate) const fn with_text(code: Code, text: String) -> Self {
         Self { code, text, reason: None, is_outcome_unknown: false }
     }
 
-    /// Adds cause and remedy.
+    /// Attaches the cause and the suggested fix.
     pub(crate) fn because(self, reason: impl Display) -> Self {
         Self { reason: Some(reason.to_string().into()), ..self }
     }
 
-    /// Returns the code.
+    /// Returns the gRPC status code.
     #[must_use]
     pub const fn code(&self) -> Code {
         self.code
     }
 
-    /// Returns cause and remedy, unless the error is an ordinary answer of the store.
+    /// Returns the cause and the suggested fix, or `None` if the error is a routine result from the
+    /// store, such as a lease that does not exist.
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
         self.reason.as_deref()
@@ -97,13 +105,13 @@ impl Status {
     }
 
     pub(crate) fn too_many_ops(what: impl Display) -> Self {
-        Self::new(Code::InvalidArgument, "too many operations in txn request")
+        Self::new(Code::InvalidArgument, TOO_MANY_OPS)
             .because(format_args!("a transaction has {what}; split it"))
     }
 
     pub(crate) fn permission_denied(what: impl Display) -> Self {
         Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
-            "{what}; to see who may do what: raft auth user list, raft auth role list"
+            "{what}; to list the permissions, run: raft auth user list, raft auth role list"
         ))
     }
 
@@ -116,12 +124,13 @@ impl Status {
         self.code == Code::ResourceExhausted && self.text.ends_with("too many requests")
     }
 
-    /// Creates the error that ends a stream, because this server stops or was removed.
+    /// Creates the error that closes a stream when this server shuts down or is removed from the
+    /// cluster.
     pub(crate) fn stopped() -> Self {
         Self::new(Code::Unavailable, "server stopped")
     }
 
-    /// Creates the error for a request that did not arrive completely, or not in time.
+    /// Creates the error for a request that was truncated or did not arrive in time.
     pub(crate) fn incomplete() -> Self {
         let text = "not applied: the request did not arrive completely within 7 s; send it again";
         Self::refusal(Code::Internal, text)
@@ -133,41 +142,48 @@ impl Status {
             .because("the request is malformed; use an etcd client")
     }
 
-    /// Creates the error for a call that may have been applied.
+    /// Creates the timeout error for a call that may or may not have been applied.
     pub(crate) fn timed_out() -> Self {
         let status = Self::new(Code::Unavailable, "request timed out");
         Self { is_outcome_unknown: true, ..status }
-            .because("outcome unknown: the cluster did not answer in time; run: raft why")
+            .because("outcome unknown: the cluster did not respond in time; run: raft why")
     }
 
-    /// Creates the error for a call that requires a leader. No other call may get it: etcd's Go client takes it
-    /// as the end of all its watches.
+    /// Creates the error for a call that requires a leader while there is none.
+    ///
+    /// Use this only if the client has asked to require a leader, because etcd's Go client reacts
+    /// by closing all its watches.
     pub(crate) fn no_leader() -> Self {
         Self::new(Code::Unavailable, "no leader")
-            .because("this server knows no leader, or has not caught up with it; run: raft why")
+            .because("this server has no leader or has not caught up with it; run: raft why")
     }
 
-    /// Creates the error of a server that cannot answer yet after its start. etcd would let the call time out.
+    /// Creates the error for a call that arrives after startup, before the server is able to serve
+    /// it. etcd would let such a call time out.
     pub(crate) fn starting() -> Self {
         Self::new(Code::Unavailable, "request timed out").because(
-            "not applied: this server has not caught up with a leader since its start, or with the source of its standby; run: raft why",
+            "not applied: this server has not caught up with a leader since startup, or it is a \
+             standby that has not caught up with its source; run: raft why",
         )
     }
 
-    /// Keeps etcd's Go client from sending a write again that it takes for repeatable, if the outcome is unknown.
-    /// The client finds its error by the text, so its caller still gets `ErrTimeout`.
+    /// Changes the code to `Unknown` if the outcome is unknown, so that etcd's Go client does not
+    /// retry a write that it wrongly considers idempotent.
+    ///
+    /// The client identifies errors by their text, so the application still receives `ErrTimeout`.
     pub(crate) fn without_retry(self) -> Self {
         if self.is_outcome_unknown { Self { code: Code::Unknown, ..self } } else { self }
     }
 
-    /// Adds the cause of the error to the headers or trailers of a response.
+    /// Adds the `raft-reason` header to the headers or trailers of a response, if there is a
+    /// reason.
     pub(crate) fn add_reason(&self, headers: &mut HeaderMap) {
         if let Some(reason) = self.reason.as_deref().and_then(header_value) {
             headers.insert("raft-reason", reason);
         }
     }
 
-    /// Returns the HTTP status for this error.
+    /// Returns the HTTP status code that corresponds to this error.
     pub(crate) const fn http_status(&self) -> u16 {
         match self.code {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
@@ -182,7 +198,8 @@ impl Status {
     }
 }
 
-/// Returns a text as the value of a header. Other characters than visible ASCII are percent-encoded.
+/// Converts `text` to a header value, percent-encoding `%` and all bytes that are not printable
+/// ASCII.
 pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
     let encoded = text.bytes().map(|byte| match byte {
         b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
@@ -193,7 +210,8 @@ pub(crate) fn header_value(text: &str) -> Option<HeaderValue> {
 
 impl From<OverBudget> for Status {
     fn from(error: OverBudget) -> Self {
-        // etcd's Go client logs in for each stream that it opens, and repeats that only after this code.
+        // etcd's Go client authenticates for each stream that it opens, and retries the
+        // authentication only if the code is `Unavailable`.
         if error.is_unauthenticated() {
             return Self::refusal(
                 Code::Unavailable,
@@ -206,7 +224,8 @@ impl From<OverBudget> for Status {
 
 impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
-        // The server has logged the name of a damaged file, which is no business of a client.
+        // The conversion omits the name of a corrupt file, which clients should not see. The server
+        // has already logged it.
         Refusal::from(error).into()
     }
 }
@@ -220,7 +239,10 @@ impl From<Refusal> for Status {
                 return Self::refusal(Code::InvalidArgument, text);
             }
             Refusal::TooLarge => return Self::too_large(refusal),
-            Refusal::TooManyOps => return Self::too_many_ops(refusal),
+            Refusal::TooManyOps => {
+                return Self::new(Code::InvalidArgument, TOO_MANY_OPS)
+                    .because(format_args!("{refusal}; split it"));
+            }
             Refusal::DuplicateKey => (Code::InvalidArgument, "duplicate key given in txn request"),
             Refusal::KeyNotFound => (Code::InvalidArgument, "key not found"),
             Refusal::LeaseNotFound => (Code::NotFound, "requested lease not found"),
@@ -233,7 +255,8 @@ impl From<Refusal> for Status {
             }
             Refusal::Standby => {
                 let text = format_args!(
-                    "not applied: {refusal}, and answers only serializable reads; use its source, or promote it: raft standby cutover"
+                    "not applied: {refusal}; a standby serves only serializable reads, so send the \
+                     request to its source, or promote the standby: raft standby cutover"
                 );
                 return Self::refusal(Code::FailedPrecondition, text);
             }
@@ -243,7 +266,7 @@ impl From<Refusal> for Status {
             }
             Refusal::Unreadable => {
                 let text =
-                    format_args!("{refusal}; ask another member, and see the log of this one");
+                    format_args!("{refusal}; retry on another member, and check this member's log");
                 return Self::refusal(Code::Unavailable, text);
             }
             Refusal::UnknownFormat { .. } | Refusal::Malformed | Refusal::StaleStep => {
@@ -270,7 +293,8 @@ impl From<ClientError> for Status {
             Some(Reason::ShuttingDown | Reason::Removed { .. }) => {
                 Self::stopped().because(format_args!("{error}; use another member"))
             }
-            // etcd says the same, although it cannot know that nothing was applied.
+            // Nothing was applied, but etcd reports a timeout in these situations, so clients
+            // expect one. Unlike this server, etcd cannot tell that nothing was applied.
             None
             | Some(
                 Reason::NoLeader
@@ -284,7 +308,7 @@ impl From<ClientError> for Status {
     }
 }
 
-/// Returns the error for a call that the present members do not allow.
+/// Creates the error for a call that the current cluster membership does not allow.
 pub(crate) fn precondition(text: &str) -> Status {
     Status::new(Code::FailedPrecondition, text)
         .because(format_args!("{text}; see: etcdctl member list"))

@@ -1,42 +1,47 @@
-//! Records of a long response that are still in the files. The index has told their length, and their values are read
-//! batch by batch while the client reads.
+//! Describes the records of a large response that have not been read from disk yet.
+//!
+//! The store's index provides the length of each value, which is enough to compute the length of
+//! the response. The values themselves are read in batches while the client receives the response.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_store::{Range, ReadView, Record};
 
-/// A range of a view.
+/// Where unread records can be read later: a key range in a point-in-time view of the store.
 #[derive(Debug)]
 pub(crate) struct Source {
     pub(crate) view: Arc<ReadView>,
     pub(crate) range: Range,
 }
 
-/// A record that a list has found.
+/// A record that a range scan has found.
 pub(crate) enum Listed<'a> {
+    /// The record is in memory, including its value.
     Read(Record),
-    /// All later records of the list are unread, too.
+    /// Only the index entry has been read. Once a scan yields an unread record, all its later
+    /// records are unread as well.
     Unread {
-        /// The record, perhaps without its value.
+        /// The record's key and metadata. The value may be missing.
         head: Record,
         value_len: usize,
         source: &'a Source,
     },
 }
 
-/// Consecutive records of a view.
+/// Consecutive records of a view that still have to be read from disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Unread {
     pub(crate) view: Arc<ReadView>,
-    /// Begins at the first of them. Its limit is their number.
+    /// Starts at the first unread record. Its `limit` is the number of unread records.
     pub(crate) range: Range,
-    /// Length of their encoding.
+    /// The encoded length of the records, in bytes.
     pub(crate) len: usize,
 }
 
 impl Source {
-    /// Returns no records yet, from this key on.
+    /// Returns an empty set of unread records that starts at `key`. The caller extends it one
+    /// record at a time.
     pub(crate) fn starting_at(&self, key: &[u8]) -> Unread {
         let keys = self.range.keys.starting_at(Bytes::copy_from_slice(key));
         Unread {

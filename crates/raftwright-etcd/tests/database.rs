@@ -128,10 +128,10 @@ fn what_this_server_cannot_take_is_named() {
     let snapshot = NEWEST;
     for (old, new, kind, text) in [
         ("storageVersion3.7", "storageVersion3.8", ErrorKind::Unsupported, "etcd 3.8.0"),
-        ("$2a$04$", "$2a$20$", ErrorKind::InvalidInput, "\"alice\": the password's hash has"),
+        ("$2a$04$", "$2a$20$", ErrorKind::InvalidInput, "\"alice\": the password hash has bcrypt"),
         ("alice", "al ce", ErrorKind::InvalidInput, "\"al ce\": the name of a user has no spaces"),
         ("lease", "leasf", ErrorKind::InvalidData, "'lock' at revision 9 has a lease that is"),
-        ("meta", "metb", ErrorKind::InvalidData, "lacks the buckets of etcd"),
+        ("meta", "metb", ErrorKind::InvalidData, "lacks etcd's buckets"),
     ] {
         let refusal = refusal(&replaced(snapshot, old.as_bytes(), new.as_bytes()));
         assert!(refusal.0 == kind && refusal.1.contains(text), "{refusal:?}");

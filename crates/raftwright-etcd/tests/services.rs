@@ -303,8 +303,8 @@ async fn a_password_may_be_sent_as_its_hash() {
     let add = |field: String| json!({ "name": "root", "hashedPassword": field });
     for (request, why) in [
         (add(hash.clone()), "not base64"),
-        (add(bytes("beer")), "not one of bcrypt"),
-        (add(bytes(&hash.replace("$04$", "$31$"))), "the cost 31"),
+        (add(bytes("beer")), "not a bcrypt hash"),
+        (add(bytes(&hash.replace("$04$", "$31$"))), "bcrypt cost 31"),
         (json!({ "name": "root", "password": "x".repeat(73) }), "at most 72 bytes"),
     ] {
         let refusal = server.call("auth/user/add", request).await.to_string();

@@ -1,4 +1,7 @@
-//! gRPC calls on one connection.
+//! A minimal gRPC client that makes calls over a single HTTP/2 connection.
+//!
+//! Each call sends one request message, and receives either one response or a stream of responses.
+//! The client does not reconnect or retry, and it sets no timeouts. Those are left to the caller.
 
 use std::error::Error;
 
@@ -16,59 +19,70 @@ use tokio_rustls::TlsConnector;
 use super::ClientUrl;
 use crate::method::{Method, Shape};
 
-/// Bytes that the server may send ahead on a stream. New events wait there while a standby fetches older ones.
+/// HTTP/2 flow-control window of each stream: how much data the server may send before the client
+/// reads it.
+///
+/// The window is large because it buffers new watch events while a standby is still fetching older
+/// revisions from etcd.
 const WINDOW_BYTES: u32 = 256 << 20;
 
-/// Bytes before each message: a flag for compression, and the length.
+/// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the message
+/// length (4 bytes).
 const HEAD_BYTES: usize = 5;
 
-/// Dropped calls that are remembered. Their responses still arrive, and `h2` would take those of others for an attack.
+/// How many canceled calls `h2` remembers.
+///
+/// Responses to a canceled call can still arrive. If `h2` has already forgotten the call, it treats
+/// these responses as an attack.
 const DROPPED_CALLS_MAX: usize = 1024;
 
-/// Text of the error of a call that gets an error of HTTP.
+/// Part of the error message for a call that receives an HTTP error status instead of a gRPC
+/// response. Callers search for this text to recognize a server that does not speak gRPC.
 pub const NO_GRPC: &str = "is this a client URL?";
 
 /// Any error of a connection or a call.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
-/// The [`Failure`] of a call that the server has answered with an error.
+/// The [`Failure`] of a call to which the server responded with a gRPC error status.
 #[derive(Debug, derive_more::Display)]
 #[display("{text} (code {code})")]
 pub struct CallError {
-    /// Status code of gRPC.
+    /// The gRPC status code.
     pub code: u8,
-    /// Status message of gRPC.
+    /// The gRPC status message.
     pub text: String,
-    /// Cause and remedy, which etcd does not send.
+    /// The cause of the error and how to fix it, from the `raft-reason` header. etcd does not send
+    /// this header.
     pub reason: Option<String>,
 }
 
 impl Error for CallError {}
 
-/// A plain or an encrypted stream.
+/// A byte stream that can carry a connection, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
-/// An HTTP/2 connection to one server. It is never opened again.
+/// An HTTP/2 connection to one server. If the connection fails, the channel does not reconnect.
 pub struct Channel {
     url: ClientUrl,
     sender: SendRequest<Bytes>,
-    /// Runs the connection, until it is dropped.
+    /// The task that drives the connection. Dropping the channel aborts this task.
     _task: JoinSet<()>,
 }
 
-/// Metadata of a call.
+/// The request metadata (HTTP/2 headers) of a call.
 pub struct Metadata {
-    /// Name of the calling program.
+    /// Name of the calling application.
     pub user_agent: &'static str,
-    /// Empty without a login.
+    /// The authentication token, or an empty string if the client has not authenticated.
     pub token: String,
-    /// A member without a leader refuses the call, or ends it.
+    /// Whether to send the `hasleader` header. A member that has no leader then rejects the call,
+    /// or cancels it if it is already running.
     pub needs_leader: bool,
 }
 
-/// The responses of a call.
+/// The stream of response messages of a call.
 pub struct Messages {
     body: RecvStream,
     buffer: BytesMut,
@@ -83,7 +97,7 @@ pub async fn dial(url: &ClientUrl) -> Result<TcpStream, Failure> {
 }
 
 impl Channel {
-    /// Connects to a URL. `tls` is called for `https`.
+    /// Connects to a URL. Calls `tls` for the TLS settings only if the scheme is `https`.
     pub async fn open(
         url: &ClientUrl,
         tls: impl FnOnce() -> Result<TlsConnector, Failure>,
@@ -96,19 +110,20 @@ impl Channel {
         Self::on(tls()?.connect(name, stream).await?, url).await
     }
 
-    /// Begins HTTP/2 on a stream.
+    /// Starts an HTTP/2 connection on a stream that is already connected.
     pub async fn on(stream: impl Stream, url: &ClientUrl) -> Result<Self, Failure> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(3 * WINDOW_BYTES);
         builder.max_concurrent_reset_streams(DROPPED_CALLS_MAX);
         let (sender, connection) = builder.handshake(stream).await?;
         let mut task = JoinSet::new();
-        // Each call gets the error, too.
+        // A connection error can be ignored here, because each call on the connection also fails
+        // with it.
         task.spawn(async { _ = connection.await });
         Ok(Self { url: url.clone(), sender, _task: task })
     }
 
-    /// Makes a call with one response.
+    /// Makes a unary call, which has exactly one response.
     pub async fn call<R: Message + Default>(
         &self,
         method: Method,
@@ -117,12 +132,14 @@ impl Channel {
     ) -> Result<R, Failure> {
         let mut responses = self.begin(method, request, metadata).await?;
         let response = responses.read().await?;
-        // To drop the call before its end would reset the stream.
+        // Read to the end of the stream, because dropping an unfinished call would reset the
+        // stream.
         responses.read::<R>().await?;
-        Ok(response.ok_or("the call has no response")?)
+        Ok(response.ok_or("the server ended the call without a response")?)
     }
 
-    /// Sends a request, and waits for the headers of the response.
+    /// Starts a call: sends the request and waits for the response headers. The responses can then
+    /// be read from the returned stream.
     pub async fn begin(
         &self,
         method: Method,
@@ -140,13 +157,17 @@ impl Channel {
         if !metadata.token.is_empty() {
             head = head.header("token", metadata.token);
         }
+
+        // The first byte is the compression flag, and 0 means uncompressed.
         let mut message = vec![0];
         message.put_u32(request.encoded_len() as u32);
         request.encode(&mut message)?;
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut requests) = sender.send_request(head.body(())?, false)?;
-        // A call that was refused at once takes no request. Its response says why.
+        // Sending fails if the server has already rejected the call. Ignore that failure, because
+        // the response contains the actual error.
         let _sent = requests.send_data(message.into(), method.row().shape != Shape::Bidi);
+
         let (head, body) = response.await?.into_parts();
         check_status(&head.headers)?;
         if !head.status.is_success() {
@@ -157,25 +178,34 @@ impl Channel {
 }
 
 impl Messages {
-    /// Returns the next response, or `None` at the end. Nothing is lost if this is cancelled.
+    /// Returns the next response, or `None` at the end of the stream.
+    ///
+    /// This method is cancel safe: if the future is dropped, no data is lost.
     pub async fn read<R: Message + Default>(&mut self) -> Result<Option<R>, Failure> {
         loop {
             let length = self.buffer.get(1..HEAD_BYTES).map(|mut head| head.get_u32() as usize);
-            if let Some(length) = length.filter(|length| HEAD_BYTES + length <= self.buffer.len()) {
+            if let Some(length) = length
+                && HEAD_BYTES + length <= self.buffer.len()
+            {
                 self.buffer.advance(HEAD_BYTES);
                 return Ok(Some(R::decode(self.buffer.split_to(length).freeze())?));
             }
-            let Some(data) = self.body.data().await.transpose()? else {
-                self.body.trailers().await?.iter().try_for_each(check_status)?;
+
+            // The buffer does not contain a complete message yet.
+            let Some(data) = self.body.data().await else {
+                if let Some(trailers) = self.body.trailers().await? {
+                    check_status(&trailers)?;
+                }
                 return Ok(None);
             };
+            let data = data?;
             self.body.flow_control().release_capacity(data.len())?;
             self.buffer.extend_from_slice(&data);
         }
     }
 }
 
-/// Returns the error in the headers or trailers of a response.
+/// Fails with a [`CallError`] if the headers or trailers of a response contain a gRPC error status.
 fn check_status(headers: &HeaderMap) -> Result<(), Failure> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {

@@ -1,4 +1,8 @@
-//! Clients of etcd's API: the gRPC channel that a standby and `raft` share, and the way of `raft` through a client URL.
+//! Clients of etcd's gRPC API.
+//!
+//! [`channel`] is a small gRPC client. The `raft` command uses it, and so does a standby (a cluster
+//! that replicates from etcd in order to replace it). [`AdminTunnel`] builds on it, so that `raft`
+//! can administer a cluster through its client URLs.
 
 pub mod channel;
 pub mod tls;
@@ -10,13 +14,14 @@ use raftwright_protocol::Address;
 
 pub use tunnel::{AdminTunnel, Credentials, SnapshotDownload};
 
-/// A client URL of etcd's API.
+/// A URL at which a server offers etcd's API, such as `https://10.0.0.1:2379`. When a URL is
+/// parsed, the scheme defaults to `http`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("http{}://{}", if *is_tls { "s" } else { "" }, self.authority())]
 pub struct ClientUrl {
     /// Host and port.
     pub address: Address,
-    /// The scheme is `https`.
+    /// Whether the scheme is `https`.
     pub is_tls: bool,
 }
 
@@ -24,11 +29,13 @@ impl FromStr for ClientUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("'{text}' is not a client URL such as https://10.0.0.1:2379");
+        let invalid = || format!("'{text}' is not a client URL such as https://10.0.0.1:2379");
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let address = rest.trim_end_matches('/').parse().map_err(|_| wrong())?;
-        let is_known = matches!(scheme, "http" | "https");
-        is_known.then_some(Self { address, is_tls: scheme == "https" }).ok_or_else(wrong)
+        let address = rest.trim_end_matches('/').parse().map_err(|_| invalid())?;
+        if !matches!(scheme, "http" | "https") {
+            return Err(invalid());
+        }
+        Ok(Self { address, is_tls: scheme == "https" })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The TLS settings of a gRPC client.
+//! Builds the TLS configuration of a gRPC client from PEM files.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::channel::Failure;
 
-/// Returns the settings of a client that trusts these issuers. `own` has the files of its certificate and its key.
+/// Returns a client configuration that trusts the CA certificates in `issuers`. To use a client
+/// certificate, pass the paths of the certificate file and the key file in `own`.
 pub fn client_config(
     issuers: Vec<CertificateDer<'static>>,
     own: Option<&(PathBuf, PathBuf)>,
@@ -35,19 +36,25 @@ pub fn client_config(
     Ok(config)
 }
 
-/// Reads the certificates in a PEM file.
+/// Reads all certificates in a PEM file. Fails if the file contains none.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
-    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let all = Some(all.map_err(in_file(file))?).filter(|all| !all.is_empty());
-    all.ok_or_else(|| in_file(file)("it has no certificate in the format PEM"))
+    let items = CertificateDer::pem_file_iter(file).map_err(in_file(file))?;
+    let all = items.collect::<Result<Vec<_>, _>>().map_err(in_file(file))?;
+    if all.is_empty() {
+        return Err(in_file(file)("the file contains no certificate in PEM format"));
+    }
+    Ok(all)
 }
 
-/// Returns a function that adds the name of a file to an error.
+/// Returns a function for `map_err` that prefixes an error with the path of a file.
 pub fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
     move |why| format!("{}: {why}", file.display()).into()
 }
 
-/// Lets a client go on with any server. `inspect` gets its certificate, the rest of its chain, and the dialled name.
+/// Disables the verification of server certificates.
+///
+/// During each handshake, `inspect` is called with the server's certificate, the intermediate
+/// certificates and the server name that the client connected to.
 pub fn accept_any_server(config: &mut ClientConfig, inspect: Inspect) {
     let algorithms = config.crypto_provider().signature_verification_algorithms;
     config.dangerous().set_certificate_verifier(Arc::new(AnyServer { algorithms, inspect }));
@@ -58,6 +65,7 @@ type Inspect =
 
 #[derive(derive_more::Debug)]
 #[debug("AnyServer")]
+/// A verifier that accepts every server certificate. It still verifies the handshake signatures.
 struct AnyServer {
     algorithms: WebPkiSupportedAlgorithms,
     inspect: Inspect,

@@ -1,7 +1,19 @@
-//! The way of `raft` through client URLs, to the service Admin.
+//! Lets the `raft` command administer a cluster through its etcd client URLs.
 //!
-//! Commands name a server either by one of the given URLs, or by its address among the members. Each status that passes
-//! tells which client URLs belong to such an address.
+//! `raft` normally sends its requests to the peer port, which members use to talk to each other.
+//! The tunnel wraps the same requests in calls to the `Admin` gRPC service, so they can use a
+//! client URL and etcd credentials instead.
+//!
+//! A command can identify a server either by one of the client URLs that the user supplied, or by
+//! its member address. The tunnel therefore has to map member addresses to client URLs. It learns
+//! the mapping from the status responses that pass through it. For example:
+//!
+//! 1. The user supplies only `https://a:2379`, and the command requests that server's status.
+//! 2. The status lists a member with the address `b:2380` and the client URL `https://b:2379`.
+//! 3. When the command connects to `b:2380`, the tunnel opens `https://b:2379` and checks that the
+//!    server there really is `b:2380`.
+//! 4. If that fails, the tunnel asks `a` to fetch the status of `b:2380`. Only status requests can
+//!    be relayed in this way.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -29,24 +41,27 @@ use crate::method::Method;
 use crate::status::Code;
 use crate::{MEMBER_CLIENT_URLS, locked};
 
-/// Time limit for each part of a snapshot. Before the first, the server goes through all its records.
+/// Timeout for each part of a snapshot download. It is long because the server scans all its
+/// records before it sends the first part.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The credentials that `etcdctl` takes.
+/// TLS and authentication settings, equivalent to those of `etcdctl`.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Credentials")]
 pub struct Credentials {
-    /// Certificates of the issuers of the servers' certificates (PEM); by default those of the system.
+    /// PEM file with the CA certificates that verify the servers. Defaults to the system's trust
+    /// store.
     pub ca: Option<PathBuf>,
-    /// Accepts any certificate of a server.
+    /// Whether to accept any server certificate without verifying it.
     pub skips_verification: bool,
-    /// Files with a client certificate and its key (PEM).
+    /// Paths of the client certificate and its private key, both in PEM format.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// Name and password of a user.
+    /// User name and password.
     pub login: Option<(String, String)>,
 }
 
-/// A [`Tunnel`] through client URLs. Its clones share their login, and what they know of the members.
+/// A [`Tunnel`] that reaches servers through their client URLs. Clones share the authentication
+/// token and the known client URLs of the members.
 #[derive(Clone, derive_more::Debug)]
 #[debug("AdminTunnel")]
 pub struct AdminTunnel(Arc<Shared>);
@@ -55,28 +70,30 @@ struct Shared {
     urls: Vec<ClientUrl>,
     tls: TlsConnector,
     login: Option<AuthPasswordRequest>,
-    /// The user has chosen who to be, or whom to trust.
+    /// Whether the user supplied a password, a client certificate or a CA file.
     has_credentials: bool,
-    /// Valid at all members.
+    /// The authentication token, which is valid on every member. Empty until the tunnel has
+    /// authenticated.
     token: Mutex<String>,
-    /// Client URLs by the address of their member, the one that is known to work first.
+    /// Maps each member address to the member's client URLs. The URL that worked most recently
+    /// comes first.
     members: Mutex<BTreeMap<String, Vec<ClientUrl>>>,
 }
 
-/// A connection to the server itself.
+/// A direct connection to the target server.
 struct Direct {
     tunnel: AdminTunnel,
     channel: Channel,
     server: ConnectResponse,
 }
 
-/// A connection to a member that asks another server for its status.
+/// A connection to another member, which relays status requests to the target server.
 struct Indirect {
     member: Direct,
     request: MemberStatusRequest,
 }
 
-/// A snapshot in etcd's format, which a server is sending.
+/// A download in progress of a snapshot in etcd's format.
 #[derive(derive_more::Debug)]
 #[debug("SnapshotDownload")]
 pub struct SnapshotDownload {
@@ -85,17 +102,26 @@ pub struct SnapshotDownload {
 }
 
 impl SnapshotDownload {
-    /// Returns the next part of the file, or `None` if it is complete. The first part has its revision.
+    /// Returns the next part of the snapshot file, or `None` once the file is complete. The first
+    /// part carries the snapshot's revision.
     ///
     /// # Errors
-    /// The server has no quorum, denies the call, or sends nothing for a minute. The file is incomplete.
+    /// Fails if the server has no quorum, rejects the request, or sends nothing for 60 seconds. The
+    /// file is then incomplete.
     pub async fn next_part(&mut self) -> Result<Option<SnapshotResponse>, DialError> {
-        let late = |_| DialError::Failed("the server has sent nothing for a minute".into());
-        timeout(PART_TIMEOUT, self.parts.read()).await.map_err(late)?.map_err(dial_error)
+        match timeout(PART_TIMEOUT, self.parts.read()).await {
+            Ok(part) => part.map_err(dial_error),
+            Err(_) => Err(DialError::Failed(format!(
+                "the server sent no data for {} s",
+                PART_TIMEOUT.as_secs()
+            ))),
+        }
     }
 }
 
 impl Credentials {
+    /// Builds the TLS connector. Loads the system's trust store only if `is_used` is true, meaning
+    /// that some URL uses `https`.
     fn tls(&self, is_used: bool) -> Result<TlsConnector, Failure> {
         let issuers = match &self.ca {
             Some(file) => certificates(file)?,
@@ -111,13 +137,14 @@ impl Credentials {
 }
 
 impl AdminTunnel {
-    /// Creates a tunnel through these URLs. It connects to nobody yet.
+    /// Creates a tunnel that uses the given client URLs. No connection is opened yet.
     ///
     /// # Errors
-    /// There is no URL, or a file cannot be used. The text names it.
+    /// Fails if `urls` is empty, or if a certificate or key file cannot be loaded. The message
+    /// includes the path of the file.
     pub fn new(urls: Vec<ClientUrl>, credentials: Credentials) -> Result<Self, String> {
         if urls.is_empty() {
-            return Err("there is no client URL".into());
+            return Err("at least one client URL is required".into());
         }
         let tls =
             credentials.tls(urls.iter().any(|url| url.is_tls)).map_err(|why| why.to_string())?;
@@ -139,13 +166,14 @@ impl AdminTunnel {
         })))
     }
 
-    /// Returns the given URLs.
+    /// Returns the URLs that the tunnel was created with.
     #[must_use]
     pub fn urls(&self) -> &[ClientUrl] {
         &self.0.urls
     }
 
-    /// Returns the URLs that an endpoint stands for, as far as they are known, the best first.
+    /// Returns the known client URLs of an endpoint, in the order in which to try them. The
+    /// endpoint can be a member address or the address of one of [`Self::urls`].
     #[must_use]
     pub fn urls_of(&self, endpoint: &Address) -> Vec<ClientUrl> {
         match self.given(endpoint) {
@@ -154,20 +182,24 @@ impl AdminTunnel {
         }
     }
 
-    /// Returns the address of the member that has this address for clients, if that is known.
+    /// Returns the address of the member that has a client URL at `endpoint`, or `None` if no such
+    /// member is known.
     #[must_use]
     pub fn member_at(&self, endpoint: &Address) -> Option<Address> {
         let members = locked(&self.0.members);
-        let has_it =
+        let has_endpoint =
             |urls: &[ClientUrl]| urls.iter().any(|url| url.address.is_same_address(endpoint));
-        members.iter().find(|(_, urls)| has_it(urls))?.0.parse().ok()
+        let (address, _) = members.iter().find(|(_, urls)| has_endpoint(urls))?;
+        address.parse().ok()
     }
 
-    /// Asks the server at a URL for a snapshot with all writes that were acknowledged before. The call requires a leader,
-    /// so the server never answers from its own state alone.
+    /// Starts to download a snapshot from the server at `url`.
+    ///
+    /// The snapshot contains every write that was acknowledged before this call. The request
+    /// requires a leader, so a partitioned server cannot respond with its stale local state.
     ///
     /// # Errors
-    /// The server cannot be reached, has no leader, or denies the call.
+    /// Fails if the server is unreachable, has no leader, or rejects the request.
     pub async fn snapshot(&self, url: &ClientUrl) -> Result<SnapshotDownload, DialError> {
         let direct = self.open(url).await?;
         let token = locked(&self.0.token).clone();
@@ -177,10 +209,13 @@ impl AdminTunnel {
         Ok(SnapshotDownload { parts, _connection: direct })
     }
 
+    /// Returns the user-supplied URL that has this address, if there is one.
     fn given(&self, endpoint: &Address) -> Option<&ClientUrl> {
         self.0.urls.iter().find(|url| url.address == *endpoint)
     }
 
+    /// Connects to a URL, asks the server for its member address, and records the URL as the
+    /// preferred one for that member.
     async fn open(&self, url: &ClientUrl) -> Result<Direct, DialError> {
         let channel = Channel::open(url, || Ok(self.0.tls.clone())).await.map_err(dial_error)?;
         let mut direct =
@@ -193,7 +228,8 @@ impl AdminTunnel {
         Ok(direct)
     }
 
-    /// Connects to the server that members know by this address.
+    /// Connects to the member with the given member address. Falls back to an [`Indirect`]
+    /// connection if no known client URL reaches that member.
     async fn open_member(&self, address: &Address) -> Result<Arc<dyn TunnelConnection>, DialError> {
         let mut unreachable = None;
         for url in self.urls_of(address) {
@@ -201,10 +237,13 @@ impl AdminTunnel {
                 Ok(direct) if direct.server.address == address.to_string() => {
                     return Ok(Arc::new(direct));
                 }
-                // A published URL may be that of a load balancer, or `localhost` of another machine.
+                // The connection failed or reached a different server. The latter can happen if the
+                // advertised URL belongs to a load balancer, or if a remote member advertises
+                // `localhost`.
                 other => unreachable = other.err(),
             }
         }
+
         let indirect = async {
             let attempts = self.0.urls.iter().map(|url| Box::pin(self.open(url)));
             let (member, _) = select_ok(attempts).await?;
@@ -212,17 +251,19 @@ impl AdminTunnel {
                 Indirect { member, request: MemberStatusRequest { address: address.to_string() } };
             indirect.status().await.map(|_| indirect)
         };
-        Ok(Arc::new(indirect.await.map_err(|error| unreachable.unwrap_or(error))?))
+        // If both ways fail, prefer to report why the direct connection failed.
+        let indirect = indirect.await.map_err(|error| unreachable.unwrap_or(error))?;
+        Ok(Arc::new(indirect))
     }
 
-    /// Notes the client URLs of the members, if a reply is a status.
+    /// Records the client URLs of all members if `reply` is a status report.
     fn learn_urls(&self, reply: &[u8]) {
         let Some(Frame::Reply { reply: Reply { answer: Answer::Report(report), .. }, .. }) =
             Frame::from_bytes(reply)
         else {
             return;
         };
-        // Whoever has named only https does not want the login to travel without it.
+        // If the user supplied only `https` URLs, never send the credentials over plain HTTP.
         let allows_plaintext = self.0.urls.iter().any(|url| !url.is_tls);
         let mut members = locked(&self.0.members);
         for member in report.status.members {
@@ -245,7 +286,8 @@ impl Tunnel for AdminTunnel {
                 None => self.open_member(&endpoint).await,
             };
             opened.map_err(|error| match error {
-                // The port of the members would ignore the credentials, so the client must not try it.
+                // `NoTunnel` would let the client retry the address as a peer port. Prevent that,
+                // because the peer port would ignore the user's credentials.
                 DialError::NoTunnel(why) if self.0.has_credentials => DialError::Failed(why),
                 error => error,
             })
@@ -254,13 +296,16 @@ impl Tunnel for AdminTunnel {
 }
 
 impl Direct {
-    /// Makes a call. A server refuses a missing or an old token before the call begins, so it can be repeated.
+    /// Makes a call. If the server rejects the token, authenticates again and retries once.
+    ///
+    /// The retry is safe because the server checks the token before it executes the call.
     async fn call<R: Message + Default>(
         &self,
         method: Method,
         request: &impl Message,
     ) -> Result<R, DialError> {
-        // Without a token, the server would take the user of the client certificate.
+        // Authenticate first. Without a token, the server would identify the user by the client
+        // certificate instead of the supplied user name.
         if method == Method::Connect && locked(&self.tunnel.0.token).is_empty() {
             self.log_in().await?;
         }
@@ -284,14 +329,17 @@ impl Direct {
         self.channel.call(method, request, metadata).await
     }
 
+    /// Exchanges the user name and password for a new token. Does nothing if the user supplied no
+    /// password.
     async fn log_in(&self) -> Result<(), DialError> {
         let Some(login) = &self.tunnel.0.login else { return Ok(()) };
         match self.call_once(Method::Authenticate, login).await {
             Ok(AuthenticateResponse { token, .. }) => *locked(&self.tunnel.0.token) = token,
-            // The cluster requires no logins.
+            // Authentication is disabled on this cluster.
             Err(error) if has_code(&error, Code::FailedPrecondition) => {}
             Err(error) if has_code(&error, Code::Unavailable) => {
-                let why = "it runs, but a login with a password needs a voter that has a leader";
+                let why = "the server is running, but password authentication requires a voting \
+                           member that has a leader";
                 return Err(DialError::Failed(why.into()));
             }
             Err(error) => return Err(dial_error(error)),
@@ -340,7 +388,7 @@ impl TunnelConnection for Indirect {
                 return self.status().await;
             }
             let what = format!(
-                "no known client URL leads to {}; add one to the endpoints",
+                "no known client URL reaches the member {}; add its client URL to the endpoints",
                 self.request.address
             );
             Err(DialError::Denied(Reason::Invalid(what)))
@@ -356,7 +404,8 @@ fn has_code(error: &Failure, code: Code) -> bool {
     error.downcast_ref::<CallError>().is_some_and(|error| error.code == code as u8)
 }
 
-/// Tells a refusal, which another attempt would meet again, from a failure.
+/// Classifies an error as either a rejection (`Denied`), which is not worth retrying, or a failure
+/// that may be temporary.
 fn dial_error(error: Failure) -> DialError {
     let Some(CallError { text, reason, .. }) = error.downcast_ref() else {
         return transport_error(&error);
@@ -364,9 +413,11 @@ fn dial_error(error: Failure) -> DialError {
     let what = reason.as_ref().unwrap_or(text).clone();
     let is = |code| has_code(&error, code);
     if is(Code::Unimplemented) {
-        DialError::Denied(Reason::Invalid("it is etcd, or an address for metrics".into()))
+        let why = "the server is etcd, or the address serves only metrics";
+        DialError::Denied(Reason::Invalid(why.into()))
     } else if text.ends_with("request is too large") || text.contains("message larger than max") {
-        // etcd's codes for these are also those for a missing login and for a busy server.
+        // Match on the message, because etcd uses the same status codes for missing credentials and
+        // for an overloaded server.
         DialError::Denied(Reason::Invalid(what))
     } else if is(Code::PermissionDenied) || is(Code::Unauthenticated) || is(Code::InvalidArgument) {
         DialError::Denied(Reason::Denied { what })
@@ -375,13 +426,18 @@ fn dial_error(error: Failure) -> DialError {
     }
 }
 
+/// Classifies an error that is not a gRPC status. Errors that suggest a different protocol on the
+/// port become `NoTunnel`.
 fn transport_error(error: &Failure) -> DialError {
-    let of_http2 = || error.downcast_ref::<h2::Error>()?.get_io();
-    match error.downcast_ref::<io::Error>().or_else(of_http2).map(io::Error::kind) {
-        // This is the kind of all errors of TLS.
-        Some(ErrorKind::InvalidData) => DialError::Denied(Reason::Denied {
-            what: format!("the TLS handshake has failed: {error}"),
-        }),
+    let io_error = match error.downcast_ref::<h2::Error>() {
+        Some(http2_error) => http2_error.get_io(),
+        None => error.downcast_ref::<io::Error>(),
+    };
+    match io_error.map(io::Error::kind) {
+        // All TLS errors are reported as `InvalidData`.
+        Some(ErrorKind::InvalidData) => {
+            DialError::Denied(Reason::Denied { what: format!("the TLS handshake failed: {error}") })
+        }
         Some(ErrorKind::ConnectionRefused) => io::Error::from(ErrorKind::ConnectionRefused).into(),
         None
         | Some(ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof) => {

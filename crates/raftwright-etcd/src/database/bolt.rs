@@ -1,31 +1,49 @@
-//! Files of bbolt, the database in which etcd stores its data.
+//! Writes database files in the format of bbolt, the embedded B+ tree store that etcd uses.
 //!
-//! A file has buckets, which map keys to values. Each bucket is a tree of pages. It is written from its leaves
-//! upwards, so that each page follows those below it:
+//! A file contains buckets, which map keys to values. Each bucket is a B+ tree of pages. A further
+//! tree, the root bucket, maps each bucket's name to its root page. Integers are little-endian.
 //!
 //! | page | content |
 //! |---|---|
-//! | 0 and 1 | the number of the root page and of all pages, with a checksum |
-//! | 2 | the list of free pages, which is empty |
-//! | from 3 | the buckets, and then a tree with their names, whose root is the root page |
+//! | 0 and 1 | meta pages: the root bucket's root page, the page count and a checksum |
+//! | 2 | the freelist, which is empty |
+//! | 3 and later | the trees of the buckets, followed by the root bucket |
 //!
-//! The first page has numbers that are only known at the end. So a [`Layout`] is made before, from the same
-//! buckets. Numbers are little-endian.
+//! The file is written as a stream, without seeking and without holding it in memory. Each tree is
+//! therefore built bottom-up, so that a page is written after all its children. The meta pages come
+//! first in the file, but their content is only known at the end. The writer solves this with two
+//! passes over the same buckets: [`Layout::of`] computes the content of the meta pages, and
+//! [`Layout::write`] writes the file.
+//!
+//! # Example
+//!
+//! A file has one bucket, `key`, with the keys `a` to `f`. Four of its key-value pairs fill a page.
+//!
+//! ```text
+//! page 0, 1   meta       root = 6, pages = 7
+//! page 2      freelist
+//! page 3      leaf       a b c d          written when e does not fit
+//! page 4      leaf       e f              written at the end of the bucket
+//! page 5      branch     a -> 3, e -> 4   root page of the bucket
+//! page 6      leaf       "key" -> 5       root bucket
+//! ```
 
 use std::io::{self, Write};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Bytes at the beginning of a page: `number u64 | kind u16 | elements u16 | additional pages u32`.
+/// Size of a page header: `page number u64 | kind u16 | element count u16 | overflow page count
+/// u32`.
 pub(super) const HEAD_BYTES: usize = 16;
 
-/// Bytes of an element before the keys and values of the page.
+/// Size of an element header. All element headers of a page precede its keys and values.
 pub(super) const ELEMENT_BYTES: usize = 16;
 
-/// Bytes of a bucket in the tree of names: the number of its root page, and a counter that etcd does not use.
+/// Size of a bucket's value in the root bucket: its root page number, and a sequence counter that
+/// etcd does not use.
 pub(super) const BUCKET_BYTES: usize = 16;
 
-/// Kinds of pages.
+/// The page kinds, as stored in the page header.
 pub(super) const BRANCH: u16 = 1;
 pub(super) const LEAF: u16 = 2;
 const META: u16 = 4;
@@ -34,13 +52,14 @@ const FREE_LIST: u16 = 16;
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_TREE_PAGE: u64 = 3;
 
-/// First numbers of a file: a constant, the version of the format, the bytes of a page, and flags.
+/// The first four fields of a meta page: magic number, format version, page size and flags.
 pub(super) const FORMAT: [u32; 4] = [0xED0C_DAED, 2, PAGE_BYTES as u32, 0];
 
-/// A bucket: its name, and its keys with their values, in order.
+/// A bucket to write: its name, and its key-value pairs sorted by key.
 pub(crate) type Bucket<'a> = (&'a str, Box<dyn Iterator<Item = (Vec<u8>, Vec<u8>)> + 'a>);
 
-/// Numbers that stand at the beginning of a file.
+/// The fields of the meta pages that depend on the content: the root page number and the page
+/// count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     root: u64,
@@ -48,8 +67,10 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Returns the layout of a file with these buckets, which are in the order of their names. An error of `sink` ends
-    /// the work.
+    /// Computes the layout of a file that contains `buckets`, which must be sorted by name.
+    ///
+    /// The tree pages are written to `sink`, which can discard them. To cancel the computation,
+    /// `sink` can return an error.
     pub(crate) fn of<'a>(
         buckets: impl IntoIterator<Item = Bucket<'a>>,
         sink: &mut dyn Write,
@@ -57,18 +78,19 @@ impl Layout {
         write_buckets(buckets, sink)
     }
 
-    /// Returns the size of the file.
+    /// Returns the size of the file in bytes.
     pub(crate) const fn bytes(self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// Writes the file. The buckets must be the same as before.
+    /// Writes the file. `buckets` must have the same content as in the call to [`Self::of`].
     pub(crate) fn write<'a>(
         self,
         buckets: impl IntoIterator<Item = Bucket<'a>>,
         to: &mut dyn Write,
     ) -> io::Result<()> {
-        // bbolt uses the page with the larger transaction number, and overwrites the other one.
+        // bbolt reads the meta page with the higher transaction ID, and overwrites the other one at
+        // its next commit.
         for transaction in [0, 1] {
             let numbers = [self.root, 0, FREE_LIST_PAGE, self.pages, transaction];
             let mut meta: Vec<u8> = FORMAT.into_iter().flat_map(u32::to_le_bytes).collect();
@@ -78,19 +100,22 @@ impl Layout {
         }
         write_page(to, FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
         let written = write_buckets(buckets, to)?;
-        debug_assert_eq!(written, self, "the buckets have changed");
+        debug_assert_eq!(written, self, "the buckets changed after the layout was computed");
         Ok(())
     }
 }
 
 /// Returns the 64-bit FNV-1a hash.
 pub(super) fn fnv(bytes: &[u8]) -> u64 {
-    let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, add)
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for byte in bytes {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    }
+    hash
 }
 
-/// Writes a page with its number, its kind and the number of its elements. Returns the number of pages that
-/// the content takes.
+/// Writes a page header and `content`, padded to a multiple of the page size. Returns the number of
+/// pages written, which is more than 1 if the content needs overflow pages.
 fn write_page(
     to: &mut dyn Write,
     number: u64,
@@ -109,7 +134,7 @@ fn write_page(
     Ok(pages as u64)
 }
 
-/// Writes the trees of all buckets, and the tree with their names.
+/// Writes the tree of each bucket, followed by the root bucket.
 fn write_buckets<'a>(
     buckets: impl IntoIterator<Item = Bucket<'a>>,
     to: &mut dyn Write,
@@ -128,7 +153,7 @@ fn write_buckets<'a>(
     Ok(Layout { root, pages: pages.next })
 }
 
-/// Element of a page: a key, and what it leads to.
+/// An entry in a page: a key and its value, bucket or child page.
 struct Element {
     key: Vec<u8>,
     content: Content,
@@ -136,14 +161,14 @@ struct Element {
 
 enum Content {
     Value(Vec<u8>),
-    /// Root page of a bucket.
+    /// The root page number of a bucket.
     Bucket(u64),
-    /// Page of the next level below, whose first key this is.
+    /// The number of a child page. The element's key is the first key in that page.
     Page(u64),
 }
 
 impl Element {
-    /// Returns the bytes of key and value.
+    /// Returns the combined size of the key and the value, in bytes.
     fn data_bytes(&self) -> usize {
         let value = match &self.content {
             Content::Value(value) => value.len(),
@@ -153,7 +178,8 @@ impl Element {
         self.key.len() + value
     }
 
-    /// Appends the element without its data, which begins `distance` bytes after it.
+    /// Appends the element header. `distance` is the offset in bytes from the start of this header
+    /// to the element's key.
     fn write_head(&self, distance: usize, to: &mut Vec<u8>) {
         let distance = distance as u32;
         let key = self.key.len() as u32;
@@ -176,16 +202,21 @@ impl Element {
     }
 }
 
-/// Writes the pages of trees one after the other.
+/// Writes tree pages sequentially and assigns their page numbers.
 struct TreePages<'a> {
     to: &'a mut dyn Write,
+    /// The number of the next page to write.
     next: u64,
 }
 
 impl TreePages<'_> {
-    /// Writes a page. Returns its first key and its number.
+    /// Writes a page that contains `elements`. Returns its first key and its page number, which the
+    /// parent page needs.
     fn write(&mut self, kind: u16, elements: &[Element]) -> io::Result<(Vec<u8>, u64)> {
-        debug_assert!(kind == LEAF || elements.len() > 1, "a branch with one element");
+        debug_assert!(
+            kind == LEAF || elements.len() > 1,
+            "a branch page needs at least two elements"
+        );
         let mut content = Vec::with_capacity(PAGE_BYTES);
         let mut distance = elements.len() * ELEMENT_BYTES;
         for element in elements {
@@ -201,12 +232,14 @@ impl TreePages<'_> {
     }
 }
 
-/// Level of a tree: the elements that are not written yet, and the level above.
+/// One level of a tree under construction. It buffers the elements of its current page and links to
+/// its parent level.
 struct Level {
     kind: u16,
     elements: Vec<Element>,
-    /// Bytes of a page with these elements.
+    /// Size in bytes of a page that contains `elements`.
     bytes: usize,
+    /// The parent level. It is created when the first page of this level is written.
     above: Option<Box<Self>>,
 }
 
@@ -215,14 +248,15 @@ impl Level {
         Self { kind, elements: Vec::new(), bytes: HEAD_BYTES, above: None }
     }
 
-    /// Adds an element. If the page is full, it is written before. An element that is larger than a page gets
-    /// several of its own.
+    /// Adds an element. If the element does not fit into the current page, that page is written
+    /// first. An element that is larger than a page gets a page of its own, with overflow pages.
     fn add(&mut self, element: Element, pages: &mut TreePages<'_>) -> io::Result<()> {
         let bytes = ELEMENT_BYTES + element.data_bytes();
-        // A branch needs two elements at least, so one is left for the next page.
-        let left = usize::from(self.kind == BRANCH);
-        if self.bytes + bytes > PAGE_BYTES && self.elements.len() > 2 * left {
-            let rest = self.elements.split_off(self.elements.len() - left);
+        // A branch page needs at least two elements. Carry one element over to the next page, in
+        // case the new element is the last one of this level.
+        let carried = usize::from(self.kind == BRANCH);
+        if self.bytes + bytes > PAGE_BYTES && self.elements.len() > 2 * carried {
+            let rest = self.elements.split_off(self.elements.len() - carried);
             let (key, page) = pages.write(self.kind, &self.elements)?;
             let above = self.above.get_or_insert_with(|| Box::new(Self::new(BRANCH)));
             above.add(Element { key, content: Content::Page(page) }, pages)?;
@@ -235,7 +269,8 @@ impl Level {
         Ok(())
     }
 
-    /// Writes the rest of the tree. Returns the number of its root page.
+    /// Writes the remaining pages of this level and of all levels above it. Returns the root page
+    /// number.
     fn finish(self, pages: &mut TreePages<'_>) -> io::Result<u64> {
         let (key, page) = pages.write(self.kind, &self.elements)?;
         let Some(mut above) = self.above else { return Ok(page) };
@@ -259,7 +294,7 @@ mod tests {
         };
         let layout = Layout::of(buckets(), &mut io::sink()).expect("a layout");
         let mut file = Vec::new();
-        layout.write(buckets(), &mut file).expect("a Vec takes everything");
+        layout.write(buckets(), &mut file).expect("writing to a Vec cannot fail");
         assert_eq!(file.len() as u64, layout.bytes());
         let (mut progress, mut read) = (|_, _| (), Pairs::new());
         let (mut reader, _) = BoltReader::open(io::Cursor::new(file), &mut progress).unwrap();
@@ -282,7 +317,7 @@ mod tests {
         }
     }
 
-    /// Long keys make high trees: four elements fill a page.
+    /// Uses long keys to get deep trees: only four elements fit into a page.
     #[test]
     fn trees_of_every_size() {
         for length in 0..200 {

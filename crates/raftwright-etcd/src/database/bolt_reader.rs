@@ -1,6 +1,9 @@
-//! Reads files of bbolt, which may be damaged in any way.
+//! Reads bbolt files, the format of etcd's database. `bolt.rs` describes the format.
 //!
-//! No page is read twice, and no two elements share a byte. So time and memory are bounded by the size of the file.
+//! The file is untrusted and may be corrupt in any way. For example, a branch page could point to
+//! its own parent, which would send a naive reader into an endless loop. This reader fails if a
+//! page is referenced twice or if two elements overlap. Its time and memory use are therefore
+//! bounded by the size of the file.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -11,61 +14,69 @@ use bytes::Bytes;
 use super::bolt::{BRANCH, BUCKET_BYTES, ELEMENT_BYTES, FORMAT, HEAD_BYTES, LEAF, fnv};
 use super::damaged;
 
-/// Bytes of the numbers on a meta page that its checksum covers.
+/// Size of the part of a meta page that its checksum covers.
 const META_BYTES: usize = 56;
 
-/// Bytes of the hash at the end of a snapshot.
+/// Size of the SHA-256 hash at the end of a snapshot.
 const HASH_BYTES: u64 = 32;
 
-/// Bytes that are hashed at once.
+/// Size of the chunks in which the file is read for hashing.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// Gets the bytes that were read, and an upper bound for all of them. Most are read twice.
+/// A progress callback. It receives the number of bytes read so far and an upper bound for the
+/// total. The bound is twice the file size, because most bytes are read once for hashing and once
+/// for parsing.
 pub(super) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// An open file, each of whose buckets can be read once.
+/// An open bbolt file. Each bucket can be visited only once, because a second read of a page is
+/// treated as corruption.
 pub(super) struct BoltReader<'a, R> {
     file: R,
     file_bytes: u64,
     page_bytes: u64,
-    /// For each page: it has been read.
+    /// Whether each page has been read, indexed by page number.
     is_read: Vec<bool>,
-    /// Root page of each bucket, or 0 and then its only page.
+    /// Maps each bucket name to its header, which starts with the root page number. The number 0
+    /// marks an inline bucket, whose only page follows the header.
     buckets: BTreeMap<Bytes, Bytes>,
     read_bytes: u64,
     progress: Progress<'a>,
 }
 
-/// The numbers on a meta page. The newer of two pages is the greater one.
+/// The fields of a meta page. `transaction` comes first, so the newer of two meta pages compares as
+/// greater.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Meta {
     transaction: u64,
-    /// Page at which the tree of the buckets begins.
+    /// Root page number of the root bucket, which lists the other buckets.
     root: u64,
-    /// Number of all pages.
+    /// Total number of pages.
     pages: u64,
     page_bytes: u64,
 }
 
-/// Returns the little-endian number with this many bytes at an offset.
+/// Decodes a little-endian integer of `length` bytes at offset `at`.
 fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
     let bytes = bytes.get(at..at + length).ok_or_else(|| damaged("a page is too short"))?;
     Ok(bytes.iter().rfold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-/// Returns `true` if a file begins like etcd's database, or a snapshot of it.
+/// Returns `true` if the file has bbolt's magic number, as etcd's database and its snapshots do.
 pub fn is_database(file: impl Read) -> bool {
     let mut head = Vec::new();
     file.take(HEAD_BYTES as u64 + 4).read_to_end(&mut head).is_ok()
         && number(&head, HEAD_BYTES, 4).is_ok_and(|magic| magic == u64::from(FORMAT[0]))
 }
 
-/// Returns the keys and values of a page, and `true` if it is a leaf. The values of a branch are numbers of pages.
+/// Parses a page. Returns its key-value pairs and whether it is a leaf. In a branch page, the
+/// values are child page numbers.
+///
+/// `has_buckets` is true for the pages of the root bucket, in which every value must be a bucket.
 fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>, bool)> {
     let kind = number(page, 8, 2)? as u16;
     let count = number(page, 10, 2)? as usize;
     if kind != LEAF && (kind != BRANCH || count == 0) {
-        return Err(damaged("a page is of the wrong kind"));
+        return Err(damaged(format!("invalid tree page (kind {kind}, {count} elements)")));
     }
 
     let mut pairs = Vec::new();
@@ -78,7 +89,9 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
         let key_at = end;
         let value_at = end + key_bytes;
         end = value_at + value_bytes;
-        // bbolt leaves no gaps. So this also finds a wrong count, which would hide elements.
+        // bbolt stores keys and values without gaps, so each key must start where the previous
+        // value ends. This check also detects a corrupt element count, which would otherwise hide
+        // elements.
         if at + distance != key_at || end > page.len() || is_bucket != usize::from(has_buckets) {
             return Err(damaged("an element does not fit into its page"));
         }
@@ -89,7 +102,8 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
 }
 
 impl<'a, R: Read + Seek> BoltReader<'a, R> {
-    /// Opens a file, and checks its size and its hash, if it ends with one. Also returns the hash of its pages.
+    /// Opens a file and validates its size. If the file ends with a hash, as a snapshot does, also
+    /// verifies that hash. Returns the reader and the computed hash of the pages.
     pub(super) fn open(mut file: R, progress: Progress<'a>) -> io::Result<(Self, FileHash)> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
         let mut reader = Self {
@@ -104,20 +118,25 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
 
         let first = reader.read_meta(0)?;
         reader.page_bytes = first.page_bytes;
-        // bbolt would fall back to the other page, and lose a transaction that only etcd's log has.
+        // Both meta pages must be intact. If one is corrupt, bbolt falls back to the other, but
+        // doing that here could lose a transaction that only etcd's WAL could restore.
         let Meta { root, pages, .. } = first.max(reader.read_meta(reader.page_bytes)?);
 
+        // The file must consist of whole pages, optionally followed by a hash.
         let rest = file_bytes % reader.page_bytes;
         if pages > file_bytes / reader.page_bytes || (rest != 0 && rest != HASH_BYTES) {
             let needed = pages.saturating_mul(reader.page_bytes);
-            let sizes = format!("it has {file_bytes} bytes, and its pages take {needed}");
-            return Err(damaged(format!("it is cut short, or something follows its end: {sizes}")));
+            return Err(damaged(format!(
+                "the file is truncated or has trailing data: its size is {file_bytes} bytes, but \
+                 its pages need {needed} bytes"
+            )));
         }
         let hash = FileHash { hash: reader.hash(file_bytes - rest)?, is_checked: rest != 0 };
         if hash.is_checked && reader.read(file_bytes - rest, rest)? != hash.hash {
-            return Err(damaged("the hash at its end is not that of its content"));
+            return Err(damaged("the hash at the end of the file does not match its content"));
         }
 
+        // Read the list of buckets.
         reader.is_read = vec![false; pages as usize];
         let root = reader.read_page(root)?;
         let mut buckets = BTreeMap::new();
@@ -133,7 +152,8 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         self.buckets.contains_key(bucket.as_bytes())
     }
 
-    /// Calls `visit` for each key of a bucket with its value, in order. A missing bucket is empty.
+    /// Calls `visit` for each key-value pair of a bucket, in key order. A bucket that does not
+    /// exist is treated as empty.
     pub(super) fn visit(
         &mut self,
         bucket: &str,
@@ -147,6 +167,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         self.visit_tree(&root, false, &mut visit)
     }
 
+    /// Traverses a tree depth-first and checks that its keys are strictly ascending.
     fn visit_tree(
         &mut self,
         root: &Bytes,
@@ -154,7 +175,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         visit: &mut dyn FnMut(Bytes, Bytes) -> io::Result<()>,
     ) -> io::Result<()> {
         let (mut pairs, mut is_leaf) = elements(root, has_buckets)?;
-        // Pages that are still to be read, the next one last.
+        // A stack of the pages that remain to be read.
         let mut waiting = Vec::new();
         let mut last_key = Bytes::new();
         loop {
@@ -163,7 +184,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             }
             for (key, value) in pairs {
                 if last_key >= key {
-                    return Err(damaged("its keys are not in order"));
+                    return Err(damaged("the keys of a bucket are out of order"));
                 }
                 last_key = key.clone();
                 visit(key, value)?;
@@ -182,7 +203,9 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         let page_bytes = number(&meta, 8, 4)?;
         let is_intact = number(&meta, META_BYTES, 8)? == fnv(&meta.slice(..META_BYTES));
         if !is_intact || version != u64::from(FORMAT[1]) || page_bytes < 512 {
-            return Err(damaged("one of its first two pages has a wrong checksum or format"));
+            return Err(damaged(format!(
+                "the meta page at offset {at} has an invalid checksum or format"
+            )));
         }
         Ok(Meta {
             transaction: number(&meta, 48, 8)?,
@@ -192,7 +215,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
         })
     }
 
-    /// Reads a page, with the additional ones that its content takes.
+    /// Reads a page and its overflow pages, and marks them as read.
     fn read_page(&mut self, page: u64) -> io::Result<Bytes> {
         let at = page.saturating_mul(self.page_bytes);
         let head = self.read(at, HEAD_BYTES as u64)?;
@@ -201,12 +224,12 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             Some(pages) if number(&head, 0, 8)? == page && !pages.contains(&true) => {
                 pages.fill(true)
             }
-            _ => return Err(damaged(format!("page {page} is missing, or is used twice"))),
+            _ => return Err(damaged(format!("page {page} is missing or is used twice"))),
         }
         self.read(at, count * self.page_bytes)
     }
 
-    /// Returns the SHA-256 hash of the first bytes.
+    /// Returns the SHA-256 hash of the first `end` bytes of the file.
     fn hash(&mut self, end: u64) -> io::Result<Bytes> {
         let mut hash = Context::new(&SHA256);
         for at in (0..end).step_by(PIECE_BYTES as usize) {
@@ -217,7 +240,9 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
 
     fn read(&mut self, at: u64, length: u64) -> io::Result<Bytes> {
         if at.saturating_add(length) > self.file_bytes {
-            return Err(damaged(format!("it is cut short: byte {at} and later ones are needed")));
+            return Err(damaged(format!(
+                "the file is truncated: cannot read {length} bytes at offset {at}"
+            )));
         }
         let mut bytes = vec![0; length as usize];
         self.file.seek(SeekFrom::Start(at))?;
@@ -228,11 +253,12 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
     }
 }
 
-/// The hash of a file's pages.
+/// The hash of a database file.
 #[derive(Debug)]
 pub struct FileHash {
-    /// Their SHA-256 hash.
+    /// The SHA-256 hash of the file's pages.
     pub hash: Bytes,
-    /// The file ends with this hash, as a snapshot does. Without it, damage within a value is not noticed.
+    /// Whether the file ends with this hash, as a snapshot does. If it does not, corruption inside
+    /// a value cannot be detected.
     pub is_checked: bool,
 }

@@ -1,4 +1,5 @@
-//! Writes the keys with their history, the leases and the users as etcd's database.
+//! Exports the keys with their history, the leases, the users and the roles as an etcd database
+//! file.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -13,23 +14,26 @@ use super::{AUTH_ENABLED, COMPACTIONS, DELETION};
 use crate::convert::{key_value, message_of};
 use crate::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 
-/// The content of a database.
+/// A view of the state to export.
 pub(crate) struct Export<'a> {
     map: &'a MapView,
-    /// The error that has ended the records early.
+    /// The first error from reading the store. The bucket iterators cannot return errors, so they
+    /// stop early and save the error here.
     error: RefCell<Option<io::Error>>,
-    /// Revision up to which the history is compacted, as etcd counts it; 0 if it is not.
+    /// The compacted revision as etcd defines it, or 0 if the history was never compacted.
     compacted: u64,
     users: &'a Users,
 }
 
-fn revision_key(revision: u64, place: u64) -> Vec<u8> {
-    [&revision.to_be_bytes()[..], b"_", &place.to_be_bytes()].concat()
+/// Encodes a revision in etcd's format, as a key of the `key` bucket.
+fn revision_key(revision: u64, sub_revision: u64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &sub_revision.to_be_bytes()].concat()
 }
 
-/// Returns key and value of a change, which has this place among those of its revision.
-fn change(place: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
-    let mut key = revision_key(record.mod_revision(), place);
+/// Encodes a change as a key-value pair of the `key` bucket. `sub_revision` is the position of the
+/// change within its revision.
+fn encode_change(sub_revision: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
+    let mut key = revision_key(record.mod_revision(), sub_revision);
     let mut value = key_value(record);
     if record.is_deleted() {
         key.extend(DELETION);
@@ -40,38 +44,44 @@ fn change(place: u64, record: &Record) -> (Vec<u8>, Vec<u8>) {
 
 impl<'a> Export<'a> {
     pub(crate) fn new(map: &'a MapView, compacted: u64, users: &'a Users) -> Self {
-        // etcd would continue from a compacted revision that is above the newest one.
+        // Cap the compacted revision at the current revision. If it were higher, etcd would
+        // continue numbering revisions from there.
         Self { map, error: RefCell::default(), compacted: compacted.min(map.revision()), users }
     }
 
-    /// Returns the layout of the file. This takes about as long as writing it.
+    /// Computes the layout of the file. This reads all records, so it takes about as long as
+    /// writing the file.
     pub(crate) fn layout(&self, sink: &mut dyn Write) -> io::Result<Layout> {
-        self.unless_unread(Layout::of(
-            self.user_buckets().into_iter().chain(self.map_buckets()),
-            sink,
-        ))
+        let buckets = self.user_buckets().into_iter().chain(self.map_buckets());
+        self.check_read_error(Layout::of(buckets, sink))
     }
 
+    /// Writes the file, given the result of [`Self::layout`].
     pub(crate) fn write(&self, layout: Layout, to: &mut dyn Write) -> io::Result<()> {
-        self.unless_unread(
-            layout.write(self.user_buckets().into_iter().chain(self.map_buckets()), to),
-        )
+        let buckets = self.user_buckets().into_iter().chain(self.map_buckets());
+        self.check_read_error(layout.write(buckets, to))
     }
 
-    /// Returns the result, unless some records could not be read for it.
-    fn unless_unread<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        self.error.take().map_or(result, Err)
+    /// Returns the saved error if reading the store failed, and `result` otherwise.
+    fn check_read_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        match self.error.take() {
+            Some(error) => Err(error),
+            None => result,
+        }
     }
 
     fn map_buckets(&self) -> [Bucket<'_>; 3] {
-        let records = self
-            .map
-            .all_records()
-            .map_while(|it| it.map_err(|error| self.error.replace(Some(error))).ok());
-        let changes = records.scan((0, 0), |(revision, place), record| {
-            *place = if *revision == record.mod_revision() { *place + 1 } else { 0 };
+        let records = self.map.all_records().map_while(|record| match record {
+            Ok(record) => Some(record),
+            Err(error) => {
+                *self.error.borrow_mut() = Some(error);
+                None
+            }
+        });
+        let changes = records.scan((0, 0), |(revision, sub_revision), record| {
+            *sub_revision = if *revision == record.mod_revision() { *sub_revision + 1 } else { 0 };
             *revision = record.mod_revision();
-            Some(change(*place, &record))
+            Some(encode_change(*sub_revision, &record))
         });
         let leases = self.map.leases().map(|(id, ttl_ms)| {
             let ttl = ttl_ms.div_ceil(1000).cast_signed();

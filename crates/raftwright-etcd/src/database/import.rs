@@ -1,4 +1,5 @@
-//! Reads the database of etcd 3.4 to 3.7 into a store and its users.
+//! Imports a database file or snapshot of etcd 3.4 to 3.7: its keys and leases become a [`Store`],
+//! and its users and roles become [`Users`].
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Seek};
@@ -23,92 +24,101 @@ use crate::messages::{
 use crate::password::checked_hash;
 use crate::{TTL_MAX, TTL_MIN};
 
-/// Values of `storageVersion` that are understood. Versions before 3.6 have none.
+/// The supported values of `storageVersion`. etcd versions before 3.6 do not write this key.
 const VERSIONS: [&str; 4] = ["", "3.5.0", "3.6.0", "3.7.0"];
 
-/// Bytes of a revision in a key or value.
+/// Size of an encoded revision: main revision (8 bytes), `_`, and sub revision (8 bytes).
 const REVISION_BYTES: usize = 17;
 
-/// The content of etcd's database. It depends only on the file and the options, so members can read it independently.
+/// The state imported from an etcd database.
+///
+/// The result depends only on the file and the import options, so members that import the same file
+/// independently get the same state.
 #[derive(Debug)]
 pub struct Imported {
     /// Keys and leases.
     pub store: Store,
     /// Users and roles.
     pub users: Users,
-    /// Identifies the file.
+    /// The hash of the file, which identifies it.
     pub file: FileHash,
-    /// etcd has found that the data of its members differ.
+    /// Whether the `CORRUPT` alarm is active. etcd raises it when the data of its members differs.
     pub has_corrupt_alarm: bool,
 }
 
-/// What the members of etcd compare before they import a database.
+/// A summary of an etcd database. The members of a stopped etcd cluster compare their summaries to
+/// choose which database to import.
 #[derive(Debug)]
 pub struct DatabaseSummary {
-    /// Index of the last entry of etcd's log that the database has applied.
+    /// Index of the last Raft log entry that etcd applied to the database.
     pub consistent_index: u64,
-    /// Hash of the keys with their history, the leases and the users, however they are arranged in the file.
+    /// Hash of the keys with their history, the leases, the users and the roles. It does not depend
+    /// on how they are laid out in the file.
     pub content: u128,
-    /// Members of the cluster at that index.
+    /// The members of the etcd cluster as of `consistent_index`.
     pub members: Vec<StoredMember>,
-    /// etcd has found that the data of its members differ.
+    /// Whether the `CORRUPT` alarm is active. etcd raises it when the data of its members differs.
     pub has_corrupt_alarm: bool,
 }
 
-/// A member of etcd.
+/// A member of an etcd cluster, as stored in the `members` bucket.
 #[derive(Debug, serde::Deserialize)]
 pub struct StoredMember {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// URLs at which the other members reach it.
+    /// The URLs at which the other members reach this member.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// It has no vote.
+    /// Whether the member is a learner (a non-voting member).
     #[serde(rename = "isLearner", default)]
     pub is_learner: bool,
 }
 
-/// An open database, each of whose parts can be read once.
+/// An open etcd database. Each bucket can be read only once, so do not call a reading method twice.
 pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
-    /// Checksum of the file.
+    /// The hash of the file.
     pub file: FileHash,
-    /// Revision up to which etcd may have removed history.
+    /// The compacted revision: etcd may have discarded the history up to this revision.
     pub compacted: u64,
     consistent_index: u64,
-    /// Number from which the ids of the users follow. It comes from the checksum, so members that read different files
-    /// with the same content must set it.
+    /// The seed from which user IDs are derived. It defaults to part of the file's hash.
+    ///
+    /// All members must derive the same IDs. If they import different files with the same content,
+    /// they must set this field to a common value.
     pub origin: u64,
-    /// Place and sizes for the files of the imported store. Without them, it is built in memory.
+    /// The directory and storage settings for the files of the imported store. If `None`, the store
+    /// is built in memory.
     pub files: Option<(StateFiles, Arc<Storage>)>,
 }
 
 impl<'a, R: Read + Seek> Database<'a, R> {
-    /// Opens a database. `progress` gets the bytes that are read, and those that are to be read.
+    /// Opens a database. While the file is read, `progress` receives the number of bytes read so
+    /// far and an upper bound for the total.
     pub fn open(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
         let (mut reader, file) = BoltReader::open(file, progress)?;
         if !reader.has("key") || !reader.has("meta") {
-            return Err(damaged("it is a database of bbolt, but lacks the buckets of etcd"));
+            return Err(damaged("the file is a bbolt database, but it lacks etcd's buckets"));
         }
         let (compacted, consistent_index) = read_meta(&mut reader)?;
         let origin = file.hash.clone().get_u64();
         Ok(Self { reader, file, compacted, consistent_index, origin, files: None })
     }
 
-    /// Reads all of the database.
+    /// Reads the whole database into a new store.
     ///
     /// # Errors
     /// | kind | cause |
     /// |---|---|
-    /// | `InvalidData` | the file is damaged |
-    /// | `Unsupported` | it is of a newer etcd |
-    /// | `QuotaExceeded` | the keys take more than `quota` bytes |
-    /// | `InvalidInput` | a key, user or role is above a limit |
-    /// | `StorageFull` | [`Self::files`] has no room |
+    /// | `InvalidData` | the file is corrupt |
+    /// | `Unsupported` | the file was written by a newer version of etcd |
+    /// | `QuotaExceeded` | the keys need more than `quota` bytes |
+    /// | `InvalidInput` | a key, user or role exceeds a limit |
+    /// | `StorageFull` | there is no disk space left for [`Self::files`] |
     pub fn import(mut self, keeps_history: bool, quota: u64) -> io::Result<Imported> {
         let mut map = MapImport::new(self.compacted, keeps_history, quota)?;
-        if let Some((place, storage)) = self.files.take() {
-            map = map.with_files(place, &storage);
+        if let Some((dir, storage)) = self.files.take() {
+            map = map.with_files(dir, &storage);
         }
         let users = self.users()?;
         let has_corrupt_alarm = self.has_corrupt_alarm()?;
@@ -117,7 +127,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         Ok(Imported { store: map.finish()?, users, file: self.file, has_corrupt_alarm })
     }
 
-    /// Reads all of the database, and keeps only a summary.
+    /// Reads the whole database and returns its summary, without building a store.
     pub fn summarize(mut self) -> io::Result<DatabaseSummary> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.compacted.to_be_bytes());
@@ -138,7 +148,7 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         })
     }
 
-    /// Reads the members of etcd's cluster.
+    /// Reads the member list of the etcd cluster.
     pub fn members(&mut self) -> io::Result<Vec<StoredMember>> {
         let mut members = Vec::new();
         self.reader.visit("members", |_, member| {
@@ -162,7 +172,8 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         read_users(&mut self.reader, self.origin)
     }
 
-    /// Calls `visit` for each change in order, with the arguments of [`MapImport::add_change`].
+    /// Calls `visit` for each put and each deletion, in revision order. The arguments are those of
+    /// [`MapImport::add_change`].
     pub fn visit_changes(
         &mut self,
         mut visit: impl FnMut(&[u8], &[u8], RecordMeta) -> io::Result<()>,
@@ -181,7 +192,9 @@ impl<'a, R: Read + Seek> Database<'a, R> {
             let is_known = revision <= newest;
             newest = newest.max(revision);
             match mark {
-                // `etcdutl snapshot restore --bump-revision` writes this at the revision that it marks as compacted.
+                // Skip the placeholder with an empty key that
+                // `etcdutl snapshot restore --bump-revision` writes at the revision that it marks
+                // as compacted.
                 [] if key.is_empty() && is_known => Ok(()),
                 [] if mod_revision.cast_unsigned() == revision && version > 0 => {
                     visit(&key, &value, meta)
@@ -193,14 +206,16 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     }
 }
 
-/// Returns the number of a revision, and the bytes after the revision.
+/// Decodes the revision at the start of `bytes`. Returns the main revision and the remaining bytes,
+/// which may be a tombstone marker.
 fn split_revision(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
     let split = bytes.split_at_checked(REVISION_BYTES);
-    let (mut revision, rest) = split.ok_or_else(|| damaged("a revision is too short"))?;
+    let (mut revision, rest) = split.ok_or_else(|| damaged("an encoded revision is too short"))?;
     Ok((revision.get_u64(), rest))
 }
 
-/// Checks the version, and returns the revision up to which etcd may have removed history, and the consistent index.
+/// Reads the `meta` bucket and checks that the storage version is supported. Returns the compacted
+/// revision and the consistent index.
 fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, u64)> {
     let mut compacted = 0;
     let mut consistent_index = 0;
@@ -208,10 +223,11 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, 
         if COMPACTIONS.iter().any(|name| key == name) {
             compacted = compacted.max(split_revision(&value)?.0);
         } else if key == "consistent_index" {
-            consistent_index =
-                (&value[..]).try_get_u64().map_err(|_| damaged("its index is too short"))?;
+            consistent_index = (&value[..])
+                .try_get_u64()
+                .map_err(|_| damaged("the value of consistent_index is too short"))?;
         } else if key == "storageVersion" && !VERSIONS.iter().any(|known| value == known) {
-            let what = format!("it is of etcd {}", value.escape_ascii());
+            let what = format!("it has the storage format of etcd {}", value.escape_ascii());
             return Err(io::Error::new(ErrorKind::Unsupported, what));
         }
         Ok(())
@@ -219,7 +235,8 @@ fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, 
     Ok((compacted, consistent_index))
 }
 
-/// Adds a lease. Its time begins again, as after a restart of etcd.
+/// Adds a lease to the store. Its countdown restarts, as it would after a restart of etcd: from the
+/// remaining TTL if etcd saved one, and from the full TTL otherwise.
 fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
     let left = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
     let [ttl_ms, left_ms] =
@@ -227,7 +244,8 @@ fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
     map.add_lease(lease.id.cast_unsigned(), ttl_ms, left_ms)
 }
 
-/// Reads users and roles. Their numbers follow from `origin`, so that logins of other clusters are not valid.
+/// Reads the users and roles. User IDs are derived from `origin`, so that tokens issued by other
+/// clusters are not valid in this one.
 fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::Result<Users> {
     let above_limit = |what: String| io::Error::new(ErrorKind::InvalidInput, what);
     let mut roles = BTreeMap::new();
@@ -235,17 +253,19 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
     let mut token_key = None;
     reader.visit("auth", |key, value| {
         match (key == AUTH_ENABLED, &*value) {
-            // The first login creates the key.
+            // An empty key enables authentication. The real signing key is generated when the first
+            // user authenticates.
             (true, [1]) => token_key = Some(Bytes::new()),
             (true, [0]) | (false, _) => {}
-            (true, _) => return Err(damaged("it does not say whether logins are required")),
+            (true, _) => return Err(damaged("the value of authEnabled is neither 0 nor 1")),
         }
         Ok(())
     })?;
 
     reader.visit("authRoles", |_, role| {
         let StoredRole { name, permissions } = StoredRole::decode(role)?;
-        // etcd has stored such permissions, but they allow nothing there.
+        // etcd can store permissions with an empty key or an unknown type. They grant nothing in
+        // etcd, so drop them.
         let has_effect =
             |one: &&AuthPermission| !one.key.is_empty() && Type::try_from(one.perm_type).is_ok();
         let permissions = permissions.iter().filter(has_effect).map(permission_of).collect();
@@ -257,12 +277,13 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
         let StoredUser { name, password_hash, roles: names, options } = StoredUser::decode(user)?;
         let exists = |role: &String| role == ROOT_ROLE || roles.contains_key(role);
         let roles = names.into_iter().filter(exists).collect();
-        let password_hash =
-            match options.unwrap_or_default().no_password || password_hash.is_empty() {
-                true => String::new(),
-                false => checked_hash(&password_hash)
-                    .map_err(|why| above_limit(format!("user {name:?}: {why}")))?,
-            };
+        let no_password = options.unwrap_or_default().no_password || password_hash.is_empty();
+        let password_hash = if no_password {
+            String::new()
+        } else {
+            checked_hash(&password_hash)
+                .map_err(|why| above_limit(format!("user {name:?}: {why}")))?
+        };
         let number = UserId::new_number(0, origin, &name);
         users.insert(name, fill!(User { number, roles, password_hash }));
         Ok(())

@@ -1,16 +1,25 @@
-//! etcd's database: its file `member/snap/db`, and its snapshots, which are such a file and then its SHA-256 hash.
+//! Reads and writes etcd's on-disk formats, so that data can move between etcd and this server.
+//!
+//! etcd keeps its data in the bbolt database `member/snap/db`. An etcd snapshot is a copy of that
+//! file, followed by its SHA-256 hash. The database is divided into buckets, each of which is a
+//! sorted map:
 //!
 //! | bucket | key | value |
 //! |---|---|---|
 //! | `alarm` | `AlarmMember` | none |
-//! | `auth` | `authEnabled`, `authRevision` | a byte, a number |
-//! | `authRoles`, `authUsers` | name | `StoredRole`, `StoredUser` |
-//! | `key` | revision of a change, and `t` for a deletion | `KeyValue`; only the key for a deletion |
-//! | `lease` | id | `StoredLease` |
-//! | `members` | id | JSON of a [`StoredMember`](import::StoredMember) |
-//! | `meta` | [`COMPACTIONS`], `consistent_index`, `storageVersion` | a revision, a number, a text |
+//! | `auth` | `authEnabled` | one byte, 0 or 1 |
+//! | `auth` | `authRevision` | integer |
+//! | `authRoles` | role name | `StoredRole` |
+//! | `authUsers` | user name | `StoredUser` |
+//! | `key` | revision, plus `t` for a tombstone | `KeyValue` (only the key, for a tombstone) |
+//! | `lease` | lease ID | `StoredLease` |
+//! | `members` | member ID | [`StoredMember`](import::StoredMember) as JSON |
+//! | `meta` | each of [`COMPACTIONS`] | revision |
+//! | `meta` | `consistent_index` | integer |
+//! | `meta` | `storageVersion` | string |
 //!
-//! Numbers are big-endian, with 8 bytes. A revision is its number, `_`, and the place of the change in it.
+//! Integers are 8 bytes, big-endian. A revision is 17 bytes: the main revision, `_`, and the sub
+//! revision, which is the position of the change within its transaction.
 
 mod bolt;
 mod bolt_reader;
@@ -20,15 +29,17 @@ pub(crate) mod wal;
 
 use std::io;
 
-/// Keys of the revisions up to which the history was compacted, and is being compacted.
+/// Keys in the `meta` bucket that hold the revisions of the last finished and the last scheduled
+/// history compaction.
 const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 
-/// Key that has the value 1 while logins are required.
+/// Key in the `auth` bucket whose value is 1 if authentication is enabled.
 const AUTH_ENABLED: &str = "authEnabled";
 
-/// End of the key of a deletion.
+/// Suffix that marks a key in the `key` bucket as a tombstone.
 const DELETION: &[u8] = b"t";
 
+/// Returns the error for a corrupt file.
 fn damaged(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }

@@ -1,6 +1,22 @@
-//! Reads etcd's WAL, to find out if it has changes that a database lacks. No entry is ever applied.
+//! Scans etcd's write-ahead log (WAL) to find out whether it contains changes that are missing from
+//! etcd's database.
 //!
-//! A file is a sequence of frames: 8 bytes with the length, a `WalRecord`, and padding. Zeros follow the last one.
+//! An import reads its data only from the database and never replays the WAL. But etcd acknowledges
+//! a write before the write is durable in the database, so after a crash the database alone may be
+//! incomplete. For example, suppose that the database has applied the log up to index 7, and that
+//! the WAL ends like this:
+//!
+//! ```text
+//! index 7   put a=1
+//! index 8   put b=2            missing from the database
+//! index 9   lease checkpoint   changes nothing that is imported
+//! ```
+//!
+//! [`WalSummary::last_change`] returns 8. That is greater than 7, so importing this database could
+//! lose an acknowledged write.
+//!
+//! A WAL file is a sequence of frames. Each frame has an 8-byte length field, a `WalRecord` and
+//! padding. The rest of the file is filled with zeros.
 
 use std::io::{self, ErrorKind, Read};
 
@@ -13,38 +29,44 @@ use super::import::StoredMember;
 use crate::messages::wal_record::Type;
 use crate::messages::{WalConfChange, WalEntry, WalMetadata, WalRecord, WalSnapshot};
 
-/// Fields of etcd's `InternalRaftRequest` that change no key, lease, user, role or alarm: the id and the header, reads,
-/// logins, the remaining time of leases, and the versions and names of members.
+/// The field numbers of etcd's `InternalRaftRequest` that do not change any key, lease, user, role
+/// or alarm. They are the request ID and header, reads, authentication, lease checkpoints, and
+/// updates of cluster versions and member names.
 const HARMLESS_FIELDS: [u32; 13] =
     [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
 
-/// Field that marks a request of the v2 API, with which etcd 3.4 and 3.5 publish the name of a member.
+/// The field number that identifies a v2 API request. etcd 3.4 and 3.5 use such requests to publish
+/// a member's name.
 const V2_FIELD: u32 = 2;
 
 /// What an import needs to know of etcd's WAL.
 #[derive(Debug, Default)]
 pub struct WalSummary {
-    /// Ids of the member and its cluster; `None` before any file was read.
+    /// The member ID and cluster ID, or `None` if no file has been read yet.
     pub ids: Option<WalMetadata>,
-    /// Index of the last entry, or of a later snapshot.
+    /// Index of the last entry, or of the last snapshot if that is higher.
     pub last_index: u64,
-    /// The members that were added before the first request. After a restore, these are all.
-    pub founders: Vec<StoredMember>,
-    /// Indexes of the entries that may change the data or the members, in order, committed or not.
+    /// The initial members: those added before the first request in the log. In a freshly restored
+    /// WAL, this is the complete member list.
+    pub initial_members: Vec<StoredMember>,
+    /// Ascending indexes of the entries that may change the data or the membership, whether or not
+    /// they are committed.
     changes: Vec<u64>,
     /// Index of the newest snapshot.
     snapshot: u64,
-    /// A leader has appended an entry. `etcdutl snapshot restore` writes only changes of the members.
+    /// Whether a leader has appended an entry. `etcdutl snapshot restore` writes only membership
+    /// changes, so this is false after a restore.
     has_requests: bool,
-    /// Checksum of the records so far; `None` before the first.
+    /// The running CRC of the records read so far, or `None` before the first record.
     crc: Option<u32>,
 }
 
 impl WalSummary {
-    /// Reads the next file. The names of the files give their order.
+    /// Reads one WAL file. Call this for each file, in the order of the file names.
     ///
     /// # Errors
-    /// `InvalidData` if a record is damaged or cut short, as after a power cut.
+    /// Returns `InvalidData` if a record is corrupt or truncated, for example after a power
+    /// failure.
     pub fn read_file(&mut self, mut file: impl Read) -> io::Result<()> {
         while let Some(record) = read_record(&mut file)? {
             self.add(record)?;
@@ -52,26 +74,31 @@ impl WalSummary {
         Ok(())
     }
 
-    /// Returns the index up to which a database must have applied the log to have all that this WAL knows of.
+    /// Returns the index of the last change or snapshot in the WAL. A database is missing nothing
+    /// from this WAL if it has applied the log up to this index.
     #[must_use]
     pub fn last_change(&self) -> u64 {
-        self.changes.last().map_or(self.snapshot, |last| self.snapshot.max(*last))
+        let last_entry = self.changes.last().copied().unwrap_or(0);
+        last_entry.max(self.snapshot)
     }
 
-    /// Returns `true` if a restore has written this WAL, and its cluster has not run since.
+    /// Returns `true` if this WAL was created by a snapshot restore and the cluster has not run
+    /// since.
     #[must_use]
     pub const fn is_restored(&self) -> bool {
         self.snapshot > 0 && !self.has_requests
     }
 
     fn add(&mut self, record: WalRecord) -> io::Result<()> {
-        // Each file begins with the checksum of the earlier ones, which etcd may have removed.
+        // The CRC is chained across files: each file starts with a record that holds the CRC so
+        // far. If etcd has deleted the earlier files, that value cannot be verified and is accepted
+        // as it is.
         let expected = match (record.r#type(), self.crc) {
             (Type::Crc, known) => known.unwrap_or(record.crc),
             (_, known) => crc32c::crc32c_append(known.unwrap_or(0), &record.data),
         };
         if record.crc != expected {
-            return Err(damaged("a record does not match its checksum"));
+            return Err(damaged("a WAL record does not match its checksum"));
         }
         self.crc = Some(expected);
         match record.r#type() {
@@ -81,17 +108,19 @@ impl WalSummary {
                 let WalSnapshot { index, term } = WalSnapshot::decode(record.data)?;
                 self.snapshot = self.snapshot.max(index);
                 self.last_index = self.last_index.max(index);
-                // The first leader has term 2, and the files with its entries may be gone.
+                // The first leader is elected in term 2. A snapshot from that term or later proves
+                // that the cluster has run, even if the WAL files with the leader's entries were
+                // deleted.
                 self.has_requests |= term > 1;
             }
             Type::HardState | Type::Crc => {}
-            Type::Unknown => return Err(damaged("a record is of an unknown type")),
+            Type::Unknown => return Err(damaged("a WAL record has an unknown type")),
         }
         Ok(())
     }
 
     fn add_entry(&mut self, entry: &WalEntry) {
-        // An entry replaces those from its index on.
+        // As in any Raft log, a new entry overwrites the existing entries from its index onward.
         self.changes.truncate(self.changes.partition_point(|index| *index < entry.index));
         let is_request = entry.r#type == 0;
         self.has_requests |= is_request;
@@ -99,7 +128,8 @@ impl WalSummary {
         if !self.has_requests
             && let Ok(change) = WalConfChange::decode(entry.data.clone())
         {
-            self.founders.extend(serde_json::from_slice::<StoredMember>(&change.context).ok());
+            self.initial_members
+                .extend(serde_json::from_slice::<StoredMember>(&change.context).ok());
         }
         if !is_request || !is_harmless(entry.data.clone()) {
             self.changes.push(entry.index);
@@ -118,17 +148,19 @@ fn read_record(file: &mut impl Read) -> io::Result<Option<WalRecord>> {
     if head == 0 {
         return Ok(None);
     }
-    // The highest byte has the length of the padding.
+    // The low 7 bytes hold the length of the record, and the highest byte holds the length of the
+    // padding.
     let length = head & (u64::MAX >> 8);
     let padding = (head >> 56) & 7;
     let mut frame = Vec::new();
     if file.take(length + padding).read_to_end(&mut frame)? as u64 != length + padding {
-        return Err(damaged("its last record is cut short"));
+        return Err(damaged("the last WAL record is truncated"));
     }
     Ok(Some(WalRecord::decode(Bytes::from(frame).slice(..length as usize))?))
 }
 
-/// Returns `true` if a request certainly changes nothing that an import takes.
+/// Returns `true` if a request is known not to change any imported data. Unknown or malformed
+/// requests count as changes.
 fn is_harmless(mut request: Bytes) -> bool {
     while !request.is_empty() {
         let Ok((field, wire_type)) = decode_key(&mut request) else { return false };
@@ -171,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_replaced_entries_are_no_changes() {
+    fn reads_and_overwritten_entries_are_not_changes() {
         let last = |entries| last_change(&file_with(entries)).unwrap();
         assert_eq!(last(&[(1, PUT), (2, RANGE), (3, NO_OP)]), 1);
         assert_eq!(last(&[(1, PUT), (2, RANGE), (3, PUT)]), 3);
@@ -180,11 +212,11 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_cut_record_is_an_error() {
+    fn a_corrupt_or_truncated_record_is_an_error() {
         let mut file = file_with(&[(1, NO_OP), (2, PUT)]);
         let last = file.len() - 1;
         assert_eq!(last_change(&file[..last]).unwrap_err().kind(), ErrorKind::InvalidData);
-        // The put becomes a range.
+        // Corrupt one byte, which turns the put into a range request.
         file[last - 1] = RANGE[0];
         assert_eq!(last_change(&file).unwrap_err().kind(), ErrorKind::InvalidData);
     }

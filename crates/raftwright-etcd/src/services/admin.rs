@@ -1,7 +1,9 @@
-//! The service Admin, which carries the requests of `raft` through a client URL.
+//! The Admin service, which tunnels the requests of the `raft` command through an etcd client URL.
+//! etcd has no such service.
 //!
-//! It adds no rights. Each call gets its user like any other, and the server checks that user as it does at its own
-//! port. The client keeps its sessions and repeats its requests itself, so a write still takes effect once.
+//! The tunnel grants no extra permissions. Each call is authenticated like any other call, and the
+//! server then applies the same permission checks as on its Raft port. The client manages its own
+//! sessions and retries, so a tunneled write is still applied at most once.
 
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
@@ -15,7 +17,7 @@ use crate::method::Method;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// Passes the requests of one caller on to the server.
+/// Relays one caller's requests to the server.
 pub(crate) struct AdminService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -30,6 +32,7 @@ impl AdminService<'_> {
         })
     }
 
+    /// Returns this member's peer address and the cluster ID.
     async fn connect(&self) -> Result<ConnectResponse, Status> {
         let status = self.etcd.own.status().await?;
         let cluster = status.cluster.ok_or_else(Status::starting)?;
@@ -39,10 +42,11 @@ impl AdminService<'_> {
         })
     }
 
+    /// Relays one request of the native protocol to the server, and returns the encoded reply.
     async fn send(&self, sent: SendRequest) -> Result<Message, Status> {
         let secret = sent.secret[..].try_into().map_err(Status::malformed)?;
         let Some(Frame::Request { request, .. }) = Frame::from_bytes(&sent.frame) else {
-            return Err(Status::malformed("the frame is no request"));
+            return Err(Status::malformed("the frame is not a valid request"));
         };
         if !self.knows_users_for(&request).await {
             return Ok(response_with(Refusal::not_applied(Reason::NoLeader).into()));
@@ -51,7 +55,8 @@ impl AdminService<'_> {
             self.etcd.check_administrator(self.etcd.node.user())?;
         }
         let kind = if request.rules().needs_sessions { Kind::Write } else { Kind::Read };
-        // A new leader refuses all but root until it has committed an entry, which may be just what the operator looks into.
+        // A new leader rejects every user except root until it has committed an entry. That may be
+        // the very problem that the operator is investigating, so run diagnostic requests as root.
         let node = if is_diagnosis(&request) {
             &self.etcd.node.as_user(UserId::ROOT)
         } else {
@@ -63,27 +68,33 @@ impl AdminService<'_> {
         Ok(response)
     }
 
-    /// Returns `true` if the users that this member has are new enough to decide on a request.
+    /// Returns `true` if this member's copy of the users is recent enough to authorize `request`.
     async fn knows_users_for(&self, request: &Request) -> bool {
         let etcd = self.etcd;
         match request {
-            // An operator needs these while there is no leader. They show no keys.
+            // An operator needs these requests while there is no leader, and they reveal no keys.
             Request::AcceptLoss => true,
             _ if is_diagnosis(request) => true,
-            // As for a range.
+            // Reads have the same requirement as a `Range` call.
             Request::Read { .. } => etcd.wait_for_users().await,
-            // The leader does not see these. A member that is cut off may still know a removed administrator.
+            // These requests never reach the leader, so this member has to authorize them itself.
+            // If it is partitioned, it may still list an administrator who has since been removed.
             _ if request.rules().is_local => {
                 etcd.wait_for_users().await && etcd.has_latest_users().await
             }
-            // The leader checks the user, and a member without a leader says so.
+            // The leader authorizes all other requests. If there is no leader, relaying the request
+            // reports that.
             _ => !etcd.is_serving() || etcd.wait_for_users().await,
         }
     }
 
-    /// Returns the status of a server that cannot tell who may see it, such as a new or a damaged one.
+    /// Fetches another server's status on behalf of the caller.
+    ///
+    /// This is for servers that cannot authenticate the caller themselves, such as a server that is
+    /// new or has corrupt data.
     async fn member_status(&self, request: MemberStatusRequest) -> Result<Message, Status> {
-        // This server asks with its own rights, so it must still learn of changes of the users.
+        // This member contacts the other server with its own credentials. It may do so only while
+        // it still receives updates to the users.
         if self.etcd.own.status().await?.is_out_of_service() {
             return Err(Status::starting());
         }
@@ -97,16 +108,19 @@ impl AdminService<'_> {
     }
 }
 
+/// Returns `true` if `request` asks for a status or diagnosis report.
 const fn is_diagnosis(request: &Request) -> bool {
     matches!(request, Request::Report(Sections::STATUS | Sections::DIAGNOSIS))
 }
 
-/// Returns `true` if this port asks for more rights than the server does at its own.
+/// Returns `true` if the tunnel restricts `request` to administrators, in addition to the checks
+/// that the server applies on its Raft port.
 fn needs_administrator(request: &Request) -> bool {
     match request {
-        // As for `/v1/status`.
+        // `/v1/status` has the same restriction.
         Request::Report(_) => true,
-        // The store lets a writer of all keys compact and set alarms, and etcd's API does not.
+        // The store lets any user with write access to all keys compact the history and set alarms.
+        // The etcd API reserves those operations for administrators.
         Request::Write { command, .. } => {
             !matches!(Command::decode(command), Ok(Command::Txn(_) | Command::Message(_)))
         }
@@ -114,6 +128,7 @@ fn needs_administrator(request: &Request) -> bool {
     }
 }
 
+/// Wraps a locally produced answer in a reply frame.
 fn response_with(answer: Answer) -> Message {
     let reply = Reply { answer, forwarded_to: None };
     encode(&SendResponse { frame: Frame::Reply { id: 0, reply }.to_bytes() })

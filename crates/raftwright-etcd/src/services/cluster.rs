@@ -1,4 +1,4 @@
-//! The service Cluster: the list of members, and its changes.
+//! The Cluster service: lists, adds, removes, updates and promotes members.
 
 use std::time::Duration;
 
@@ -22,17 +22,19 @@ use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Code, Status, precondition};
 use crate::{MEMBER_CLIENT_URLS, MEMBER_NAME};
 
-/// Time that a new member has to get its vote before the call returns. With much data it takes longer,
-/// and continues without the call.
+/// How long a call waits for a new member to catch up and become a voter. With a large data set
+/// that takes longer, and the change then continues after the call has returned.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Share of the committed entries, in tenths, that a learner needs for its promotion, as in etcd.
+/// How much of the committed log a learner must have before it can be promoted, in tenths. etcd
+/// also requires 90%.
 const IN_SYNC_TENTHS: u64 = 9;
 
-/// Time for a new server to answer. Clients give the whole call as little as a second.
+/// How long `MemberAdd` waits for the new server to respond to a probe. Some clients allow only 1 s
+/// for the whole call.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Lists and changes the members for one caller.
+/// Lists and changes the cluster's members on behalf of one caller.
 pub(crate) struct ClusterService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -59,18 +61,22 @@ impl ClusterService<'_> {
         })
     }
 
-    /// Adds a server that runs. Any other one is invited, and so is a learner.
+    /// Adds a member.
+    ///
+    /// A server that is already running is added as a voter. A learner, or a server that is not
+    /// running yet, is invited instead: it gets a member ID now, and joins when it connects to the
+    /// leader.
     async fn add_member(&self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
         let server = self.peer_address(&request.peer_ur_ls).await?;
         let address = server.to_string();
-        self.check_free(&server, None).await?;
+        self.check_address_unused(&server, None).await?;
 
         let urls = self.peer_urls(&address);
         let is_learner = request.is_learner;
         if is_learner || !self.is_running(&server).await {
             self.change_members(MemberChange::Invite { address, is_learner }).await?;
         } else {
-            self.give_vote(&address).await?;
+            self.add_voter(&address).await?;
         }
 
         let members = self.changed_members().await?;
@@ -84,12 +90,13 @@ impl ClusterService<'_> {
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, Status> {
         let member = self.find_member(request.id).await?;
-        // Afterwards, this member may be the removed one.
+        // Build the member list before the change, because this member may be the one that is
+        // removed.
         let mut members = self.members().await?;
         members.retain(|member| member.id != request.id);
         self.change_members(MemberChange::Remove(name_of(&member))).await?;
         if !member.invited && matches!(self.etcd.node.peers(), PeerTrust::Secret) {
-            // The response has no place for advice.
+            // The response has no field for advice to the operator, so log it.
             tracing::warn!(target: "raft", "{}", new_secret_advice(&member.address));
         }
         Ok(MemberRemoveResponse { header: self.etcd.header(0).await?, members })
@@ -103,13 +110,14 @@ impl ClusterService<'_> {
         let server = self.peer_address(&request.peer_ur_ls).await?;
         let address = server.to_string();
         if address != member.address {
-            self.check_free(&server, Some(&member)).await?;
+            self.check_address_unused(&server, Some(&member)).await?;
             self.change_members(MemberChange::Update { member: name_of(&member), address }).await?;
         }
         let members = self.changed_members().await?;
         Ok(MemberUpdateResponse { header: self.etcd.header(0).await?, members })
     }
 
+    /// Promotes a learner to a voter, provided that it has nearly caught up with the leader.
     async fn promote_member(
         &self,
         request: MemberPromoteRequest,
@@ -129,64 +137,72 @@ impl ClusterService<'_> {
             return Err(precondition(text));
         }
 
-        if !self.give_vote(&member.address).await? {
+        if !self.add_voter(&member.address).await? {
             return Err(Status::timed_out());
         }
         let members = self.changed_members().await?;
         Ok(MemberPromoteResponse { header: self.etcd.header(0).await?, members })
     }
 
-    /// Returns the URLs for the address of a member. They have `https` if this member requires certificates.
+    /// Converts a member's address to peer URLs. The scheme is `https` if this member requires peer
+    /// certificates.
     fn peer_urls(&self, address: &str) -> Vec<String> {
         let peers = self.etcd.node.peers();
         let is_https = matches!(peers, PeerTrust::Certificates(_)) && !peers.admits_everybody();
         address.parse::<Address>().map(|address| address.urls(is_https)).unwrap_or_default()
     }
 
-    /// Returns `true` if a server runs at an address.
+    /// Returns `true` if a server responds at `address` within [`PROBE_TIMEOUT`].
     async fn is_running(&self, address: &Address) -> bool {
         let Ok(client) = (self.etcd.connect)(address.clone()) else { return false };
         matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
     }
 
+    /// Converts a member to etcd's `Member` message.
     fn describe(&self, member: &KnownMember) -> Member {
-        // As in etcd, a member has no name before it starts. So one that has started needs a name.
-        let name = member.data.get(MEMBER_NAME).filter(|name| !name.is_empty());
-        let name = name.or((!member.invited).then_some(&member.address));
+        // As in etcd, an empty name means that the member has not started yet. A running member
+        // without a name is therefore listed under its address.
+        let name = match member.data.get(MEMBER_NAME) {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ if member.invited => String::new(),
+            _ => member.address.clone(),
+        };
         let urls = member.data.get(MEMBER_CLIENT_URLS).into_iter().flat_map(|urls| urls.split(','));
         Member {
             id: member.id.map_or(0, |id| id.0),
-            name: name.cloned().unwrap_or_default(),
+            name,
             peer_ur_ls: self.peer_urls(&member.address),
             client_ur_ls: urls.filter(|url| !url.is_empty()).map(Into::into).collect(),
             is_learner: member.stays_learner,
         }
     }
 
-    /// Returns the members that this one knows.
+    /// Returns this member's local view of the member list.
     async fn members(&self) -> Result<Vec<Member>, Status> {
         let status = self.etcd.node.status().await?;
         if status.damage.is_some() {
-            // Its files may have only an old list, and no users.
+            // A member with corrupt files may have only an outdated member list, and no users.
             return Err(Status::starting());
         }
         Ok(status.members.iter().map(|member| self.describe(member)).collect())
     }
 
-    /// Returns the members after a change. An error must not say that the change was not applied.
+    /// Returns the member list after a successful change. Every error is reported as a timeout
+    /// (unknown outcome), because it must not suggest that the change was not applied.
     async fn changed_members(&self) -> Result<Vec<Member>, Status> {
         self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
         self.members().await.map_err(|_| Status::timed_out())
     }
 
+    /// Looks up a member by ID, after catching up with the leader.
     async fn find_member(&self, id: u64) -> Result<KnownMember, Status> {
         self.etcd.node.ready().await?;
         let mut members = self.etcd.node.status().await?.members.into_iter();
         members.find(|member| member.id.is_some_and(|known| known.0 == id)).ok_or_else(not_found)
     }
 
-    /// Refuses an address that has a place in common with that of a member, except with that of `owner`.
-    async fn check_free(
+    /// Fails if `address` overlaps with the address of any member other than `owner`.
+    async fn check_address_unused(
         &self,
         address: &Address,
         owner: Option<&KnownMember>,
@@ -196,19 +212,24 @@ impl ClusterService<'_> {
         let others =
             members.iter().filter(|member| owner.is_none_or(|owner| owner.id != member.id));
         let mut taken = others.filter_map(|member| member.address.parse::<Address>().ok());
-        match taken.any(|taken| taken.is_same_address(address)) {
-            true => Err(precondition("Peer URLs already exists")),
-            false => Ok(()),
+        if taken.any(|other| other.is_same_address(address)) {
+            return Err(precondition("Peer URLs already exists"));
         }
+        Ok(())
     }
 
-    /// Returns the address for the peer URLs of one member, written like the addresses of the members.
+    /// Converts one member's peer URLs to an address in the form that this cluster uses.
+    ///
+    /// A cluster on a single machine may use addresses without a host, such as `:9990`. Such a
+    /// cluster accepts only loopback URLs.
     async fn peer_address(&self, urls: &[String]) -> Result<Address, Status> {
         let parsed = urls.iter().map(|url| Address::parse_url(url).map(|(address, _)| address));
         let parsed: Vec<Address> = parsed.collect::<Result<_, _>>().map_err(|_| invalid_urls())?;
-        let address =
-            Address::any_of(parsed).filter(|all| all.to_string().len() <= ADDRESS_BYTES_MAX);
-        let address = address.ok_or_else(invalid_urls)?;
+        let address = Address::any_of(parsed).ok_or_else(invalid_urls)?;
+        if address.to_string().len() > ADDRESS_BYTES_MAX {
+            return Err(invalid_urls());
+        }
+
         let is_hostless = self.etcd.node.status().await?.address.starts_with(':');
         match (is_hostless, address.is_loopback()) {
             (true, true) if urls.len() == 1 => Ok(Address::local(address.port())),
@@ -217,36 +238,38 @@ impl ClusterService<'_> {
         }
     }
 
-    /// Changes the members, within the time limit of a request.
+    /// Applies a membership change, waiting at most [`REQUEST_TIMEOUT`].
     async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
         let changed = timeout(REQUEST_TIMEOUT, self.etcd.node.change_members(change)).await;
         changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
         Ok(())
     }
 
-    /// Gives a server a vote, as soon as it has the log. Returns `false` if that takes longer than this
-    /// call, but continues.
-    async fn give_vote(&self, address: &str) -> Result<bool, Status> {
+    /// Makes a server a voter as soon as it has caught up with the log. Returns `false` if that
+    /// takes longer than [`VOTE_TIMEOUT`], in which case the change continues in the background.
+    async fn add_voter(&self, address: &str) -> Result<bool, Status> {
         let change = self.etcd.node.change_members(MemberChange::Add(address.to_owned()));
         match timeout(VOTE_TIMEOUT, change).await {
             Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
-            Ok(changed) => changed.map(|_| true).map_err(change_error),
+            Ok(Ok(_)) => Ok(true),
+            Ok(Err(error)) => Err(change_error(error)),
             Err(_) => Ok(false),
         }
     }
 }
 
 fn invalid_urls() -> Status {
-    Status::new(Code::InvalidArgument, "given member URLs are invalid")
-        .because("a member needs peer URLs, http[s]://HOST:PORT, which the other members can reach")
+    Status::new(Code::InvalidArgument, "given member URLs are invalid").because(
+        "peer URLs must have the form http[s]://HOST:PORT and be reachable from the other members",
+    )
 }
 
 fn not_found() -> Status {
     Status::new(Code::NotFound, "member not found")
-        .because("no member has this id; see: etcdctl member list")
+        .because("no member has this ID; see: etcdctl member list")
 }
 
-/// Converts the error of a membership change.
+/// Maps a failed membership change to the closest etcd error.
 fn change_error(error: ClientError) -> Status {
     let status = match error.reason {
         _ if error.outcome == Outcome::Unknown => return error.into(),
@@ -270,11 +293,16 @@ fn not_enough_started() -> Status {
     precondition("re-configuration failed due to not enough started members")
 }
 
+/// Identifies a member by its ID, or by its address if it has no ID yet.
 fn name_of(member: &KnownMember) -> MemberName {
-    member.id.map_or_else(|| MemberName::Address(member.address.clone()), MemberName::Id)
+    match member.id {
+        Some(id) => MemberName::Id(id),
+        None => MemberName::Address(member.address.clone()),
+    }
 }
 
-/// Returns `true` if this server is a learner, and not just on its way to a vote.
+/// Returns `true` if this server is a learner that stays one until it is promoted. Returns `false`
+/// for a server that is only catching up before it becomes a voter automatically.
 pub(crate) fn is_learner(status: &NodeStatus) -> bool {
     status.members.iter().any(|member| member.id == status.id && member.stays_learner)
 }

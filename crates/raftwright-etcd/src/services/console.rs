@@ -1,7 +1,17 @@
-//! The service Console: pages of keys and leases for the console.
+//! The Console service: paginated lists of keys and leases for the web console. etcd has no such
+//! service.
 //!
-//! With etcd's calls, a browser would need a request for each folder and each lease, and all keys for a search. Those
-//! calls also refuse a range that the user may read only in part; these leave the rest out.
+//! With only the etcd API, the browser would need one request per folder and per lease, and would
+//! have to download all keys to search them. The etcd API also rejects a range that the user may
+//! read only in part, whereas this service omits the keys that the user may not read.
+//!
+//! Keys are grouped into folders at each `/`. For example, with the keys `app/db/host`,
+//! `app/db/port` and `app/name`, listing the prefix `app/` returns two rows:
+//!
+//! ```text
+//! app/db/     a folder with 2 keys
+//! app/name    a key
+//! ```
 
 use std::ops::Bound;
 
@@ -25,18 +35,21 @@ use crate::status::Status;
 /// Maximum number of rows in a response.
 const ROWS_MAX: usize = 100;
 
-/// Work for a key that is looked at, besides its bytes, and for a row.
+/// Work units for examining a key (in addition to its length), and for building a row.
 const KEY_WORK: usize = 32;
 const ROW_WORK: usize = 2048;
 
-/// Work after which a list of keys ends, even if a search has found nothing. It is more than that for any one key.
+/// Work units after which a page of keys is returned, even if the search has found no match yet.
+/// The limit exceeds the work for any single key, so every page makes progress.
 const WORK_MAX: usize = 4 << 20;
 
-/// Maximum number of keys that the row of a lease names, and maximum bytes of each.
+/// Maximum number of keys that are listed in a lease's row, and the maximum length of a listed key
+/// in bytes.
 const LEASE_KEYS_MAX: usize = 10;
 const LEASE_KEY_BYTES_MAX: usize = 1024;
 
-/// The keys from the first (included) to the second (excluded), or to the end.
+/// A key range with an inclusive start and an exclusive end. An end of `None` means that the range
+/// is unbounded.
 type Span = (Bytes, Option<Bytes>);
 
 /// Lists the keys and leases that one caller may read.
@@ -53,10 +66,12 @@ impl ConsoleService<'_> {
         })
     }
 
-    /// Returns the keys that the user may read, and `true` for an administrator. Like [`Etcd::check_access`], this
-    /// must be called after the read.
+    /// Returns the key ranges that the user may read, and whether the user is an administrator.
+    ///
+    /// As with [`Etcd::check_access`], call this after reading.
     fn readable(&self) -> Result<(Vec<Span>, bool), Status> {
         let mut readable = (vec![(Bytes::new(), None)], true);
+        // The closure runs only for users with limited permissions.
         let checked = self.etcd.node.users().check(self.etcd.node.user(), |permissions| {
             readable = (readable_spans(permissions), false);
             true
@@ -64,16 +79,16 @@ impl ConsoleService<'_> {
         checked.map(|()| readable).map_err(Status::permission_denied)
     }
 
-    /// Lists the keys and folders below a prefix. Each row takes one search in the tree, however many keys it has.
+    /// Lists one page of the keys and folders under a prefix. Each row costs one tree lookup,
+    /// regardless of how many keys a folder contains.
     async fn list_keys(&self, request: KeyListRequest) -> Result<KeyListResponse, Status> {
-        // A standby refuses linearizable reads, because its source may be ahead.
-        let consistency = match self.etcd.read_own(Store::is_standby).await? {
-            true => Consistency::Local,
-            false => Consistency::Linearizable,
-        };
-        // The read of each span is checked against all permissions.
-        let spans = self.readable()?.0.len();
-        self.etcd.throttle(request.prefix.len() + spans * spans * KEY_WORK).await;
+        // A standby rejects linearizable reads, because its source cluster may be ahead of it.
+        let is_standby = self.etcd.read_own(Store::is_standby).await?;
+        let consistency = if is_standby { Consistency::Local } else { Consistency::Linearizable };
+        // The work is quadratic in the number of spans, because each span's read is checked against
+        // all of the user's permissions.
+        let span_count = self.readable()?.0.len();
+        self.etcd.throttle(request.prefix.len() + span_count * span_count * KEY_WORK).await;
 
         let mut view = self.etcd.view(consistency, NEWEST_ONLY).await?;
         let (spans, _) = self.readable()?;
@@ -86,7 +101,7 @@ impl ConsoleService<'_> {
         let mut work = 0;
         let mut memory = self.etcd.charge(0)?;
         'spans: for span in &spans {
-            while let Some(keys) = part_of(span, &within, &from) {
+            while let Some(keys) = intersect(span, &within, &from) {
                 let found = find_match(&mut view, &keys, &request.search, &mut work).await?;
                 let Some(record) = found else { break };
                 memory.grow(record.key().len())?;
@@ -104,7 +119,8 @@ impl ConsoleService<'_> {
         Ok(response)
     }
 
-    /// Lists leases. Only an administrator gets those without a key that the user may read.
+    /// Lists one page of leases. Users other than administrators see only the leases that have at
+    /// least one key that they may read.
     async fn list_lease_rows(
         &self,
         request: LeaseListRequest,
@@ -112,7 +128,8 @@ impl ConsoleService<'_> {
         let count = self.etcd.read_own(Store::lease_count).await?;
         let _list = self.etcd.begin_list(count).await?;
         if count > 0 {
-            // An empty renewal updates the store's cluster time, from which the remaining TTL is computed.
+            // Write an empty renewal to advance the store's cluster time, from which the remaining
+            // TTL is computed.
             self.etcd.write(Command::RenewLeases(Vec::new())).await?;
         }
 
@@ -125,18 +142,18 @@ impl ConsoleService<'_> {
         };
         let mut rows =
             self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
-        self.etcd
-            .throttle(rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum())
-            .await;
+        let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
+        self.etcd.throttle(work).await;
 
-        // The row after the last one was read only to find the start of the next page.
+        // The extra row was read only to find where the next page starts.
         let next = rows.get(ROWS_MAX).map_or(0, |row| row.id);
         rows.truncate(ROWS_MAX);
         Ok(LeaseListResponse { rows, next })
     }
 }
 
-/// Returns the keys that these permissions allow to read, in order and without overlaps.
+/// Returns the key ranges that `permissions` allow a user to read, sorted and with overlapping
+/// ranges merged.
 fn readable_spans(permissions: &Permissions) -> Vec<Span> {
     let mut scopes: Vec<_> =
         permissions.0.iter().filter(|one| one.read).map(|one| &one.scope).collect();
@@ -146,6 +163,7 @@ fn readable_spans(permissions: &Permissions) -> Vec<Span> {
         let Scope::Keys(from, until) = scope else { continue };
         match spans.last_mut() {
             Some((_, end)) if end.as_ref().is_none_or(|end| from <= end) => {
+                // Extend the previous span. The result is unbounded if either end is unbounded.
                 *end = end.take().zip(until.clone()).map(|(end, until)| end.max(until));
             }
             _ => spans.push((from.clone(), until.clone())),
@@ -154,12 +172,14 @@ fn readable_spans(permissions: &Permissions) -> Vec<Span> {
     spans
 }
 
+/// Returns the span of all keys that start with `prefix`.
 fn span_of(prefix: &Bytes) -> Span {
     (prefix.clone(), end_of_prefix(prefix))
 }
 
-/// Returns the keys that are in both spans and not below `from`, if there can be any.
-fn part_of(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
+/// Returns the intersection of two spans, limited to the keys at or after `from`. Returns `None` if
+/// that range is empty.
+fn intersect(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
     let start = (&one.0).max(&other.0).max(from).clone();
     match one.1.iter().chain(&other.1).min() {
         Some(end) => (start < end).then(|| Keys::Between(start, end.clone())),
@@ -167,18 +187,19 @@ fn part_of(one: &Span, other: &Span, from: &Bytes) -> Option<Keys> {
     }
 }
 
+/// Counts the keys that are in both `within` and one of `spans`.
 async fn count_keys(view: &View<'_>, spans: &[Span], within: &Span) -> Result<u64, Status> {
     let mut count = 0;
     for span in spans {
-        if let Some(keys) = part_of(span, within, &within.0) {
+        if let Some(keys) = intersect(span, within, &within.0) {
             count += view.count(&keys, 0).await?;
         }
     }
     Ok(count)
 }
 
-/// Returns the first record whose key contains `search`, or the one at which `work` passes its limit. It may lack
-/// its value.
+/// Returns the first record whose key contains `search`. If `work` exceeds [`WORK_MAX`] before a
+/// match is found, returns the record at which the scan stopped. The record's value may be omitted.
 async fn find_match(
     view: &mut View<'_>,
     keys: &Keys,
@@ -194,12 +215,14 @@ async fn find_match(
         }
         Some(0)
     };
-    let limit = search.is_empty().into();
+    // An empty search matches the first key, so read only one. A limit of 0 means no limit.
+    let limit = u64::from(search.is_empty());
     view.scan(&Range { limit, only: Only::Keys, ..Range::of(keys.clone()) }, visit).await?;
     Ok(found)
 }
 
-/// Returns the row that a record belongs to, and the lowest key after that row.
+/// Builds the row for `record`, which is either the key itself or the folder that contains it. Also
+/// returns the key at which the scan for the next row starts.
 async fn key_row(
     view: &mut View<'_>,
     spans: &[Span],
@@ -209,13 +232,16 @@ async fn key_row(
     let key = record.key();
     let depth = request.prefix.len();
     let slash = key.iter().skip(depth).position(|byte| *byte == b'/');
-    if let Some(slash) = slash.filter(|_| request.search.is_empty()) {
+    if let Some(slash) = slash
+        && request.search.is_empty()
+    {
         let key = Bytes::copy_from_slice(&key[..=depth + slash]);
-        // `0` follows the slash.
+        // `0` is the byte after `/`, so this is the smallest key after the whole folder.
         let after = [&key[..depth + slash], b"0"].concat().into();
         let count = count_keys(view, spans, &span_of(&key)).await?;
         return Ok((KeyRow { key, count, ..KeyRow::default() }, after));
     }
+
     let mut value_bytes = 0;
     let measure = |whole: Record| {
         value_bytes = whole.value().len() as u64;
@@ -232,17 +258,18 @@ async fn key_row(
     Ok((row, [key, b"\0"].concat().into()))
 }
 
-/// Returns the row of a lease, with its keys in these spans.
+/// Builds the row for a lease. Only the lease's keys within `spans` are counted and listed.
 fn lease_row(store: &Store, id: u64, lease: &Lease, spans: &[Span]) -> LeaseRow {
     let keys = spans.iter().flat_map(|(start, end)| {
         let keys = lease.keys.range::<Bytes, _>((Bound::Included(start), Bound::Unbounded));
         keys.take_while(move |key| end.as_ref().is_none_or(|end| *key < end))
     });
     let first = keys.clone().take(LEASE_KEYS_MAX).filter(|key| key.len() <= LEASE_KEY_BYTES_MAX);
-    // The leases of a standby begin with its promotion.
-    let remaining_ms = match store.is_standby() {
-        true => lease.ttl_ms,
-        false => lease.ends_at.saturating_sub(store.time_ms()),
+    // On a standby, leases do not count down until the standby is promoted.
+    let remaining_ms = if store.is_standby() {
+        lease.ttl_ms
+    } else {
+        lease.ends_at.saturating_sub(store.time_ms())
     };
     let count = match spans {
         [(start, None)] if start.is_empty() => lease.keys.len(),

@@ -1,4 +1,7 @@
-//! The service Election. The leader is the first client in a [queue](super::lock::queue).
+//! The Election service: leader election for applications.
+//!
+//! The candidates of an election wait in a [queue](super::lock::queue), and the first one is the
+//! leader. In this file, "leader" means that client, not the Raft leader.
 
 use std::sync::Arc;
 
@@ -14,11 +17,11 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::kv::KvService;
-use crate::services::lock::queue::{Place, Queues, failure, queue_range};
+use crate::services::lock::queue::{QueueEntry, Queues, failure, queue_range};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
-/// Lets one caller join and observe elections.
+/// Runs and observes elections on behalf of one caller.
 pub(crate) struct ElectionService<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
@@ -34,37 +37,39 @@ impl ElectionService<'_> {
         })
     }
 
+    /// Joins an election, and waits until the caller is the leader.
     async fn campaign(
         &self,
         CampaignRequest { name, lease, value }: CampaignRequest,
     ) -> Result<CampaignResponse, Status> {
-        let (Place { key, created, lease }, header) =
-            self.queues().wait_for_turn(name.clone(), lease, value).await?;
+        let (QueueEntry { key, created, lease }, header) =
+            self.queues().acquire(name.clone(), lease, value).await?;
         Ok(CampaignResponse { header, leader: Some(LeaderKey { name, key, rev: created, lease }) })
     }
 
-    /// Changes the value of a leader.
+    /// Updates the leader's value. Fails if the caller is no longer the leader.
     async fn proclaim(&self, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
-        let place = place_of(request.leader)?;
+        let entry = entry_of(request.leader)?;
         let put = Op::Update {
-            key: place.key.clone(),
+            key: entry.key.clone(),
             value: Some(request.value),
-            lease: Some(place.lease.cast_unsigned()),
+            lease: Some(entry.lease.cast_unsigned()),
         };
-        match self.queues().run_if_held(&place, put).await? {
+        match self.queues().run_if_held(&entry, put).await? {
             (revision, true) => Ok(ProclaimResponse { header: self.etcd.header(revision).await? }),
             (_, false) => Err(failure("election: not leader")),
         }
     }
 
+    /// Gives up leadership by deleting the leader's key. Does nothing if the key no longer exists.
     async fn resign(&self, request: ResignRequest) -> Result<ResignResponse, Status> {
-        let place = place_of(request.leader)?;
-        let delete = Op::Delete(Keys::One(place.key.clone()));
-        let (revision, _) = self.queues().run_if_held(&place, delete).await?;
+        let entry = entry_of(request.leader)?;
+        let delete = Op::Delete(Keys::One(entry.key.clone()));
+        let (revision, _) = self.queues().run_if_held(&entry, delete).await?;
         Ok(ResignResponse { header: self.etcd.header(revision).await? })
     }
 
-    /// Returns the leader of an election.
+    /// Returns the current leader of an election, or an error if there is none.
     async fn leader(&self, request: &LeaderRequest) -> Result<LeaderResponse, Status> {
         self.find_leader(request).await?.ok_or_else(|| failure("election: no leader"))
     }
@@ -78,8 +83,11 @@ impl ElectionService<'_> {
         Ok(first.map(|record| LeaderResponse { header, kv: Some(key_value(record)) }))
     }
 
-    /// Sends the leader of an election, and then each new leader or value, until the client ends the stream.
-    /// Values that follow each other quickly may be left out, but never the last one.
+    /// Streams the current leader of an election, and then each new leader or value, until the
+    /// client closes the stream.
+    ///
+    /// If the value changes several times in quick succession, intermediate values may be skipped.
+    /// The latest value is always sent.
     pub(crate) async fn observe(
         &self,
         request: LeaderRequest,
@@ -87,8 +95,23 @@ impl ElectionService<'_> {
     ) {
         let mut changes = self.etcd.subscribe_to_feed();
         loop {
-            let answer = self.find_leader(&request).await.transpose();
-            let leader = answer.as_ref().and_then(|answer| answer.as_ref().ok()?.kv.clone());
+            let leader = match self.find_leader(&request).await {
+                Ok(Some(response)) => {
+                    let leader = response.kv.clone();
+                    if responses.send(Ok(response)).await.is_err() {
+                        return;
+                    }
+                    leader
+                }
+                Ok(None) => None,
+                Err(status) => {
+                    // The client may have disconnected.
+                    let _sent = responses.send(Err(status)).await;
+                    return;
+                }
+            };
+
+            // Wait for the leader's key to change. Without a leader, check again after any write.
             let next = async {
                 match leader {
                     Some(leader) => {
@@ -97,12 +120,6 @@ impl ElectionService<'_> {
                     None => changes.changed().await.is_ok(),
                 }
             };
-            if let Some(answer) = answer {
-                let is_last = answer.is_err();
-                if responses.send(answer).await.is_err() || is_last {
-                    return;
-                }
-            }
             tokio::select! {
                 is_changed = next => if !is_changed { return },
                 () = responses.closed() => return,
@@ -115,8 +132,8 @@ impl ElectionService<'_> {
     }
 }
 
-/// Returns the place of a leader.
-fn place_of(leader: Option<LeaderKey>) -> Result<Place, Status> {
+/// Converts the `LeaderKey` of a request to the leader's queue entry.
+fn entry_of(leader: Option<LeaderKey>) -> Result<QueueEntry, Status> {
     let leader = leader.ok_or_else(|| failure("\"leader\" field must be provided"))?;
-    Ok(Place { key: leader.key, created: leader.rev, lease: leader.lease })
+    Ok(QueueEntry { key: leader.key, created: leader.rev, lease: leader.lease })
 }

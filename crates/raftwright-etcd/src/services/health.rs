@@ -1,5 +1,7 @@
-//! The health of this member. gRPC's service Health, etcd's `/health` and `/readyz` share one definition:
-//! [`Etcd::readiness`].
+//! Health checks for this member, and the background task that tracks whether it can serve.
+//!
+//! The gRPC Health service and etcd's `/health` and `/readyz` endpoints all use the same definition
+//! of readiness, [`Etcd::readiness`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,32 +19,35 @@ use crate::services::cluster::is_learner;
 use crate::services::maintenance::MaintenanceService;
 use crate::status::{Code, Status, precondition};
 
-/// Names that etcd gives the checks of `/readyz`. `/livez` has the first one.
+/// The names of the `/readyz` checks, as in etcd. `/livez` runs only the first check.
 pub const READY_CHECKS: [&str; 4] =
     ["serializable_read", "data_corruption", "non_learner", "linearizable_read"];
 
-/// Maximum time to wait for the next leader.
+/// How long [`Etcd::hand_over`] waits for the new leader.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which the status is read, besides after each change of the leader.
+/// How often the node's status is polled. Leader changes are noticed immediately, without polling.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for which the calls at a member without a vote rely on one status.
+/// How long a non-voting member caches the result of checking whether it is a learner.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Whether this server wants the connections of etcd clients. One that merely cannot serve keeps them, so that
-/// repairs are possible.
+/// Whether this server wants connections from etcd clients.
+///
+/// A server that is merely unable to serve, for example because it has no leader, stays `Open` so
+/// that an operator can connect and repair it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It accepts and keeps connections.
+    /// The server accepts new connections and keeps existing ones.
     Open,
-    /// It was removed from its cluster. gRPC clients leave a server only when its connection ends.
+    /// The server was removed from its cluster. It closes its connections, because gRPC clients
+    /// switch to another server only when their connection closes.
     Removed,
-    /// The process is about to end.
+    /// The process is shutting down.
     Stopping,
 }
 
-/// Tells a load balancer if this member can serve.
+/// The standard gRPC Health service, which tells a load balancer whether this member can serve.
 pub(crate) struct HealthService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -56,11 +61,15 @@ impl HealthService<'_> {
             return Err(Status::with_text(Code::NotFound, "unknown service".into()));
         }
         let ready = async { self.etcd.readiness(&self.etcd.own_status().await?).await };
-        let status = ready.await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+        let status = match ready.await {
+            Ok(()) => ServingStatus::Serving,
+            Err(_) => ServingStatus::NotServing,
+        };
         Ok(HealthCheckResponse { status: status.into() })
     }
 
-    /// Returns the next response of `Health/Watch`: the first that differs from the last one.
+    /// Waits until the health status differs from `last`, and returns it as the next `Health/Watch`
+    /// response.
     pub(crate) async fn next_change(
         &self,
         request: &HealthCheckRequest,
@@ -78,15 +87,17 @@ impl HealthService<'_> {
 }
 
 impl Etcd {
-    /// Keeps the term, the phase and `is_serving` up to date.
+    /// Keeps the term, the phase and `is_serving` up to date. Runs as a background task until the
+    /// node stops.
     pub(super) async fn follow_health(self: Arc<Self>) {
         let mut changes = self.own.leadership();
         let mut has_leader = false;
         let mut has_obstacle = false;
         loop {
             let poll = async {
-                // A server without a leader may just have been removed.
-                sleep(STATUS_INTERVAL / if has_leader { 1 } else { 4 }).await;
+                // Poll more often without a leader, because this server may just have been removed.
+                let interval = if has_leader { STATUS_INTERVAL } else { STATUS_INTERVAL / 4 };
+                sleep(interval).await;
                 self.own_status().await
             };
             tokio::select! {
@@ -97,8 +108,9 @@ impl Etcd {
                         self.set_removed(false);
                     }
                     has_leader = leadership != Leadership::Unknown;
-                    // A new server's obstacle ends with its first leader. The next poll detects any that
-                    // remains.
+                    // An obstacle is a reason why this server cannot serve even with a leader. A
+                    // new server's obstacle disappears when it finds its first leader, so clear the
+                    // flag now. The next poll sets it again if an obstacle remains.
                     has_obstacle = false;
                 }
                 status = poll => if let Ok(status) = status {
@@ -114,7 +126,7 @@ impl Etcd {
         }
     }
 
-    /// Refuses a call if this member is a learner. etcd's Go client then tries another endpoint.
+    /// Rejects a call if this member is a learner. etcd's Go client then tries another endpoint.
     pub(crate) async fn check_not_learner(&self) -> Result<(), Status> {
         if self.has_vote.load(Ordering::Relaxed) {
             return Ok(());
@@ -125,12 +137,14 @@ impl Etcd {
         Ok(())
     }
 
-    /// Returns `true` if this member is a learner. Reading the status is costly and not throttled, so the result
-    /// is cached for [`LEARNER_INTERVAL`].
+    /// Returns `true` if this member is a learner. Reading the status is expensive and is not
+    /// throttled, so the result is cached for [`LEARNER_INTERVAL`].
     async fn fetch_is_learner(&self) -> Result<bool, Status> {
         let mut last = self.learner_cache.lock().await;
-        if let Some((_, was)) = last.filter(|(at, _)| at.elapsed() < LEARNER_INTERVAL) {
-            return Ok(was);
+        if let Some((checked_at, was_learner)) = *last
+            && checked_at.elapsed() < LEARNER_INTERVAL
+        {
+            return Ok(was_learner);
         }
         let status = self.own.status().await?;
         self.note_membership(&status);
@@ -139,36 +153,44 @@ impl Etcd {
         Ok(is_learner)
     }
 
-    /// Remembers this member's id and if it has a vote, so that calls need not ask for its status.
+    /// Caches this member's ID and whether it is a voter, so that calls do not have to fetch the
+    /// status.
     pub(super) fn note_membership(&self, status: &NodeStatus) {
         let has_vote = status.members.iter().any(|member| member.id == status.id && member.voter);
         self.has_vote.store(has_vote, Ordering::Relaxed);
         self.member_id.fetch_max(status.id.map_or(0, |id| id.0), Ordering::Relaxed);
     }
 
+    /// Switches between [`Phase::Open`] and [`Phase::Removed`], unless the server is already
+    /// stopping.
     fn set_removed(&self, is_removed: bool) {
         let new = if is_removed { Phase::Removed } else { Phase::Open };
         self.phase
             .send_if_modified(|old| *old != Phase::Stopping && std::mem::replace(old, new) != new);
     }
 
-    /// Returns whether this server wants the connections of etcd clients.
+    /// Returns the current phase, which says whether this server wants connections from etcd
+    /// clients.
     #[must_use]
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Completes as soon as `is_reached` holds for the phase.
+    /// Returns a future that completes as soon as the phase satisfies `is_reached`.
     pub fn wait_for_phase(
         &self,
         is_reached: fn(Phase) -> bool,
     ) -> impl Future<Output = ()> + Send + use<> {
         let mut phase = self.phase.subscribe();
-        // Without the service, nothing can be served.
-        async move { drop(phase.wait_for(|phase| is_reached(*phase)).await) }
+        // The wait also finishes if the service has been dropped, because nothing can be served
+        // after that.
+        async move {
+            let _reached = phase.wait_for(|phase| is_reached(*phase)).await;
+        }
     }
 
-    /// Hands leadership over, if this member leads. Waits for that for up to a second.
+    /// Transfers leadership to another voter if this member is the leader. Waits up to 1 s for the
+    /// transfer to finish.
     pub async fn hand_over(&self) {
         let has_successor = self.own_status().await.is_ok_and(|status| {
             let voters = status.members.iter().filter(|member| member.voter);
@@ -177,43 +199,49 @@ impl Etcd {
         if has_successor {
             let mut changes = self.own.leadership();
             self.own.hand_over();
-            let is_unsettled = |now| !matches!(now, Leadership::Follower { .. });
-            let follows = async { while changes.next().await.is_some_and(is_unsettled) {} };
-            // The node tries again when it stops.
-            let _handed_over = timeout(TIMEOUT, follows).await;
+            let became_follower = async {
+                while let Some(leadership) = changes.next().await {
+                    if matches!(leadership, Leadership::Follower { .. }) {
+                        break;
+                    }
+                }
+            };
+            // A timeout is harmless, because the node retries the transfer when it stops.
+            let _handed_over = timeout(TIMEOUT, became_follower).await;
         }
     }
 
-    /// Begins [`Phase::Stopping`], which ends all streams. Connections then send their clients away.
+    /// Enters [`Phase::Stopping`]. This closes all streams, and connections tell their clients to
+    /// disconnect.
     pub fn close(&self) {
         self.phase.send_replace(Phase::Stopping);
     }
 
-    /// Returns `true` if this member knows a leader, and nothing else keeps it from serving.
+    /// Returns `true` if this member has a leader and nothing else prevents it from serving.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         *self.is_serving.borrow()
     }
 
-    /// Tries a linearizable read. Returns `true` if it fails, and this member has no leader. One that has a leader is
-    /// only slow, or behind.
+    /// Returns `true` if a linearizable read fails and this member has no leader. If the read fails
+    /// although there is a leader, the member is merely slow or lagging.
     pub(crate) async fn lacks_quorum(&self) -> bool {
         !self.has_latest_users().await && !self.is_serving()
     }
 
-    /// Returns the status of this server. It does not wait behind the calls of clients.
+    /// Returns this server's status. The request does not queue behind client calls.
     ///
     /// # Errors
-    /// The event loop does not answer within a second. The text is for people.
+    /// Returns a human-readable reason if the event loop does not respond within 1 s.
     pub async fn own_status(&self) -> Result<NodeStatus, String> {
         self.own.checked_status().await
     }
 
-    /// Checks that a server with this status can serve etcd's clients: it is no learner, is not stopping, and its
-    /// [node is ready](raftwright::Node::readiness).
+    /// Checks that this server can serve etcd clients, given its `status`. The server must not be a
+    /// learner or be stopping, and its [node must be ready](raftwright::Node::readiness).
     ///
     /// # Errors
-    /// The reason, for people.
+    /// Returns a human-readable reason if the server is not ready.
     pub async fn readiness(&self, status: &NodeStatus) -> Result<(), String> {
         for name in READY_CHECKS {
             self.check(name, status).await?;
@@ -221,23 +249,26 @@ impl Etcd {
         Ok(())
     }
 
-    /// Runs one of [`READY_CHECKS`] for a server with this status.
+    /// Runs one of the [`READY_CHECKS`], given this server's `status`.
     ///
     /// # Errors
-    /// The reason, for people.
+    /// Returns a human-readable reason if the check fails.
     pub async fn check(&self, name: &str, status: &NodeStatus) -> Result<(), String> {
         match (name, status.stats.problem(ProblemKind::Diverged)) {
             ("data_corruption", Some(problem)) => Err(problem.to_string()),
             ("non_learner", _) if is_learner(status) => {
-                Err("this server is a learner, which serves few calls until it is promoted".into())
+                Err("this server is a learner and rejects most calls until it is promoted".into())
             }
             ("linearizable_read", _) => self.check_reads().await,
-            // A server that tells its status is live. A restored one must not be restarted for want of a read.
+            // `serializable_read` is the liveness check, and passes for any server that reports its
+            // status. It does not really read, because a member that was restored from a backup
+            // serves no reads until it has a leader, and must not be restarted for that.
             _ => Ok(()),
         }
     }
 
-    /// Checks all that readiness needs, except that a learner passes.
+    /// Checks that this server can serve linearizable reads. Unlike [`Self::readiness`], this check
+    /// passes on a learner.
     async fn check_reads(&self) -> Result<(), String> {
         if self.phase() == Phase::Stopping {
             return Err("this server is stopping".into());
@@ -245,14 +276,16 @@ impl Etcd {
         self.own.readiness().await?;
         self.check_not_standby()
             .await
-            .map_err(|_| "this cluster is a standby of another one".into())
+            .map_err(|_| "this cluster is a standby of another cluster".into())
     }
 
-    /// Answers etcd's `/health` with this query. As in etcd, an alarm counts, too, unless the query has
-    /// `exclude=NOSPACE` or `exclude=CORRUPT`. With `serializable=true`, this member needs no leader.
+    /// Runs etcd's `/health` check. `query` is the query string of the URL.
+    ///
+    /// As in etcd, an active alarm fails the check unless the query contains `exclude=NOSPACE` or
+    /// `exclude=CORRUPT`. With `serializable=true`, the check passes even without a leader.
     ///
     /// # Errors
-    /// The reason, in the words of etcd.
+    /// Returns the reason in etcd's format, such as `ALARM NOSPACE` or `RAFT NO LEADER`.
     pub async fn health(&self, query: &str) -> Result<(), String> {
         let has = |wanted: &str| query.split('&').any(|parameter| parameter == wanted);
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
@@ -268,7 +301,8 @@ impl Etcd {
         }
 
         match status.leader {
-            // A restored member answers no read before the first leader, and must not be restarted for that.
+            // Skip the read. A member that was restored from a backup serves no reads until it has
+            // a leader, and a liveness probe must not restart it for that.
             _ if has("serializable=true") => Ok(()),
             None => Err("RAFT NO LEADER".into()),
             Some(_) => self.check_reads().await.map_err(|why| unreadable(&why)),

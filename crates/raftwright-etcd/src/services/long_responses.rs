@@ -1,7 +1,21 @@
-//! Responses that take many chunks. They refer to records of the store, which cost nothing while its history has them.
-//! After that they are charged in full, or they expire. They also expire if their client stops reading.
+//! Sends large responses in chunks, and limits the memory that a slow client can pin.
 //!
-//! Records in files are read batch by batch. Their view keeps old files and memtables, so its client must keep a pace.
+//! A response refers to the store's records instead of copying them. Those records need no extra
+//! memory while the store's history still contains them. After the history is compacted, the
+//! response alone keeps them alive, so they are charged to the connection. For example, with an
+//! in-memory store:
+//!
+//! 1. A client reads 100 MiB at revision 50. Its connection is charged for three chunks of about 64
+//!    KiB, plus 32 bytes per record.
+//! 2. The history is compacted beyond revision 50 while 60 MiB are still unsent.
+//! 3. The connection is now charged for those 60 MiB. If they exceed its budget, the response
+//!    expires, and the call fails.
+//!
+//! A response also expires if its client reads nothing for [`STALL_MAX`].
+//!
+//! Records on disk are read one batch at a time while the client consumes the response. The read
+//! view that this requires pins old files and memtables, so the client also has to keep up a
+//! minimum rate. It gets [`STALL_MAX`], plus 1 s for every 128 KiB that it has received.
 
 use std::future::ready;
 use std::io;
@@ -17,35 +31,38 @@ use tokio::time::Instant;
 use crate::locked;
 use crate::message::{Chunk, Kind, Message};
 use crate::services::Etcd;
-use crate::services::view::{VIEW_BYTES, mode_for, time_for};
+use crate::services::view::{VIEW_BYTES, extra_time_for, mode_for};
 use crate::status::{Code, Status};
 use crate::unread::Unread;
 
-/// Time after which a response expires if its client reads nothing.
+/// A response expires if its client reads nothing for this long.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Number of chunks of a response that may be on their way to the socket.
-const CHUNKS_UNDER_WAY: usize = 3;
+/// Maximum number of chunks per response that have been encoded but not yet written to the socket.
+const CHUNKS_IN_FLIGHT: usize = 3;
 
-/// Memory for a reference to the records of an item, in a list that grows by doubling.
+/// Bytes of memory per record or event for the references that a response holds, allowing for the
+/// spare capacity of a `Vec`.
 const ITEM_BYTES: usize = 32;
 
-/// All long responses of a server.
+/// Tracks all long responses that a server is currently sending.
 #[derive(Debug, Default)]
 pub(crate) struct LongResponses(Mutex<Vec<Weak<Mutex<Option<Unsent>>>>>);
 
+/// The part of a response that has not been sent yet.
 #[derive(Debug)]
 struct Unsent {
     message: Message,
     charge: Charge,
     last_read: Instant,
-    /// Start of the response, and its length then.
+    /// When the response was started, and its original length in bytes.
     began: Instant,
     full_len: usize,
 }
 
 impl LongResponses {
-    /// Ends the responses that have expired. `oldest` is the oldest revision in the store's history.
+    /// Drops the responses that have expired, and stops tracking those that have finished. `oldest`
+    /// is the oldest revision in the store's history.
     pub(crate) fn expire(&self, oldest: u64) {
         locked(&self.0).retain(|response| {
             let Some(response) = response.upgrade() else { return false };
@@ -60,31 +77,37 @@ impl Unsent {
         Self { full_len: message.len(), message, charge, last_read: now, began: now }
     }
 
-    /// Returns `true` if the response keeps a view, and its client reads too slowly for that.
-    fn is_late(&self) -> bool {
+    /// Returns `true` if the response pins a read view and its client is reading below the minimum
+    /// rate.
+    fn is_too_slow(&self) -> bool {
         let sent = self.full_len - self.message.len();
-        self.message.unread_len() > 0 && self.began.elapsed() > STALL_MAX + time_for(sent)
+        self.message.unread_len() > 0 && self.began.elapsed() > STALL_MAX + extra_time_for(sent)
     }
 
-    /// Charges the full size of the response once its records are compacted. Returns `false` if that fails, or if
-    /// the client has stopped reading.
+    /// Returns `false` if the response has to expire.
+    ///
+    /// If the history that shared the response's records has been compacted, this charges the
+    /// unsent bytes to the connection. The response expires if that charge fails, or if the client
+    /// has stalled or is too slow.
     fn try_keep_alive(&mut self, oldest: u64) -> bool {
         let is_compacted = self.message.shared_at.take_if(|revision| *revision < oldest).is_some();
-        if self.last_read.elapsed() > STALL_MAX || self.is_late() {
+        if self.last_read.elapsed() > STALL_MAX || self.is_too_slow() {
             return false;
         }
-        // From now on, only the response may keep its records alive.
+        // After a compaction, this response may hold the only reference to its records.
         !is_compacted || self.charge.grow(self.message.len()).is_ok()
     }
 }
 
-/// Returns the next chunk of a response, or `None` if that has expired, and `true` if it is the last.
+/// Returns the next chunk of a response, and whether the response is finished. The chunk is `None`
+/// if the response has expired.
 fn take_chunk(response: &Mutex<Option<Unsent>>) -> (Option<Chunk>, bool) {
     let mut response = locked(response);
     let Some(unsent) = &mut *response else { return (None, true) };
     unsent.last_read = Instant::now();
     let mut chunk = unsent.message.next_chunk();
-    // The last chunk takes the charge along, so that it lasts until that chunk is sent.
+    // Move the memory charge into the last chunk, so that it is released only after that chunk has
+    // been sent.
     chunk.charge = response.take_if(|unsent| unsent.message.len() == 0).map(|unsent| unsent.charge);
     (Some(chunk), response.is_none())
 }
@@ -94,7 +117,7 @@ async fn read_batch(etcd: &Etcd, unread: Unread, mode: ReadMode) -> Result<Batch
     etcd.read_view_in(mode, &view, move |map, mode| map.read(&range, mode)).await
 }
 
-/// Reads the records for the next chunk of a response, if they are in files.
+/// Loads the next batch of records from disk, if the next chunk needs them.
 async fn read_next_records(
     etcd: &Etcd,
     response: &Mutex<Option<Unsent>>,
@@ -103,10 +126,15 @@ async fn read_next_records(
     let unread = locked(response).as_ref().and_then(|it| it.message.next_unread().cloned());
     let Some(unread) = unread else { return Ok(()) };
     let batch = read_batch(etcd, unread, mode).await?;
-    locked(response).as_mut().map_or(Ok(()), |unsent| unsent.message.add_batch(batch))
+    match &mut *locked(response) {
+        Some(unsent) => unsent.message.add_batch(batch),
+        // The response expired during the read.
+        None => Ok(()),
+    }
 }
 
-/// Returns a message that has all its records in memory. The caller must have charged them.
+/// Loads all records of `message` that are still on disk, and returns a message that is entirely in
+/// memory. The caller must already have charged that memory.
 pub(crate) async fn read_whole(etcd: &Etcd, mut message: Message) -> Result<Message, Status> {
     if message.unread_len() == 0 {
         return Ok(message);
@@ -118,8 +146,13 @@ pub(crate) async fn read_whole(etcd: &Etcd, mut message: Message) -> Result<Mess
             let added =
                 read_batch(etcd, unread, mode).await.and_then(|batch| message.add_batch(batch));
             added.map_err(|error| match message.kind {
-                // A client would take `Unavailable` for a call that had no effect.
-                Kind::Write => Status::refusal(Code::Internal, "applied, but this member cannot read the response from its disk; do not send the request again"),
+                // Do not return `Unavailable`, which a client would take to mean that the write had
+                // no effect.
+                Kind::Write => Status::refusal(
+                    Code::Internal,
+                    "applied, but this member cannot read the response from its disk; do not send \
+                     the request again",
+                ),
                 Kind::Read | Kind::Stream => error.into(),
             })?;
         }
@@ -130,25 +163,28 @@ pub(crate) async fn read_whole(etcd: &Etcd, mut message: Message) -> Result<Mess
     Ok(bytes.into())
 }
 
-/// Returns the chunks of a response. Those of a read or of a long response are throttled.
+/// Charges the memory for a response, and returns the response as a stream of chunks. The stream is
+/// throttled if the response is long or answers a read.
 pub(crate) fn chunks(
     etcd: Arc<Etcd>,
     message: Message,
 ) -> Result<impl Stream<Item = io::Result<Chunk>> + Send, Status> {
-    let under_way = CHUNKS_UNDER_WAY * message.chunk_bytes_max();
+    let in_flight_bytes = CHUNKS_IN_FLIGHT * message.chunk_bytes_max();
     let chunk_bytes = message.chunk_bytes_max().min(message.len());
-    // Records that the store still has cost only the chunks into which they are copied.
-    let charged_bytes_max = if message.shared_at.is_some() { under_way } else { usize::MAX };
+    // Records that the store still holds need memory only for the chunks into which they are
+    // copied.
+    let charged_bytes_max = if message.shared_at.is_some() { in_flight_bytes } else { usize::MAX };
     let unread_len = message.unread_len();
     let read_len = message.len() - unread_len;
     let mut bytes = read_len.min(charged_bytes_max) + message.read_items() * ITEM_BYTES;
     if unread_len > 0 {
-        // The next batch is read when the last one is under way.
-        bytes += VIEW_BYTES + unread_len.min(BATCH_BYTES as usize + under_way);
+        // The next batch is read from disk while the last chunks of the previous batch are still in
+        // flight.
+        bytes += VIEW_BYTES + unread_len.min(BATCH_BYTES as usize + in_flight_bytes);
     }
     let charge = etcd.charge_response(&message, bytes)?;
 
-    let is_long = message.len() > under_way || unread_len > 0;
+    let is_long = message.len() > in_flight_bytes || unread_len > 0;
     let is_read = message.kind == Kind::Read;
     let response = Arc::new(Mutex::new(Some(Unsent::new(message, charge))));
     if is_long {
@@ -164,14 +200,16 @@ pub(crate) fn chunks(
             && let Err(error) =
                 Box::pin(read_next_records(&etcd, &response, mode_for(unread_len))).await
         {
-            // The response has begun, so only a reset can tell the client that it is incomplete.
+            // The response has already started, so the only way to tell the client that it is
+            // incomplete is to reset the stream.
             return Some((Err(io::Error::other(error)), None));
         }
         let (chunk, is_last) = take_chunk(&response);
         let chunk = chunk.ok_or_else(|| io::ErrorKind::TimedOut.into());
         Some((chunk, (!is_last).then_some((etcd, response))))
     });
-    // A chunk is empty where a batch has no records. Proxies take empty frames for an attack.
+    // A batch without records produces an empty chunk. Skip those chunks, because proxies treat
+    // empty frames as an attack.
     Ok(chunks.try_filter(|chunk| ready(chunk.has_remaining())))
 }
 
@@ -184,7 +222,9 @@ mod tests {
     use crate::message::Records;
     use crate::unread::{Listed, Source};
 
-    /// Returns the bytes that a response at revision 5 is charged after a check, unless it has expired.
+    /// Creates a response of `bytes` at revision 5 whose client has been idle for `silence`, and
+    /// runs the expiry check. Returns the number of bytes charged afterward, or `None` if the
+    /// response expired.
     fn charged(bytes: usize, silence: Duration, oldest: u64) -> Option<usize> {
         let budget = Budget::new(1000, 1024);
         let all = LongResponses::default();
@@ -201,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_with_a_view_expires_if_its_client_crawls() {
+    fn a_response_that_pins_a_view_expires_if_its_client_is_too_slow() {
         let is_kept = |seconds: u64, sent: usize| {
             let view = Arc::new(Store::default().newest_view());
             let source = &Source { view, range: Range::of(Keys::prefix("")) };
@@ -219,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_charged_or_expires_when_the_history_has_lost_its_records() {
+    fn a_response_is_charged_or_expires_when_its_revision_is_compacted() {
         assert_eq!(charged(600, Duration::ZERO, 5), Some(0));
         assert_eq!(charged(400, Duration::ZERO, 6), Some(400));
         assert_eq!(charged(600, Duration::ZERO, 6), None);

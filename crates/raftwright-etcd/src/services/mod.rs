@@ -1,5 +1,17 @@
-//! The gRPC services, one in each module. [`Etcd`] has the state that all handlers share, and chooses
-//! the service for a call. A service, such as [`KvService`], only borrows it, and chooses the handler.
+//! The handlers of the etcd API, with one module per gRPC service.
+//!
+//! [`Etcd`] holds the state that all handlers share, and routes each call to its service. A
+//! service, such as [`KvService`], borrows the [`Etcd`] and routes the call to a handler. For
+//! example, [`Etcd::call`] handles a `KV/Put` like this:
+//!
+//! 1. It checks the encoded request against the size limits (see [`request_limits`]).
+//! 2. [`KvService`] decodes the request and converts it to a command for the store.
+//! 3. [`Etcd::write`] sends the command to the leader and waits for the result.
+//! 4. The handler builds the response, which the transport sends as gRPC or JSON.
+//!
+//! [`Etcd::start`] also spawns three background tasks. The first tracks this member's health. The
+//! second copies each change from the store into the [`Feed`], from which all watchers read. The
+//! third updates gauges and releases old history once per second.
 
 mod admin;
 pub(crate) mod auth;
@@ -66,44 +78,48 @@ use crate::services::watch::feed::Feed;
 use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
 
-/// Pause after an error of the node, before the next question.
+/// How long to wait before retrying a failed request to the node.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// After changes for many watchers, the feed pauses. Their responses take time on the thread that also answers
-/// writes. The pause lets those writes in, and the next response carries all their events.
+/// The feed pauses after a change that affects at least this many watchers, for
+/// [`PAUSE_PER_WATCHER`] each and at most [`PAUSE_MAX`].
+///
+/// Watch responses use the same thread as the responses to writes. The pause gives writes time to
+/// proceed, and lets the next watch response carry all their events at once.
 const MANY_WATCHERS: usize = 50;
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Interval at which the counts in the status are updated.
+/// How often the gauges in the node's status are updated.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit of a request to the cluster, as in etcd.
+/// Timeout for a request to the cluster. etcd uses the same timeout.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Bit that gives the id of a cluster all 16 hexadecimal digits. `etcdctl` prints a shorter one with spaces before it,
-/// which scripts do not expect.
+/// This bit is set in the reported cluster ID so that the ID always has 16 hexadecimal digits.
+/// `etcdctl` pads a shorter ID with leading spaces, which scripts do not expect.
 const FIRST_DIGIT: u64 = 1 << 60;
 
 /// Creates a client for the server at an address.
 type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 
-/// Service that answers the calls of etcd's API from a node, for one client and one user.
+/// A handle that serves the etcd API from a node, on behalf of one connection and one user.
 ///
-/// [`Self::start`] creates the shared state and its background tasks. Each serving thread derives a handle with
-/// [`Self::for_this_thread`], and [`Api`](crate::Api) derives one from that for each connection and user. To shut
-/// down, call [`Self::hand_over`] and then [`Self::close`].
+/// [`Self::start`] creates the shared state and its background tasks. Each serving thread derives
+/// its own handle with [`Self::for_this_thread`]. From that handle, [`Api`](crate::Api) derives one
+/// for each connection and user. To shut down, call [`Self::hand_over`] and then [`Self::close`].
 #[derive(Clone, derive_more::Debug, derive_more::Deref)]
 #[debug("Etcd {{ .. }}")]
 pub struct Etcd {
-    /// Handle with the client and the user.
+    /// A node handle that acts as this connection and user.
     pub(crate) node: Node<Store>,
-    /// Memory accounts and work meters of the connection.
+    /// The connection's memory accounts and CPU meters.
     pub(crate) caller: Arc<Caller>,
-    /// Name of the client in `raft top`.
+    /// The client's name in `raft top`.
     pub(crate) client: Arc<ClientName>,
-    /// Counters and recorder of the thread that serves the client.
+    /// Call counters of the thread that serves this connection.
     pub(crate) counters: Arc<CallCounters>,
+    /// Records the same thread's requests for `raft top`.
     pub(crate) recorder: Arc<Recorder>,
     #[deref(forward)]
     shared: Arc<Shared>,
@@ -111,53 +127,58 @@ pub struct Etcd {
 
 /// State that all clients share.
 pub struct Shared {
-    /// Handle for the service's own requests. They need no permission, and do not queue behind those of clients.
+    /// A node handle for the service's internal requests. These bypass permission checks, and do
+    /// not queue behind client requests.
     pub(crate) own: Node<Store>,
-    /// Creates clients for servers that are to be added.
+    /// Creates clients for other servers, such as a server that is about to be added as a member.
     pub(crate) connect: Connect,
-    /// Id for response headers, read once from the status of the node.
+    /// The cluster ID for response headers, read once from the node's status.
     cluster_id: OnceCell<u64>,
-    /// Id for response headers. A repair gives this member a new, higher one.
+    /// The member ID for response headers. It increases when this member is repaired and rejoins
+    /// under a new ID.
     member_id: AtomicU64,
     /// Term of the last known leader, for response headers.
     term: AtomicU64,
-    /// Highest revision in the answer to a write through this member.
+    /// The highest revision that this member has returned in response to a write.
     written_revision: AtomicU64,
-    /// `true` while this member knows a leader, and nothing else keeps it from serving.
+    /// `true` while this member has a leader and nothing else prevents it from serving.
     pub(crate) is_serving: Sender<bool>,
-    /// Connections and streams watch this to end when the server stops or is removed.
+    /// Connections and streams watch the phase, and close when the server stops or is removed.
     pub(crate) phase: Sender<Phase>,
-    /// Recent changes, and the keys of all watchers.
+    /// The recent changes, and the keys that each watcher is watching.
     feed: Mutex<Feed>,
     /// The settings of this server.
     pub(crate) options: ApiOptions,
-    /// Revision up to which the feed has all changes.
-    through: Sender<u64>,
-    /// The store kept all its records in memory when the feed last read it.
+    /// The feed has read all changes up to and including this revision.
+    feed_revision: Sender<u64>,
+    /// `true` if the store held all its records in memory when the feed last read from it.
     is_in_memory: AtomicBool,
     /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
-    /// Logs refused calls and connections, at a limited rate.
+    /// A rate-limited log of rejected calls and connections.
     pub refusals: Arc<RefusalLog>,
     /// Hashes and verifies passwords, one at a time.
     pub(crate) passwords: PasswordHashes,
-    /// Last use of each login token, which extends its validity.
+    /// When each authentication token was last used. Each use extends the token's lifetime.
     pub(crate) used_tokens: Mutex<UsedTokens>,
-    /// Signs the tokens of logins without a quorum, while the cluster has no key.
+    /// A fallback key that signs tokens while the cluster has no signing key and no quorum to
+    /// create one.
     own_token_key: Bytes,
-    /// This node has applied everything that was committed before its start.
+    /// `true` once this member has applied everything that was committed before it started.
     pub(crate) is_current: AtomicBool,
-    /// `is_current` holds, and this node is not a standby that still waits for the users of its source.
+    /// `true` once `is_current` is set and, on a standby, the source cluster's users have been
+    /// imported.
     pub(crate) knows_users: AtomicBool,
-    /// This member had a vote at the last poll, so calls need not ask if it is a learner.
+    /// `true` if this member was a voter at the last status poll, in which case calls skip the
+    /// learner check.
     has_vote: AtomicBool,
-    /// Time and result of the last check whether this member is a learner.
+    /// The time and result of the last check of whether this member is a learner.
     learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
-    /// Limits the number of snapshots that are sent at once.
+    /// Limits the number of snapshots that are sent concurrently.
     pub(crate) snapshots: Arc<Semaphore>,
     /// Large responses in progress, which expire if their clients stop reading.
     pub(crate) long_responses: LongResponses,
-    /// The counts of the calls at this server.
+    /// Call statistics for this server.
     pub call_counts: CallCounts,
     /// Builds the reports of `raft top`.
     collector: Arc<Collector>,
@@ -169,33 +190,36 @@ impl Shared {
     }
 }
 
-/// How far a standby is behind its source.
+/// The replication lag of a standby cluster behind its source cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StandbyLag {
     /// Lag in milliseconds.
     pub ms: u64,
-    /// Number of revisions that the standby is known to lack.
+    /// Number of revisions that the standby is known to be missing.
     pub revisions: u64,
 }
 
-/// Numbers for metrics.
+/// Current values of the service's gauge metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counts {
-    /// Keys in the map.
+    /// Number of keys in the key-value store.
     pub keys: u64,
-    /// Leases that have not ended.
+    /// Number of active leases.
     pub leases: usize,
-    /// Watchers of this server.
+    /// Number of watchers on this server.
     pub watchers: usize,
-    /// `None` unless the cluster is a standby.
+    /// The replication lag, or `None` if the cluster is not a standby.
     pub standby_lag: Option<StandbyLag>,
-    /// The cluster is a standby for which `raft status` reports a problem with following.
+    /// `true` if the cluster is a standby and `raft status` reports a replication problem for it.
     pub has_standby_problem: bool,
 }
 
 impl Etcd {
-    /// Starts the service for a node. Must be called within a tokio runtime; the tasks of the service end with
-    /// the node. `connect` creates clients for servers that are to be added.
+    /// Starts the service on top of `node`. `connect` creates clients for other servers, such as a
+    /// server that is about to be added as a member.
+    ///
+    /// Must be called within a tokio runtime. The service's background tasks finish when the node
+    /// stops.
     pub fn start(
         node: Node<Store>,
         collector: Arc<Collector>,
@@ -213,7 +237,7 @@ impl Etcd {
             is_serving: Sender::new(false),
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
-            through: Sender::new(0),
+            feed_revision: Sender::new(0),
             is_in_memory: AtomicBool::new(true),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
@@ -244,7 +268,8 @@ impl Etcd {
         service
     }
 
-    /// Returns the service for the connections of one thread. Must be called within the runtime of that thread.
+    /// Returns a handle for the connections of the current thread. Must be called within that
+    /// thread's runtime.
     #[must_use]
     pub fn for_this_thread(&self) -> Self {
         let (node, batches) = self.node.batched();
@@ -253,20 +278,22 @@ impl Etcd {
         Self { node, counters, recorder: self.collector.add_recorder(), ..self.clone() }
     }
 
-    /// Returns the service for a new connection, whose client has not logged in.
+    /// Returns a handle for a new connection whose client has not authenticated yet.
     pub(crate) fn for_connection(&self, account: Arc<Account>) -> Self {
         let node = self.node.for_new_client().as_user(UserId::ANONYMOUS);
         Self { node, caller: Arc::new(Caller::new(account)), ..self.clone() }
     }
 
-    /// Returns the service for a client that has logged in as this user.
+    /// Returns a handle for a client that has authenticated as `user`.
     pub(crate) fn as_user(&self, user: UserId) -> Self {
         Self { node: self.node.as_user(user), ..self.clone() }
     }
 
-    /// Reads all changes of the state, once for all watchers.
+    /// Copies every change from the store into the feed, so that each change is read only once for
+    /// all watchers. Runs as a background task until the node stops.
     async fn follow_changes(self: Arc<Self>) {
-        // After a start, the node first applies old commands again; they are not reported.
+        // After startup, the node first replays old commands. Wait for that to finish, so that they
+        // are not reported as new changes.
         while self.own.ready().await.is_err() {
             if self.node.has_ended() {
                 return;
@@ -274,7 +301,7 @@ impl Etcd {
             sleep(RETRY_PAUSE).await;
         }
         self.is_current.store(true, Ordering::Relaxed);
-        // The state may be busy at the first call.
+        // Load the users now, because the state machine may be busy when the first call arrives.
         self.wait_for_users().await;
 
         let mut version = 0;
@@ -287,7 +314,8 @@ impl Etcd {
         }
     }
 
-    /// Reads the changes for the feed, and then waits for the next ones.
+    /// Brings the feed up to date with the store, and then waits until the state has changed from
+    /// `version`. Returns the new version of the state.
     async fn update_feed(&self, version: u64) -> Result<u64, ClientError> {
         loop {
             let (after, has_watchers) = {
@@ -295,6 +323,7 @@ impl Etcd {
                 (feed.through(), feed.watchers() > 0)
             };
             let read = |store: &Store| {
+                // Prevent a compaction from discarding changes that the feed has not read yet.
                 store.hold_changes(after);
                 self.is_in_memory.store(store.is_in_memory(), Ordering::Relaxed);
                 // Without watchers, only the revision is needed.
@@ -310,28 +339,31 @@ impl Etcd {
             let is_replaced = generation != self.feed().generation();
             let (through, marked) = match changes {
                 _ if is_replaced => {
-                    // A standby has replaced its copy, so the old revisions mean nothing.
+                    // A standby has reimported its data, so earlier revision numbers no longer
+                    // refer to the same contents.
                     self.written_revision.store(0, Ordering::Relaxed);
                     self.feed().begin_generation(generation, revision);
                     (revision, 0)
                 }
                 Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
-                // The history no longer has these changes, or they are too many.
+                // The history no longer contains these changes, or there are too many of them.
                 Some(Err(ReadError::Refused(Refusal::Compacted { oldest: first }))) => {
                     self.feed().restart(oldest.max(first));
                     (oldest.max(first), 0)
                 }
-                // The watchers fail when they try to read these changes themselves.
+                // The read failed. Skip the changes, so that each watcher tries to read them from
+                // the store and reports the error to its client.
                 Some(Err(_)) => {
                     self.feed().restart(revision);
                     (revision, 0)
                 }
+                // There are no watchers.
                 None => {
                     self.feed().restart(revision);
                     (revision, 0)
                 }
             };
-            self.through.send_replace(through);
+            self.feed_revision.send_replace(through);
 
             if marked >= MANY_WATCHERS {
                 sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
@@ -342,7 +374,10 @@ impl Etcd {
         }
     }
 
-    /// Reads the next changes of all keys. A watcher that wants a replaced record from the files reads that itself.
+    /// Reads the next batch of changes to any key after the revision `after`.
+    ///
+    /// Previous values that are on disk are not loaded. A watcher that asks for `prev_kv` reads
+    /// them itself.
     async fn read_all_changes(
         &self,
         view: Result<ReadView, Refusal>,
@@ -355,7 +390,8 @@ impl Etcd {
         self.read_view(&Arc::new(view?), read).await
     }
 
-    /// Reads this member's state for the service itself. `read` must be short.
+    /// Reads this member's local state for internal use, without a permission check. `read` runs on
+    /// the calling thread, so it must be quick.
     pub(crate) async fn read_own<T>(
         &self,
         read: impl FnOnce(&Store) -> T,
@@ -363,26 +399,31 @@ impl Etcd {
         self.own.read_inline_for_any_user(Consistency::Local, read).await
     }
 
-    /// Returns a receiver that is notified of new changes.
+    /// Returns a receiver that is notified whenever the feed advances. Its value is the feed's
+    /// revision.
     pub(crate) fn subscribe_to_feed(&self) -> Receiver<u64> {
-        self.through.subscribe()
+        self.feed_revision.subscribe()
     }
 
-    /// Waits until the feed has all changes up to a revision.
+    /// Waits until the feed has read all changes up to and including `revision`.
     pub(crate) async fn wait_for_feed(&self, revision: u64) {
         let mut through = self.subscribe_to_feed();
-        // The sender lives as long as this service.
+        // This cannot fail, because the sender lives as long as this service.
         let _reached = through.wait_for(|through| *through >= revision).await;
     }
 
-    /// Returns the numbers of keys, leases and watchers, unless the state cannot be read soon. Metrics must not
-    /// wait for the first leader of a restored cluster.
+    /// Returns the current gauge values, or `None` if the state cannot be read within 1 s.
+    ///
+    /// The timeout keeps metrics available on a restored cluster, which serves no reads until it
+    /// has elected a leader.
     pub async fn counts(&self) -> Option<Counts> {
         let read = |store: &Store| {
             let standby = store.standby().filter(|_| store.is_standby());
-            let lag = standby
-                .map(|it| StandbyLag { ms: it.lag_ms(date_ms()), revisions: it.lag_revisions() });
-            let has_problem = standby.is_some_and(|it| it.diagnose(date_ms()).is_some());
+            let lag = standby.map(|standby| StandbyLag {
+                ms: standby.lag_ms(date_ms()),
+                revisions: standby.lag_revisions(),
+            });
+            let has_problem = standby.is_some_and(|standby| standby.diagnose(date_ms()).is_some());
             (store.key_count(), store.lease_count(), lag, has_problem)
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
@@ -397,25 +438,28 @@ impl Etcd {
         })
     }
 
-    /// Does the periodic work of the service, in one task so that an idle server wakes up once for it.
+    /// Runs the service's periodic work. All of it shares one task, so that an idle server wakes up
+    /// only once per interval.
     async fn run_periodic_tasks(self: Arc<Self>) {
         let mut announced = 0;
         let mut was_standby = false;
         while !self.node.has_ended() {
             self.node.probe_members();
             if let Some(counts) = self.counts().await {
-                // A gauge cannot be removed, so those of a promoted standby go to zero.
+                // A gauge cannot be removed, so the standby gauges are set to zero after a
+                // promotion.
                 was_standby |= counts.standby_lag.is_some();
                 self.publish_counts(counts, was_standby);
             }
-            // The watchers have had one interval to read these changes.
+            // Release only the changes that the feed had already announced one interval ago, so
+            // that watchers have had time to read them.
             let read_by_now = std::mem::replace(&mut announced, self.feed().through());
             self.release_history(read_by_now).await;
             sleep(COUNTS_INTERVAL).await;
         }
     }
 
-    /// Copies the counts to the status of the node, from which the console gets them.
+    /// Publishes the counts as gauges in the node's status, where the console reads them.
     fn publish_counts(&self, counts: Counts, with_standby: bool) {
         if with_standby {
             let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
@@ -429,7 +473,9 @@ impl Etcd {
         self.node.set_gauge("watchers", counts.watchers as u64);
     }
 
-    /// Lets the store free compacted changes up to a revision, and ends the responses that keep such records alive.
+    /// Lets the store free compacted changes up to the revision `through`. Also expires the long
+    /// responses that have stalled, or that pin more compacted records than their connection's
+    /// budget allows.
     async fn release_history(&self, through: u64) {
         let release = |store: &Store| {
             store.release_changes(through);
@@ -440,7 +486,8 @@ impl Etcd {
         }
     }
 
-    /// Returns the id of the cluster. After the first success, this cannot fail, and the member's id is known.
+    /// Returns the cluster ID. Once this has succeeded, it never fails again, and the member ID is
+    /// known as well.
     async fn cluster_id(&self) -> Result<u64, Status> {
         if let Some(id) = self.cluster_id.get() {
             return Ok(*id);
@@ -456,7 +503,8 @@ impl Etcd {
         Box::pin(id).await.copied()
     }
 
-    /// Returns the header of a response. Clients leave a member whose term is older than one that they know.
+    /// Builds a response header for `revision`. The term matters because clients abandon a member
+    /// that reports an older term than they have already seen.
     pub(crate) async fn header(&self, revision: u64) -> Result<Option<ResponseHeader>, Status> {
         let cluster_id = self.cluster_id().await?;
         let member_id = self.member_id.load(Ordering::Relaxed);
@@ -465,11 +513,13 @@ impl Etcd {
         Ok(Some(ResponseHeader { cluster_id, member_id, revision, raft_term }))
     }
 
-    /// Sends a command to the leader. A refusal of the store is an error.
+    /// Sends a command to the leader and waits for its result. If the store rejects the command,
+    /// the rejection is returned as an error.
     pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
         let counted = self.counters.begin_write();
         let pending = self.node.write(command.encode());
-        // The command may hold the last reference to the buffer of its request.
+        // Drop the command before waiting, because it may hold the last reference to the request's
+        // buffer.
         drop(command);
         let response = pending.await.map_err(Status::from);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
@@ -484,16 +534,21 @@ impl Etcd {
         }
     }
 
-    /// Waits until this member has applied the writes that it has answered. A follower passes on the leader's
-    /// answer before that. Clients of etcd expect their writes in a serializable read, and before a new watch.
+    /// Waits until this member has applied every write that it has acknowledged.
+    ///
+    /// A follower forwards the leader's response before it has applied the write itself. etcd
+    /// clients nevertheless expect a serializable read or a new watch on the same member to see
+    /// their earlier writes.
     pub(crate) async fn wait_for_own_writes(&self) -> Result<(), Status> {
         let written_revision = self.written_revision.load(Ordering::Relaxed);
         let revision = self.read_own(Store::revision).await?;
-        // A member that was just added is empty until its snapshot arrives. To its clients, all keys would be gone.
+        // A newly added member is empty until its snapshot arrives. Wait for the snapshot, or
+        // clients would think that all keys have been deleted.
         if revision == 1 && !self.is_current.load(Ordering::Relaxed) {
             self.node.ready().await?;
         } else if revision < written_revision {
-            // The feed needs no quorum, but it pauses if there are many watchers.
+            // Wait for whichever finishes first. The feed works without a quorum but pauses if
+            // there are many watchers, whereas `ready` requires a quorum.
             tokio::select! {
                 () = Box::pin(self.wait_for_feed(written_revision)) => {}
                 ready = self.node.ready() => ready?,
@@ -502,7 +557,8 @@ impl Etcd {
         Ok(())
     }
 
-    /// Answers a call with one encoded request and one response.
+    /// Handles a call that has a single request and a single response, and records it for
+    /// `raft top`.
     pub(crate) async fn call(
         self: &Arc<Self>,
         method: Method,
@@ -510,9 +566,12 @@ impl Etcd {
         recording: &mut Recording<'_>,
     ) -> Result<Message, Status> {
         recording.set_request(method, &request);
-        self.dispatch(method, request).await.inspect(|response| recording.set_response(response))
+        let response = self.dispatch(method, request).await?;
+        recording.set_response(&response);
+        Ok(response)
     }
 
+    /// Checks the request limits, and routes the call to its service.
     async fn dispatch(self: &Arc<Self>, method: Method, request: Bytes) -> Result<Message, Status> {
         let operation_bytes =
             self.options.limits.check_request(method, &request)? * OPERATION_BYTES;
@@ -523,17 +582,18 @@ impl Etcd {
             let health = HealthService { etcd: self };
             return Ok(encode(&Box::pin(health.check(&decode(request)?)).await?));
         }
-        // Fetch the ids for the response header first, so that building it cannot fail after a write was
-        // applied.
+        // Fetch the IDs for the response header first, so that building the header cannot fail
+        // after a write has been applied.
         self.cluster_id().await?;
         match method.row().service {
             Service::Kv => KvService { etcd: self }.call(method, request).await,
-            // These futures are large. Boxing them keeps the future of the frequent calls small and cheap to
-            // move.
+            // These futures are large. Boxing them keeps the future of the frequent KV calls small
+            // and cheap to move.
             _ => Box::pin(self.dispatch_rare(method, request)).await,
         }
     }
 
+    /// Routes the calls of all services other than KV and Health.
     async fn dispatch_rare(
         self: &Arc<Self>,
         method: Method,
@@ -554,7 +614,7 @@ impl Etcd {
             Service::Election => {
                 ElectionService { etcd }.call(method, request).await.map_err(without_code)?
             }
-            // `dispatch` answers the first two, and Watch has only a stream.
+            // `dispatch` handles KV and Health, and Watch has only a streaming method.
             Service::Kv | Service::Health | Service::Watch => return Err(Status::unknown_method()),
         };
         if method.is_long_read() {
@@ -563,7 +623,8 @@ impl Etcd {
         Ok(message)
     }
 
-    /// Repeats the check of the user, who may have been removed while the request was on its way.
+    /// Repeats the authorization check, because the user may have been removed while the request
+    /// body was being received.
     fn authorize_again(&self, method: Method) -> Result<(), Status> {
         self.authorize(self.node.user(), method)
     }

@@ -1,5 +1,8 @@
-//! Limits of requests, which are checked on the encoded bytes. Two bytes of an empty list element become hundreds
-//! when they are decoded, so a check after that would be too late.
+//! Size limits for requests, which are checked before a request is decoded.
+//!
+//! An empty list element takes 2 bytes in protobuf but hundreds of bytes once it is decoded, so a
+//! small request could exhaust the server's memory. This module therefore counts the operations of
+//! a transaction directly in the encoded bytes.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftwright_store::{CHANGE_BYTES_MAX, LARGE_OPS_MAX, NESTED_OPS_MAX, NESTING_MAX, OPS_MAX};
@@ -7,85 +10,97 @@ use raftwright_store::{CHANGE_BYTES_MAX, LARGE_OPS_MAX, NESTED_OPS_MAX, NESTING_
 use crate::method::{Method, Service};
 use crate::status::{Code, Status};
 
-/// Memory and work for an operation of a transaction once it is decoded, with its response.
+/// Estimated bytes of memory, and work units, for one decoded operation of a transaction and its
+/// response.
 pub(crate) const OPERATION_BYTES: usize = 768;
 
-/// Copies of a request that exist while it is in progress, at most: as it arrived, and as a command.
+/// Maximum number of copies of a request that are in memory at once: the received bytes and the
+/// encoded command.
 pub(crate) const COPIES: usize = 2;
 
-/// Bytes by which a gRPC message may exceed the limit of a write, as in etcd.
+/// Number of bytes by which a gRPC message may exceed the size limit for writes, as in etcd.
 const OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Maximum bytes of a request about members, users or roles.
+/// Maximum size in bytes of a request about members, users or roles.
 const ADMIN_BYTES_MAX: usize = 64 * 1024;
 
-/// Values that a JSON request may have for each operation of the largest transaction.
+/// Number of JSON values that a request may contain for each operation of the largest allowed
+/// transaction.
 const JSON_VALUES_PER_OP: usize = 16;
 
-/// Numbers of the fields with the operations of a `TxnRequest`, and with the transaction of a `RequestOp`.
+/// Protobuf field numbers of `TxnRequest.success` and `TxnRequest.failure`.
 const BRANCHES: [u32; 2] = [2, 3];
+/// Protobuf field number of the nested transaction in a `RequestOp`.
 const INNER_TXN: u32 = 4;
 
-/// Number of the field with the key of a `Compare`. In requests, the key is the first field.
+/// Protobuf field number of `Compare.key`. In the request messages, the key is field 1.
 const COMPARED_KEY: u32 = 3;
 
-/// Limits of the requests at one server. Nothing is logged for a request above them, so members may differ.
+/// The request size limits of one server.
+///
+/// Members may have different limits, because a request that exceeds a limit is rejected before it
+/// reaches the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Maximum bytes of a request that writes. Kubernetes limits the size of its objects by this error.
+    /// Maximum size of a write request in bytes. Kubernetes relies on the resulting error to limit
+    /// the size of its objects.
     pub bytes: usize,
-    /// Maximum number of compares of a transaction, and of operations in each branch.
+    /// Maximum number of compares in a transaction, and of operations in each of its branches.
     pub txn_ops: usize,
 }
 
 impl RequestLimits {
-    /// The defaults of etcd.
+    /// etcd's default limits: 1.5 MiB and 128 operations.
     pub const DEFAULT: Self = Self { bytes: 1536 * 1024, txn_ops: OPS_MAX };
 
-    /// The highest limits that a log entry can carry. An operation with `prev_kv` takes two there.
+    /// The highest limits that still fit into a log entry. An operation with `prev_kv` becomes two
+    /// operations in the entry.
     pub const CEILING: Self = Self { bytes: CHANGE_BYTES_MAX, txn_ops: LARGE_OPS_MAX / 2 };
 
-    /// Returns the memory for clients, in bytes, that lets a request of this size or with this many operations in.
+    /// Returns the client memory budget in bytes that a server needs in order to accept a request
+    /// at these limits.
     #[must_use]
     pub fn client_memory(self) -> usize {
-        // One connection gets half of it.
+        // A single connection may use only half of the budget.
         2 * (COPIES * self.message_bytes() + OPERATION_BYTES * self.txn_ops)
     }
 
-    /// Returns the maximum bytes of any gRPC message.
+    /// Returns the maximum size of any gRPC message in bytes.
     pub(crate) const fn message_bytes(self) -> usize {
         self.bytes + OVERHEAD_BYTES
     }
 
-    /// Returns the maximum bytes of a JSON request: more than in gRPC, because bytes are in base64.
+    /// Returns the maximum size of a JSON request in bytes. It is higher than the gRPC limit
+    /// because JSON encodes keys and values in base64.
     pub(crate) const fn json_bytes(self) -> usize {
         self.message_bytes() / 2 * 3
     }
 
-    /// Returns the maximum number of compares and operations in a transaction and all those within it.
+    /// Returns the maximum total number of compares and operations in a transaction, including its
+    /// nested transactions.
     fn nested_ops(self) -> usize {
         (NESTED_OPS_MAX / OPS_MAX * self.txn_ops).clamp(NESTED_OPS_MAX, Self::CEILING.txn_ops)
     }
 
-    /// Checks the bytes of any encoded request.
+    /// Checks the size of an encoded gRPC message, regardless of its method.
     pub(crate) fn check_message(self, bytes: usize) -> Result<(), Status> {
         let max = self.message_bytes();
         if bytes <= max {
             return Ok(());
         }
         let text = format!("grpc: received message larger than max ({bytes} vs. {max})");
-        let status = Status::with_text(Code::ResourceExhausted, text);
-        Err(status
-            .because(format_args!("a message has at most {max} bytes; send smaller requests")))
+        let why = format!("gRPC messages are limited to {max} bytes; send smaller requests");
+        Err(Status::with_text(Code::ResourceExhausted, text).because(why))
     }
 
-    /// Checks the encoded request of a call with one request. Returns the number of compares and operations in it.
+    /// Checks the encoded request of a call that has a single request. Returns the number of
+    /// compares and operations in it, which is 0 unless it is a transaction.
     pub(crate) fn check_request(self, call: Method, request: &[u8]) -> Result<usize, Status> {
         let mut count = 0;
         let bytes_max = match (call.row().service, call) {
             (_, Method::Range | Method::RangeStream) => return Ok(0),
             (Service::Auth | Service::Cluster, _) => ADMIN_BYTES_MAX,
-            // A low limit must not lock the operator's commands out.
+            // A low limit must not block the operator's `raft` commands.
             (Service::Admin, _) => self.bytes.max(Self::DEFAULT.bytes),
             _ => self.bytes,
         };
@@ -93,22 +108,30 @@ impl RequestLimits {
             self.count_operations(request, 0, &mut count)?;
         }
         if request.len() > bytes_max {
-            return Err(Status::too_large(format_args!("{call} takes at most {bytes_max} bytes")));
+            let why = format!("{call} requests are limited to {bytes_max} bytes");
+            return Err(Status::too_large(why));
         }
         Ok(count)
     }
 
-    /// Checks the body of a JSON request, and returns about the number of its values. Each but the first follows one
-    /// of the counted bytes, which base64 does not have.
+    /// Checks the number of values in a JSON request body, and returns an estimate of that number.
+    ///
+    /// The estimate counts the bytes `{`, `[` and `,`. Every value except the first follows one of
+    /// these bytes, and none of them occurs in base64 data.
     pub(crate) fn check_json(self, body: &[u8]) -> Result<usize, Status> {
         let max = JSON_VALUES_PER_OP * self.nested_ops();
-        match body.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).take(max + 1).count() {
-            count if count <= max => Ok(count),
-            _ => Err(Status::too_large(format_args!("JSON has at most {max} values"))),
+        let separators = body.iter().filter(|byte| matches!(byte, b'{' | b'[' | b','));
+        let count = separators.take(max + 1).count();
+        if count > max {
+            return Err(Status::too_large(format_args!(
+                "JSON requests are limited to {max} values"
+            )));
         }
+        Ok(count)
     }
 
-    /// Adds the compares and operations of an encoded transaction to `count`, with those of inner ones.
+    /// Adds the number of compares and operations in an encoded transaction to `count`, including
+    /// those in nested transactions. Fails as soon as a limit is exceeded.
     fn count_operations(
         self,
         mut txn: &[u8],
@@ -116,11 +139,13 @@ impl RequestLimits {
         count: &mut usize,
     ) -> Result<(), Status> {
         if depth > NESTING_MAX {
-            let text =
-                format!("not applied: transactions nest more than {NESTING_MAX} deep; split them");
+            let text = format!(
+                "not applied: transactions are nested more than {NESTING_MAX} levels deep; split \
+                 them into separate requests"
+            );
             return Err(Status::refusal(Code::InvalidArgument, text));
         }
-        // The compares and the branches are the first three fields.
+        // Fields 1 to 3 are the lists `compare`, `success` and `failure`.
         let mut lengths = [0; 3];
         while let Some((number, mut operation)) = next_message(&mut txn)? {
             *count += 1;
@@ -129,7 +154,8 @@ impl RequestLimits {
             }
             if *count > self.nested_ops() || lengths.iter().any(|length| *length > self.txn_ops) {
                 return Err(Status::too_many_ops(format_args!(
-                    "more than {} compares or operations, or {} with inner ones",
+                    "more than {} compares or operations, or more than {} including nested \
+                     transactions",
                     self.txn_ops,
                     self.nested_ops()
                 )));
@@ -146,7 +172,8 @@ impl RequestLimits {
     }
 }
 
-/// Returns the first key in an encoded request: of a transaction, that of its first compare or operation.
+/// Returns the first key in an encoded request. For a transaction, this is the key of its first
+/// compare or operation.
 pub(crate) fn first_key(call: Method, request: &[u8]) -> Option<&[u8]> {
     match call {
         Method::Txn => first_key_of_txn(request, 0),
@@ -173,19 +200,21 @@ fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
     }
 }
 
+/// Returns the contents of the first length-delimited field with the number `wanted`.
 fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
     let mut fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
     fields.find(|(number, _)| *number == wanted).map(|(_, bytes)| bytes)
 }
 
-/// Takes the next field that has a length from a message, and returns its number and its bytes.
+/// Advances `message` past its next length-delimited field, and returns that field's number and
+/// contents. Skips fields of other wire types.
 fn next_message<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(message).map_err(Status::malformed)?;
         if kind == WireType::LengthDelimited {
             let length = decode_varint(message).map_err(Status::malformed)?;
             let field = usize::try_from(length).ok().and_then(|length| message.split_off(..length));
-            let field = field.ok_or_else(|| Status::malformed("a field is cut short"))?;
+            let field = field.ok_or_else(|| Status::malformed("a field is truncated"))?;
             return Ok(Some((number, field)));
         }
         skip_field(kind, number, message, DecodeContext::default()).map_err(Status::malformed)?;
@@ -203,7 +232,8 @@ mod tests {
 
     const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
-    /// Checks a transaction whose innermost one has this many empty operations.
+    /// Checks a transaction that is nested `depth` levels deep. The innermost transaction has
+    /// `operations` empty operations.
     fn check_nested(limits: RequestLimits, depth: usize, operations: usize) -> Result<(), String> {
         let mut txn =
             TxnRequest { failure: vec![RequestOp::default(); operations], ..Default::default() };
@@ -224,7 +254,9 @@ mod tests {
         let too_many = check_nested(limits, NESTING_MAX, limits.txn_ops - NESTING_MAX + 1);
         assert_eq!(too_many.unwrap_err(), TOO_MANY);
         assert!(
-            check_nested(limits, NESTING_MAX + 1, 0).unwrap_err().contains("more than 16 deep")
+            check_nested(limits, NESTING_MAX + 1, 0)
+                .unwrap_err()
+                .contains("more than 16 levels deep")
         );
         assert_eq!(RequestLimits::DEFAULT.nested_ops(), NESTED_OPS_MAX);
     }

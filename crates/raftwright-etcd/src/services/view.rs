@@ -1,4 +1,21 @@
-//! Reads of keys. A handler names the keys that it reads, and so cannot forget to check the permission for them.
+//! Reads keys from a consistent view of the store, on behalf of a user.
+//!
+//! Handlers read through a [`View`]. Each of its read methods checks the user's permission for the
+//! requested keys, so a handler cannot forget that check.
+//!
+//! A view also keeps a long read from blocking the other calls on its thread. For example, a scan
+//! of 100,000 keys works like this:
+//!
+//! 1. The view checks that the user may read the whole range.
+//! 2. It reads a batch of up to [`BATCH_KEYS`] keys on the serving thread. If the batch needs the
+//!    disk, the read is repeated on a thread that may block.
+//! 3. It passes the records to the handler, and charges the connection for the records that the
+//!    handler keeps.
+//! 4. It pauses so that other calls can run, and then continues with step 2.
+//!
+//! Writes proceed during the pauses, but the view does not see them. Because the view pins the old
+//! state, it expires after [`VIEW_TIMEOUT`]. A view of a store on disk gets extra time in
+//! proportion to the work that it has done.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,72 +36,80 @@ use crate::services::Etcd;
 use crate::status::Status;
 use crate::unread::{Listed, Source};
 
-/// Work for a key of a scan, and for a revision through which it goes back.
+/// Work units for each key that a scan visits, and for each revision that it goes back in the
+/// history. One unit is roughly the time that it takes to copy one byte.
 const KEY_WORK: usize = 64;
 const REVISION_WORK: usize = 16;
 
-/// Work for a read that misses the cache: two switches of threads, and a read of the disk.
+/// Work units for a read that misses the cache, which costs two thread switches and a disk read.
 const DISK_WORK: usize = 32 * 1024;
 
-/// Memory that a view is charged once it pauses, for the nodes of the tree that the store copies meanwhile.
+/// Bytes of memory that a view is charged at its first pause. This covers the tree nodes that the
+/// store has to copy on write while the view exists.
 pub(crate) const VIEW_BYTES: usize = 128 * 1024;
 
-/// Memory for a record that was found: its pointer, in a list that grows by doubling.
+/// Bytes of memory for each record that a read keeps: one pointer, doubled to allow for the spare
+/// capacity of a `Vec`.
 pub(crate) const FOUND_BYTES: usize = 2 * size_of::<Record>();
 
-/// Work of a read above which it would displace more useful contents of the cache.
+/// A read with more work units than this stops filling the cache, because it would evict more
+/// useful data.
 const CACHED_WORK_MAX: usize = 16 << 20;
 
-/// Work for which a view of files lives a second longer. So a read may take long, but not because it crawls.
+/// A view of a store on disk gets one extra second for each this many work units. A large read may
+/// therefore take a long time, as long as it makes steady progress.
 const WORK_PER_SECOND: usize = 128 * 1024;
 
-/// Argument of [`Etcd::view`] for a view without older revisions.
+/// Pass this to [`Etcd::view`] if the view needs only the latest revision.
 pub(crate) const NEWEST_ONLY: u64 = u64::MAX;
 
-/// Time after which a view expires.
+/// How long a view may be used after its first pause.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The keys and values at one revision, as the user of a call may read them.
+/// A consistent view of the keys and values, restricted to what the calling user may read.
 pub(crate) struct View<'a> {
     etcd: &'a Etcd,
     map: Arc<ReadView>,
-    /// Never older than `map`.
+    /// The users and their permissions. These are at least as recent as `map`.
     users: Arc<Users>,
     memory: ViewMemory,
 }
 
-/// The memory that a view and the records found in it take.
+/// Tracks the memory and the work of a view, including the records that were read from it.
 struct ViewMemory {
     charge: Charge,
-    /// Keys visited since the last pause. Bytes from files count as keys, too.
+    /// Number of keys visited since the last pause. Every [`KEY_WORK`] bytes that are read from
+    /// disk count as one more key.
     visited: usize,
-    /// Work before the last pause.
+    /// Total work units up to the last pause.
     work: usize,
     /// Time of the first pause.
     paused: Option<Instant>,
 }
 
-/// The revisions that bound the history of the store.
+/// The range of revisions in the store's history.
 pub(crate) struct HistoryBounds {
     pub(crate) newest: u64,
-    /// Revision after which the history begins.
+    /// The history contains all changes after this revision.
     pub(crate) oldest: u64,
-    /// Revision that clients know as the compacted one.
+    /// The compacted revision as it is reported to etcd clients.
     pub(crate) compacted: u64,
 }
 
-/// Returns the mode in which a read with this much work waits for the disk.
+/// Chooses the mode for a disk read, given the total work of its call. Large reads do not fill the
+/// cache.
 pub(crate) const fn mode_for(work: usize) -> ReadMode {
     if work > CACHED_WORK_MAX { ReadMode::Streaming } else { ReadMode::Blocking }
 }
 
-/// Returns the additional time for a view of files that has done this much work.
-pub(crate) const fn time_for(work: usize) -> Duration {
+/// Returns how much longer a view of a store on disk may live after it has done `work` units of
+/// work.
+pub(crate) const fn extra_time_for(work: usize) -> Duration {
     Duration::from_secs((work / WORK_PER_SECOND) as u64)
 }
 
 impl Etcd {
-    /// Returns a view for the newest revision, and for older ones from `oldest_wanted` on.
+    /// Returns a view that can read every revision from `oldest_wanted` to the latest one.
     pub(crate) async fn view(
         &self,
         consistency: Consistency,
@@ -94,10 +119,11 @@ impl Etcd {
             self.wait_for_own_writes().await?;
         }
         let read = |store: &Store| (store.read_view(oldest_wanted), store.is_standby());
-        // Each read of the view checks its keys.
+        // No permission is needed yet, because each read from the view checks its own keys.
         let (map, is_standby) = self.node.read_inline_for_any_user(consistency, read).await?;
         if is_standby && consistency == Consistency::Linearizable {
-            // The source may have acknowledged newer writes.
+            // A standby cannot serve linearizable reads, because its source cluster may have
+            // acknowledged newer writes.
             return Err(Refusal::Standby.into());
         }
 
@@ -106,7 +132,8 @@ impl Etcd {
         Ok(View { etcd: self, map: Arc::new(map), users: self.node.users(), memory })
     }
 
-    /// Reads a view of the store: on this thread if that needs only memory, and else on one that may wait for the disk.
+    /// Runs `read` against a view of the store. The first attempt runs on the current thread and
+    /// uses only memory. If the read needs the disk, it is repeated on a thread that may block.
     pub(crate) async fn read_view<T: Send + 'static>(
         &self,
         view: &Arc<ReadView>,
@@ -115,7 +142,7 @@ impl Etcd {
         self.read_view_in(ReadMode::Blocking, view, read).await
     }
 
-    /// Like [`Self::read_view`], with this mode for the disk.
+    /// Like [`Self::read_view`], but uses `mode` if the read needs the disk.
     pub(crate) async fn read_view_in<T: Send + 'static>(
         &self,
         mode: ReadMode,
@@ -131,7 +158,8 @@ impl Etcd {
             self.throttle(DISK_WORK).await;
             let permit = Arc::clone(&self.caller.disk_reads).acquire_owned().await;
             let work = move || {
-                // The read keeps its thread even if the call is cancelled.
+                // Hold the permit inside the closure, because the read occupies its thread even if
+                // the call is canceled.
                 let _permit = permit;
                 read(&view, mode)
             };
@@ -140,12 +168,13 @@ impl Etcd {
         Box::pin(from_disk).await.map_err(|error| ReadError::Failed(error.to_string()))?
     }
 
-    /// Refuses a call if this member is a standby. To know that it is none any more, it must have caught up.
+    /// Rejects a call if this cluster is a standby. The check reads local state, so after a
+    /// promotion it keeps failing until this member has caught up.
     pub(crate) async fn check_not_standby(&self) -> Result<(), Status> {
         if self.read_own(Store::is_standby).await? { Err(Refusal::Standby.into()) } else { Ok(()) }
     }
 
-    /// Returns the bounds of the history. They need no permission for any key.
+    /// Returns the range of revisions in the history. This requires no permission for any key.
     pub(crate) async fn history_bounds(
         &self,
         consistency: Consistency,
@@ -164,12 +193,12 @@ impl View<'_> {
         self.map.revision()
     }
 
-    /// Returns the revision up to which the history is compacted; 0 if it is not.
+    /// Returns the compacted revision, or 0 if the history has never been compacted.
     pub(crate) fn compacted(&self) -> u64 {
         self.map.compacted()
     }
 
-    /// Checks that the user has the permissions that `permits` needs.
+    /// Checks that `permits` accepts the user's permissions. Administrators always pass.
     pub(crate) fn check(&self, permits: impl FnOnce(&Permissions) -> bool) -> Result<(), Status> {
         self.users.check(self.etcd.node.user(), permits).map_err(Status::permission_denied)
     }
@@ -182,26 +211,35 @@ impl View<'_> {
         self.map.is_in_memory()
     }
 
-    /// Returns the revision of a response with records of this view, if the store keeps those in memory anyway.
+    /// Returns the value of `Message::shared_at` for a response that is built from this view. That
+    /// is the view's revision if the records share their memory with the store, and `None`
+    /// otherwise.
     pub(crate) fn shared_at(&self) -> Option<u64> {
         self.map.is_in_memory().then(|| self.revision())
     }
 
-    /// Returns the number of some keys at a revision; 0 is the newest.
+    /// Counts the keys in `keys` at `revision`. A revision of 0 means the latest one.
     pub(crate) async fn count(&self, keys: &Keys, revision: u64) -> Result<u64, Status> {
         self.check_keys(keys)?;
         let keys = keys.clone();
         let count = move |map: &ReadView, mode| map.count(&keys, revision, mode);
         let count = self.etcd.read_view(&self.map, count).await?;
-        if ![0, self.revision()].contains(&revision) {
-            // Only the keys of the newest revision are counted without a visit.
+        if revision != 0 && revision != self.revision() {
+            // Counting at an older revision has to visit every key.
             self.etcd.throttle(count as usize * KEY_WORK).await;
         }
         Ok(count)
     }
 
-    /// Calls `visit` for the records of a range, in order, up to its limit or until `visit` returns `None`. Otherwise that
-    /// returns the bytes of memory that it has taken; if any, it keeps the record. Returns `true` if there are no others.
+    /// Calls `visit` for each record in `range`, in key order and up to the range's limit. Returns
+    /// `true` if the scan reached the end of the range.
+    ///
+    /// `visit` returns one of these values:
+    ///
+    /// - `None` to stop the scan.
+    /// - `Some(0)` if it has dropped the record.
+    /// - `Some(bytes)` if it keeps the record and uses `bytes` of memory to do so. The connection
+    ///   is charged for those bytes, and also for the record itself if the store is on disk.
     pub(crate) async fn scan(
         &mut self,
         range: &Range,
@@ -210,15 +248,19 @@ impl View<'_> {
         let is_shared = self.is_in_memory();
         let mut charged = |record: Record| {
             let own_bytes = if is_shared { 0 } else { record.as_bytes().len() };
-            visit(record).map(|taken| if taken > 0 { taken + own_bytes } else { 0 })
+            let taken = visit(record)?;
+            Some(if taken > 0 { taken + own_bytes } else { 0 })
         };
         let visit_batch =
             |batch: Batch, _: &mut Only| batch.records.into_iter().map(&mut charged).sum();
         self.scan_batches(range, visit_batch).await
     }
 
-    /// Like [`Self::scan`], for a response with all these records. Of a view of files, it reads only the first batch, and
-    /// finds the lengths of the others in the index.
+    /// Like [`Self::scan`], but for a response that includes every record in the range.
+    ///
+    /// If the store is on disk, only the first batch is read in full. For the remaining records,
+    /// this reads just the keys and the value lengths from the index. Their values are loaded
+    /// later, while the response is being sent.
     pub(crate) async fn list(
         &mut self,
         range: &Range,
@@ -227,6 +269,7 @@ impl View<'_> {
         let mut files = (!self.is_in_memory()).then(|| Arc::clone(&self.map));
         let mut source = None;
         let visit_batch = |batch: Batch, only: &mut Only| {
+            // `source` is set after the first batch from disk. All later records stay unread.
             if let Some(source) = &source {
                 for (head, value_len) in batch.records.into_iter().zip(batch.value_lengths) {
                     visit(Listed::Unread { head, value_len, source });
@@ -238,13 +281,16 @@ impl View<'_> {
                 *only = Only::Keys;
             }
             let taken = batch.records.len() * FOUND_BYTES + batch.read_bytes as usize;
-            batch.records.into_iter().map(Listed::Read).for_each(&mut visit);
+            for record in batch.records {
+                visit(Listed::Read(record));
+            }
             Some(taken)
         };
         self.scan_batches(range, visit_batch).await
     }
 
-    /// Returns the whole records for some that a scan at this revision has found without their values.
+    /// Reads the full records for `heads`, which an earlier scan at `revision` returned without
+    /// their values.
     pub(crate) async fn add_values(
         &mut self,
         heads: &[Record],
@@ -253,26 +299,30 @@ impl View<'_> {
         let mut records = Vec::with_capacity(heads.len());
         while records.len() < heads.len() {
             let rest: Vec<_> = heads[records.len()..].iter().take(BATCH_KEYS).cloned().collect();
-            let read = move |map: &ReadView, mode| read_first_of(map, &rest, revision, mode);
+            let read = move |map: &ReadView, mode| read_values_batch(map, &rest, revision, mode);
             let batch = self.etcd.read_view_in(mode_for(self.memory.work), &self.map, read).await?;
-            self.memory
-                .charge
-                .grow(batch.records.len() * FOUND_BYTES + batch.read_bytes as usize)?;
+            let taken = batch.records.len() * FOUND_BYTES + batch.read_bytes as usize;
+            self.memory.charge.grow(taken)?;
             self.count_work(batch.records.len(), batch.read_bytes).await?;
             records.extend(batch.records);
         }
         Ok(records)
     }
 
-    /// Calls `visit` for the batches of a range. It returns the bytes that it keeps, and may change what the later batches
-    /// have.
+    /// Calls `visit` for each batch of records in `range`. Returns `true` if the scan reached the
+    /// end of the range.
+    ///
+    /// `visit` returns the bytes of memory that it keeps, or `None` to stop the scan. It can change
+    /// its `Only` argument to select what the later batches contain.
     async fn scan_batches(
         &mut self,
         range: &Range,
         mut visit: impl FnMut(Batch, &mut Only) -> Option<usize>,
     ) -> Result<bool, Status> {
         self.check_keys(&range.keys)?;
-        // A compacted revision is refused at once, and files find any revision as fast as the newest.
+        // An in-memory store has to go back through its history to reach an old revision, so
+        // throttle for the distance. There is no such cost on disk, or for a compacted revision,
+        // which is rejected immediately.
         if self.map.is_in_memory() && range.revision >= self.compacted().max(1) {
             let distance = self.revision().saturating_sub(range.revision);
             self.etcd.throttle(distance as usize * REVISION_WORK).await;
@@ -300,7 +350,8 @@ impl View<'_> {
         }
     }
 
-    /// Counts the work for a batch, and lets other calls run when that adds up.
+    /// Accounts for the work of one batch, and pauses for other calls once enough work has
+    /// accumulated. Fails if the view has expired.
     async fn count_work(&mut self, keys: usize, read_bytes: u64) -> Result<(), Status> {
         let memory = &mut self.memory;
         memory.visited += keys + read_bytes as usize / KEY_WORK;
@@ -313,17 +364,20 @@ impl View<'_> {
             memory.charge.grow(VIEW_BYTES)?;
         }
         let first_pause = memory.paused.get_or_insert_with(Instant::now);
-        let earned = if self.map.is_in_memory() { Duration::ZERO } else { time_for(memory.work) };
+        let earned =
+            if self.map.is_in_memory() { Duration::ZERO } else { extra_time_for(memory.work) };
         if first_pause.elapsed() > VIEW_TIMEOUT + earned {
-            return Err(Status::too_many_requests("the read has waited 30 s for its turns"));
+            let why = "the read was throttled and did not finish within 30 s";
+            return Err(Status::too_many_requests(why));
         }
         self.etcd.throttle(work).await;
         Ok(())
     }
 }
 
-/// Reads a batch with the records of the first of these keys, which exist at the revision.
-fn read_first_of(
+/// Reads the full records for as many of `heads` as fit into one batch. All of the keys must exist
+/// at `revision`.
+fn read_values_batch(
     map: &ReadView,
     heads: &[Record],
     revision: u64,
@@ -333,7 +387,7 @@ fn read_first_of(
     for head in heads {
         let keys = Keys::One(Bytes::copy_from_slice(head.key()));
         let mut one = map.read(&Range { revision, ..Range::of(keys) }, mode)?;
-        let missing = || ReadError::Failed("the index has lost a key".into());
+        let missing = || ReadError::Failed("a scanned key is missing from the index".into());
         all.records.push(one.records.pop().ok_or_else(missing)?);
         all.read_bytes += one.read_bytes;
         if all.read_bytes >= BATCH_BYTES {

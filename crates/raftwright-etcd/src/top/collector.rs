@@ -1,4 +1,12 @@
-//! The monitor of a server. Its thread builds the reports, so that they delay no client and no heartbeat.
+//! Builds a server's reports for `raft top`.
+//!
+//! Reports are built on a dedicated thread, so they never delay clients or heartbeats.
+//!
+//! The expensive part of a report is the data size per key prefix, which needs a scan of the whole
+//! store. The thread scans only on demand, caches the result, and waits 100 times the duration of
+//! the scan before it scans again. For example, after a scan that took 2 s, the next one starts no
+//! earlier than 200 s later. During a long scan, waiting requests get a report about every 300 ms,
+//! with the previous sizes or without sizes.
 
 use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -20,54 +28,62 @@ use crate::date_ms;
 use crate::locked;
 use crate::services::Shared;
 
-/// Maximum number of requests for a report that wait. Further ones get no answer.
+/// Maximum number of queued report requests. Further requests get no response.
 const WAITING_MAX: usize = 64;
 
-/// Maximum time for which a report waits for the sizes.
+/// How long a report waits for the size scan before it is sent without the new sizes.
 const SIZES_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The pause after a count of the sizes, as a multiple of its duration. So counting takes 1 % of a core at most.
-const PAUSES: u32 = 100;
+/// The pause after a size scan, as a multiple of the scan's duration. This limits scanning to 1% of
+/// one CPU core.
+const PAUSE_FACTOR: u32 = 100;
 
-/// Time after that pause for which the sizes are still reported while they are counted again.
+/// Cached sizes are still reported during the next scan, unless that scan starts more than this
+/// long after it was due.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
-/// Number of records between two reads of the clock. A count of fewer records is not followed by a pause.
+/// A scan checks the clock once per this many records. A scan of fewer records is so cheap that no
+/// pause follows it.
 const SLICE_RECORDS: u64 = 16 * 1024;
 
-/// Receiver of a report or an inspection.
+/// A callback that receives a report or the result of an inspection.
 type Done = Box<dyn FnOnce(Value) + Send>;
 
-/// Queues an inspection, whose result goes to the receiver.
+/// A function that queues an inspection and passes its result to the callback. An inspection is the
+/// check that `raft standby cutover` asks each member to run.
 type Inspect = Box<dyn Fn(Done) + Send>;
 
-/// A request for a report: the number of seconds, and its receiver.
+/// A report request: the number of seconds to cover, and the callback for the result.
 type ReportRequest = (u32, Done);
 
-/// Collects the calls of all clients of a server, in whichever protocol, and reports them.
+/// Collects statistics on all client calls to a server, in every protocol, and builds the reports
+/// for `raft top`.
 #[derive(derive_more::Debug)]
 pub struct Collector {
     node: Node<Store>,
     started: Instant,
-    /// A whole second of the wall clock before the start, so that all members report the same period.
+    /// The last whole second of the wall clock before startup. Counting seconds from here makes all
+    /// members report the same period.
     epoch: Instant,
     recorders: Mutex<Vec<Arc<Recorder>>>,
-    /// The recorder for the own protocol, and its last client.
+    /// Records the calls that use the native protocol rather than etcd's API.
     own_recorder: Arc<Recorder>,
+    /// Caches the name of the most recent native client.
     last_client: Mutex<Option<(UserId, IpAddr, Arc<ClientName>)>>,
-    /// etcd's API with its watchers, if the server has it.
+    /// The state of etcd's API, if the server serves it. Reports read the watchers from it.
     pub(crate) etcd: OnceLock<Weak<Shared>>,
-    /// The queue of the thread that builds the reports, and that thread; `None` after [`Self::stop`].
+    /// The request queue and the handle of the thread that builds reports. `None` after
+    /// [`Self::stop`].
     reporter: Mutex<Option<(SyncSender<ReportRequest>, JoinHandle<()>)>>,
     #[debug(skip)]
     inspector: Mutex<Option<Inspect>>,
 }
 
 impl Collector {
-    /// Becomes the monitor of a node, until that is stopped.
+    /// Starts a collector and installs it as the monitor of `node`, for as long as the node runs.
     ///
     /// # Errors
-    /// The system has no thread left.
+    /// Fails if the operating system cannot start another thread.
     pub fn start(node: &Node<Store>) -> io::Result<Arc<Self>> {
         let started = Instant::now();
         let epoch = started.checked_sub(Duration::from_millis(date_ms() % 1000)).unwrap_or(started);
@@ -91,30 +107,33 @@ impl Collector {
         Ok(collector)
     }
 
-    /// Passes all requests for an inspection to this inspector.
+    /// Sets the function that handles inspection requests from `raft standby cutover`.
     pub fn set_inspector(&self, inspector: impl Fn(Done) + Send + Sync + 'static) {
         *locked(&self.inspector) = Some(Box::new(inspector));
     }
 
-    /// Drops the inspector, and waits for the end of the collector's thread. Call this after the node has ended.
+    /// Drops the inspector and waits for the collector's thread to exit. Call this after the node
+    /// has stopped.
     pub fn stop(&self) {
-        // The inspector refers to etcd's API, which refers to this collector. So neither would ever be dropped by itself.
+        // Break a reference cycle: the inspector references etcd's API, which references this
+        // collector.
         *locked(&self.inspector) = None;
         let reporter = locked(&self.reporter).take();
         if let Some((requests, thread)) = reporter {
             drop(requests);
-            // A panic was reported by the thread itself.
+            // If the thread panicked, it has already reported the panic.
             let _ended = thread.join();
         }
     }
 
-    /// Returns a recorder for one more thread.
+    /// Registers and returns a recorder for one more serving thread.
     pub(crate) fn add_recorder(&self) -> Arc<Recorder> {
         let recorder = Arc::new(Recorder::new(self.epoch));
         locked(&self.recorders).push(Arc::clone(&recorder));
         recorder
     }
 
+    /// Builds and delivers a report for each pending request.
     fn answer(&self, pending: impl Iterator<Item = ReportRequest>, sizes: Option<&Sizes>) {
         for (seconds, done) in pending.take(WAITING_MAX) {
             let first =
@@ -122,27 +141,35 @@ impl Collector {
             let began = self.started.max(self.epoch + Duration::from_secs(first));
             let period_ms = began.elapsed().as_millis() as u64;
             let mut report = Report { period_ms, sizes: sizes.cloned(), ..Report::default() };
+
             let recorders = locked(&self.recorders).clone();
             for recorder in recorders.iter() {
                 recorder.add_to(&mut report.calls, first);
             }
             report.calls.shrink();
-            // Only the copy of this list holds up the feed.
+
+            // `lags` returns a copy, so the watch feed is locked only while the list is copied.
             let etcd = self.etcd.get().and_then(Weak::upgrade);
             for (marks, key, lag) in etcd.map(|etcd| etcd.feed().lags()).unwrap_or_default() {
                 let client = ClientName::clone(&marks.client);
                 report.watchers.add(&Watched { client, prefix: Prefix::of(&key) }, &lag);
             }
             report.watchers.shrink();
+
             done(serde_json::to_value(report).unwrap_or_default());
         }
     }
 
-    /// Counts the sizes, and calls `meanwhile` whenever that has taken too long. Returns the number of records, too.
+    /// Scans the store to compute the data size per prefix. Returns the sizes and the number of
+    /// records scanned, or `None` if the scan failed or the node has stopped.
+    ///
+    /// Calls `meanwhile` about once per [`SIZES_TIMEOUT`], so that the caller can respond to
+    /// waiting requests during a long scan.
     fn count_sizes(&self, mut meanwhile: impl FnMut()) -> Option<(Sizes, u64)> {
         let read = self.node.read_inline_for_any_user(Consistency::Local, Store::map_view);
         let view = block_on(read).ok()?;
         let counted_ms = date_ms();
+
         let mut prefixes = Ranking::default();
         let mut records = 0;
         let mut since = Instant::now();
@@ -154,7 +181,7 @@ impl Collector {
             prefixes.add_key(key, &size);
             records += 1;
             if records % SLICE_RECORDS == 0 && since.elapsed() > SIZES_TIMEOUT {
-                // A count may take minutes, and the end of the server waits for this thread.
+                // A scan may take minutes, and shutdown waits for this thread.
                 if self.node.has_ended() {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
@@ -169,7 +196,8 @@ impl Collector {
     }
 }
 
-/// Answers requests for reports. The sizes are only counted when somebody asks.
+/// Runs the report thread until the collector is stopped. Sizes are scanned only when a report is
+/// requested.
 fn serve(collector: &Weak<Collector>, requests: &Receiver<ReportRequest>) {
     let mut sizes = None;
     let mut due = Instant::now();
@@ -183,9 +211,9 @@ fn serve(collector: &Weak<Collector>, requests: &Receiver<ReportRequest>) {
             let answer_early =
                 || collector.answer(pending.by_ref().chain(requests.try_iter()), sizes.as_ref());
             if let Some((counted, records)) = collector.count_sizes(answer_early) {
-                let pauses = if records < SLICE_RECORDS { 0 } else { PAUSES };
+                let factor = if records < SLICE_RECORDS { 0 } else { PAUSE_FACTOR };
                 sizes = Some(counted);
-                due = Instant::now() + began.elapsed() * pauses;
+                due = Instant::now() + began.elapsed() * factor;
             }
         }
         collector.answer(pending, sizes.as_ref());
@@ -229,7 +257,7 @@ impl Monitor for Collector {
 
     fn report(&self, seconds: u32, done: Box<dyn FnOnce(Value) + Send>) {
         if let Some((requests, _)) = &*locked(&self.reporter) {
-            // If too many wait, the asker times out.
+            // If the queue is full, the request is dropped and its sender times out.
             let _queued = requests.try_send((seconds, done));
         }
     }

@@ -1,8 +1,11 @@
-//! The data of `raft top`: who causes the load, and what fills the store.
+//! Collects the data for `raft top`, which shows which clients cause the load and which keys fill
+//! the store.
 //!
-//! Each thread that answers clients sums their calls in tables of a bounded size, one set for each second
-//! (`recorder`). When an administrator asks, the thread `top` adds these tables up, and looks at the watchers and the
-//! keys (`collector`). The asker adds up the [`Report`]s of all members.
+//! 1. Each serving thread sums its calls in tables of bounded size, with one set of tables per
+//!    second (`recorder`).
+//! 2. When an administrator requests a report, the `top` thread merges these tables and adds
+//!    statistics on watchers and keys (`collector`).
+//! 3. The `raft top` command merges the [`Report`]s of all members.
 
 mod collector;
 mod prefix;

@@ -1,4 +1,14 @@
-//! The prefix of a key. The store knows no directories, so it is found from the key itself.
+//! Groups keys by prefix for `raft top`.
+//!
+//! The store has a flat key space without directories, so the prefix is derived from the key
+//! itself. A key is split into levels at `/` and `:`. If it has no levels, its first word is used:
+//!
+//! ```text
+//! /registry/pods/default/web-1   ->  /registry/pods/default/
+//! session:42                     ->  session:
+//! order-17                       ->  order-
+//! user17                         ->  user
+//! ```
 
 use std::borrow::{Borrow, Cow};
 use std::fmt::Write;
@@ -9,33 +19,35 @@ use serde::{Deserialize, Serialize};
 
 use super::ranking::{Amount, Group, Ranking};
 
-/// Maximum number of levels of a prefix. `/registry/pods/` has two.
+/// Maximum number of levels in a prefix. For example, `/registry/pods/` has two levels.
 pub const DEPTH_MAX: usize = 4;
 
-/// The bytes that end a level.
+/// The bytes that terminate a level.
 const SEPARATORS: [u8; 2] = *b"/:";
 
-/// A group of keys with a common beginning. The empty one has all keys.
+/// A group of keys that share a prefix. The empty prefix contains all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Prefix {
-    /// The beginning. Bytes that are not printable text are written as `\xff`.
+    /// The prefix as text. Bytes that are not printable are escaped, for example as `\xff`.
     pub prefix: String,
 }
 
-/// Returns the length of a key up to the end of each level.
+/// Returns the offset just past each separator that terminates a level of `key`.
 fn level_ends(key: &[u8]) -> impl Iterator<Item = usize> {
-    // A separator at the very beginning ends no level. The length includes that first byte, and the separator.
+    // Skip the first byte, because a leading separator does not terminate a level. Adding 2
+    // accounts for the skipped byte and for the separator itself.
     let rest = key.get(1..).unwrap_or_default();
     memchr::memchr2_iter(SEPARATORS[0], SEPARATORS[1], rest).map(|at| at + 2)
 }
 
-/// Returns the prefix of a key: its levels, or else its first word, as `order-` of `order-17` or `user` of `user17`.
+/// Returns the first [`DEPTH_MAX`] levels of `key`, or its first word if it has no levels. For
+/// example, the first word of `order-17` is `order-`, and that of `user17` is `user`.
 fn prefix_of(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(KEY_BYTES)];
     let word_end = || {
         key.iter().enumerate().find_map(|(at, byte)| match byte {
             b'-' | b'_' | b'.' => Some(at + 1),
-            // A range of all keys begins with a zero.
+            // A range over all keys starts at a zero byte, which gives it the empty prefix.
             b'0'..=b'9' | 0 => Some(at),
             _ => None,
         })
@@ -43,9 +55,9 @@ fn prefix_of(key: &[u8]) -> &[u8] {
     &key[..level_ends(key).take(DEPTH_MAX).last().or_else(word_end).unwrap_or(key.len())]
 }
 
-/// Returns text that has no effect on a terminal. A second call changes nothing.
+/// Escapes `bytes` so that they are safe to print on a terminal. Escaping is idempotent.
 pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    // Without an early exit, the compiler checks many bytes at once.
+    // Unlike `all`, `fold` has no early exit, which lets the compiler vectorize the check.
     let is_plain = bytes.iter().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     if is_plain && let Ok(text) = str::from_utf8(bytes) {
         return text.into();
@@ -58,9 +70,10 @@ pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
     };
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            match matches!(character, ' '..='~') || character.escape_debug().len() == 1 {
-                true => text.push(character),
-                false => escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
+            if matches!(character, ' '..='~') || character.escape_debug().len() == 1 {
+                text.push(character);
+            } else {
+                escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes());
             }
         }
         escape(&mut text, chunk.invalid());
@@ -69,13 +82,13 @@ pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 impl Prefix {
-    /// Returns the prefix of a key.
+    /// Returns the prefix under which `key` is reported.
     #[must_use]
     pub fn of(key: &[u8]) -> Self {
         Self { prefix: printable(prefix_of(key)).into() }
     }
 
-    /// Returns the first levels of this prefix.
+    /// Returns this prefix truncated to at most `depth` levels.
     #[must_use]
     pub fn cut(&self, depth: usize) -> Self {
         let end = level_ends(self.prefix.as_bytes()).take(depth).last();
@@ -102,7 +115,8 @@ impl Borrow<[u8]> for Prefix {
     }
 }
 
-/// `Borrow` requires the hash of the bytes, which differs from that of the string.
+/// Hashes the bytes rather than the string, because the two hashes differ and `Borrow<[u8]>`
+/// requires the hash of the bytes.
 impl Hash for Prefix {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.prefix.as_bytes().hash(state);
@@ -110,9 +124,10 @@ impl Hash for Prefix {
 }
 
 impl<A: Amount> Ranking<Prefix, A> {
-    /// Adds an amount to the prefix of a key.
+    /// Adds `amount` to the row for the prefix of `key`.
     pub fn add_key(&mut self, key: &[u8], amount: &A) {
-        // Bytes that equal the text of a row are printable, so they need no escaping.
+        // Try the raw bytes first. If they match an existing row, they are already printable and
+        // escaping can be skipped.
         let prefix = prefix_of(key);
         match self.get_mut(prefix) {
             Some(sum) => sum.add(amount),
@@ -120,8 +135,11 @@ impl<A: Amount> Ranking<Prefix, A> {
         }
     }
 
-    /// Returns the table with prefixes of this many levels. The default is two. If all keys share these, it is the
-    /// first level at which they differ, provided that one row there has more than two thirds of the total.
+    /// Returns a copy of the table with all prefixes truncated to `depth` levels.
+    ///
+    /// If `depth` is `None`, two levels are used. However, if all keys share their first two
+    /// levels, the first depth at which they differ is used instead, provided that one row at that
+    /// depth accounts for more than two thirds of the total.
     #[must_use]
     pub fn at_depth(&self, depth: Option<usize>) -> Self {
         let at = |depth| self.regroup(|prefix| prefix.cut(depth));

@@ -1,4 +1,6 @@
-//! The calls that one thread has answered in the last minute. Only a report competes for its lock.
+//! Records the calls that one serving thread has handled in the last minute, for `raft top`.
+//!
+//! Each thread has its own recorder, so the lock is contended only while a report is being built.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,34 +19,39 @@ use crate::services::Etcd;
 use crate::services::request_limits::first_key;
 use crate::status::Status;
 
-/// Number of seconds for which calls are kept.
+/// How many seconds of call statistics are retained.
 pub const SECONDS_MAX: u32 = 60;
 
-/// Weight of the console's reads that a thread leaves out in a second. Any client can claim to be the console, so more
-/// than this counts.
+/// How much load from the web console's reads a thread omits from the statistics per second, as a
+/// [weight](Amount::weight). Load above this limit is recorded, because any client can claim to be
+/// the console.
 const CONSOLE_WEIGHT_MAX: u64 = 256 * 1024;
 
-/// The calls of one thread, by the second in which they ended.
+/// The call statistics of one thread, bucketed by the second in which each call finished.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    /// Beginning of second 0.
+    /// The start of second 0.
     epoch: Instant,
     seconds: Mutex<Seconds>,
 }
 
 #[derive(Debug, Default)]
 struct Seconds {
+    /// The current second, counted from the recorder's epoch.
     number: u64,
     current: Calls,
-    /// Weight of the console's reads in this second.
+    /// The total weight of the console's reads in the current second.
     console_weight: u64,
-    /// The latest calls, which `current` does not have by client and by kind yet.
+    /// The most recent calls, which have not been added to `current.clients` and `current.calls`
+    /// yet.
     run: Option<Run>,
-    /// A report shares these, and adds them up without the lock.
+    /// The statistics of earlier seconds. They are reference-counted so that a report can merge
+    /// them without holding the lock.
     past: VecDeque<(u64, Arc<Calls>)>,
 }
 
-/// Consecutive calls of one kind from one client. A busy thread answers many in a row, and looks their rows up once.
+/// Consecutive calls of the same kind from the same client. A busy thread handles many such calls
+/// in a row, and batching them saves table lookups.
 #[derive(Debug)]
 struct Run {
     client: Arc<ClientName>,
@@ -52,7 +59,8 @@ struct Run {
     load: Load,
 }
 
-/// A call of etcd's API in progress. It is recorded when it is dropped, so also if its client cancels it.
+/// A call to etcd's API that is in progress. It is recorded when this guard is dropped, so calls
+/// that the client cancels are recorded too.
 pub(crate) struct Recording<'a> {
     etcd: &'a Etcd,
     call: Call,
@@ -61,7 +69,7 @@ pub(crate) struct Recording<'a> {
     is_of_console: bool,
 }
 
-/// Number and size of some messages within a stream.
+/// The number and size of some messages on a stream.
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
     pub(crate) requests: usize,
@@ -95,6 +103,8 @@ impl Recorder {
         Self { epoch, seconds: Mutex::default() }
     }
 
+    /// Locks the statistics. If a new second has started, first moves the current bucket to `past`
+    /// and discards the buckets that are too old.
     fn lock_and_rotate(&self, now: Instant) -> MutexGuard<'_, Seconds> {
         let mut seconds = locked(&self.seconds);
         let number = now.saturating_duration_since(self.epoch).as_secs();
@@ -110,7 +120,8 @@ impl Recorder {
         seconds
     }
 
-    /// Records calls of a client that end now. `count` has the number of calls that each stands for.
+    /// Records calls from `client` that have just finished. `count` holds the counters to add for
+    /// each of them, such as the number of calls and failures.
     pub(super) fn record(&self, client: &Arc<ClientName>, calls: &[Call], count: Load) {
         self.record_at(Instant::now(), client, calls, count);
     }
@@ -136,8 +147,9 @@ impl Recorder {
         }
     }
 
-    /// Returns `true` if a read of the console is too little load to be recorded.
-    fn leaves_out(&self, now: Instant, call: &Call) -> bool {
+    /// Accounts for a read by the console. Returns `true` if the read should be omitted from the
+    /// statistics because the console is still within [`CONSOLE_WEIGHT_MAX`].
+    fn omits_console_read(&self, now: Instant, call: &Call) -> bool {
         let (received_bytes, sent_bytes) = (call.received as u64, call.sent as u64);
         let mut seconds = self.lock_and_rotate(now);
         seconds.console_weight +=
@@ -149,7 +161,7 @@ impl Recorder {
         self.lock_and_rotate(Instant::now()).current.delayed += requests;
     }
 
-    /// Adds the calls from this second on to a sum.
+    /// Adds the calls that finished in second `first` or later to `sum`.
     pub(super) fn add_to(&self, sum: &mut Calls, first: u64) {
         let mut seconds = self.lock_and_rotate(Instant::now());
         seconds.end_run();
@@ -164,13 +176,13 @@ impl Recorder {
 }
 
 impl Etcd {
-    /// Begins to record a call.
+    /// Starts recording a call.
     pub(crate) fn begin_recording(&self, method: Method) -> Recording<'_> {
         let began = (!method.waits()).then(Instant::now);
         self.recording_of(Call::new(method.row().name, began))
     }
 
-    /// Begins to record a request for which there is no method.
+    /// Starts recording a request that does not correspond to a gRPC method, such as `/version`.
     pub(crate) fn begin_recording_other(&self, name: &'static str) -> Recording<'_> {
         self.recording_of(Call::new(name, Some(Instant::now())))
     }
@@ -180,12 +192,12 @@ impl Etcd {
         Recording { etcd: self, call, count, ended: None, is_of_console: false }
     }
 
-    /// Records a response within a stream, without counting a request.
+    /// Records a response on a stream without counting a request.
     pub(crate) fn record_stream_response(&self, name: &'static str, key: &[u8], sent_bytes: usize) {
         self.record_messages(name, key, Traffic { requests: 0, received_bytes: 0, sent_bytes });
     }
 
-    /// Records messages within a stream.
+    /// Records messages on a stream.
     pub(crate) fn record_messages(&self, name: &'static str, key: &[u8], traffic: Traffic) {
         let mut call = Call::new(name, None);
         call.set_key(key);
@@ -200,23 +212,23 @@ impl Etcd {
 }
 
 impl Recording<'_> {
-    /// Returns the time of the call's arrival. Callers reuse it, because reading the clock costs 0.25 % of a
-    /// read call.
+    /// Returns the time at which the call arrived. Callers reuse this value because each clock read
+    /// adds 0.25% to the cost of a read call.
     pub(crate) fn began(&self) -> Instant {
         self.call.began.unwrap_or_else(Instant::now)
     }
 
-    /// Stops the clock of the call, and returns the time at which it was first stopped.
+    /// Marks the call as finished and returns its end time. Later calls return the same time.
     pub(crate) fn end(&mut self) -> Instant {
         *self.ended.get_or_insert_with(Instant::now)
     }
 
-    /// Notes that the call is a read with which the console refreshes its page.
+    /// Marks the call as a read that the web console makes to refresh its page.
     pub(crate) const fn set_console(&mut self) {
         self.is_of_console = true;
     }
 
-    /// Notes the encoded request of a call with one request.
+    /// Records the size and the first key of a call's single encoded request.
     pub(crate) fn set_request(&mut self, method: Method, request: &[u8]) {
         self.call.received = request.len();
         self.call.set_key(first_key(method, request).unwrap_or_default());
@@ -236,7 +248,7 @@ impl Recording<'_> {
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
         let ended = self.end();
-        if self.is_of_console && self.etcd.recorder.leaves_out(ended, &self.call) {
+        if self.is_of_console && self.etcd.recorder.omits_console_read(ended, &self.call) {
             return;
         }
         let calls = std::slice::from_ref(&self.call);
@@ -252,7 +264,7 @@ mod tests {
 
     #[test]
     fn each_call_counts_once_for_its_client_its_kind_and_its_second() {
-        // In the future, so that the real clock ends no second.
+        // Put the epoch in the future, so that the real clock never starts a new second.
         let epoch = Instant::now() + Duration::from_secs(3600);
         let recorder = Recorder::new(epoch);
         let [a, b] = ["a", "b"].map(|user| Arc::new(ClientName::new(user, [0; 4].into(), b"")));
@@ -280,7 +292,7 @@ mod tests {
         let (recorder, call) = (Recorder::new(epoch), Call::new("Range", None));
         for second in [0, 1] {
             let now = epoch + Duration::from_secs(second);
-            assert_eq!((0..1000).filter(|_| recorder.leaves_out(now, &call)).count(), 64);
+            assert_eq!((0..1000).filter(|_| recorder.omits_console_read(now, &call)).count(), 64);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a member reports for `raft top`. The names of the fields are those of `raft top -o json`.
+//! The report that a member returns for `raft top`. The field names are also the JSON keys in the
+//! output of `raft top -o json`.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -9,145 +10,153 @@ use serde::{Deserialize, Serialize};
 use super::prefix::{Prefix, printable};
 use super::ranking::{Amount, Group, Ranking};
 
-/// Number of slow calls that are kept.
+/// How many of the slowest calls are retained.
 const SLOWEST: usize = 10;
 
-/// Bytes that are kept of the name of a user, and of a user agent.
+/// User names and user agents are truncated to this many bytes.
 pub(crate) const NAME_BYTES: usize = 64;
 
-/// Bytes that weigh as much as a call, as in the server's turns.
+/// For ranking, one call weighs as much as this many bytes. The server's fair queuing uses the same
+/// ratio.
 const BYTES_PER_CALL: u64 = 4096;
 
-/// The report of one member, or the sum of several.
+/// The report of one member, or the merged reports of several members.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// Milliseconds in which the calls have ended.
+    /// The length of the period that the report covers, in milliseconds.
     pub period_ms: u64,
-    /// Those calls.
+    /// Statistics on the calls that finished in the period.
     #[serde(flatten)]
     pub calls: Calls,
-    /// The present watchers.
+    /// The current watchers, by client and key prefix.
     pub watchers: Ranking<Watched, Lag>,
-    /// The contents of the store; `None` while they are being counted.
+    /// The data sizes in the store, or `None` while they are still being computed.
     pub sizes: Option<Sizes>,
 }
 
-/// The calls of some time.
+/// Statistics on the calls that finished in some period.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Calls {
-    /// The load by client.
+    /// The load per client.
     pub clients: Ranking<ClientName, Load>,
-    /// The load by kind of call.
+    /// The load per kind of call.
     pub calls: Ranking<CallName, Load>,
-    /// The load by the prefix of the first key, without the calls that have no key.
+    /// The load per prefix of each call's first key. Calls without a key are not included.
     pub prefixes: Ranking<Prefix, Load>,
-    /// The ten slowest calls, the slowest first.
+    /// The ten slowest calls, slowest first.
     pub slowest: Vec<SlowCall>,
-    /// Requests of busy clients that had to wait for their turn.
+    /// Number of requests from busy clients that fair queuing has delayed.
     pub delayed: u64,
 }
 
-/// A client. If there are too many, the fields of small ones are emptied from the last to the first.
+/// Identifies a client.
+///
+/// If a table has too many clients, those with little load are merged by clearing their fields:
+/// first `agent`, then `address`, then `user`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientName {
-    /// Name of its user.
+    /// The user name.
     pub user: String,
-    /// Its IP address.
+    /// The client's IP address.
     pub address: String,
-    /// Its header `User-Agent`, or `raft` for the own protocol.
+    /// The client's `User-Agent` header, or `raft` for the native protocol.
     pub agent: String,
 }
 
 /// A kind of call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CallName {
-    /// Its name, such as `Put`.
+    /// The name of the call, such as `Put`.
     pub call: Cow<'static, str>,
 }
 
-/// Sums over some calls.
+/// Totals over a set of calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Load {
-    /// Their number.
+    /// Number of calls.
     pub calls: u64,
-    /// Calls of etcd's API that ended with an error.
+    /// Number of calls to etcd's API that returned an error.
     pub failed: u64,
-    /// Those of them that the server refused as too many.
+    /// Number of failed calls that the server rejected with `too many requests`.
     pub refused: u64,
-    /// Bytes of their requests.
+    /// Total size of the requests, in bytes.
     pub received_bytes: u64,
-    /// Bytes of their responses and events.
+    /// Total size of the responses and watch events, in bytes.
     pub sent_bytes: u64,
-    /// Microseconds from their arrival to their response.
+    /// Total time from arrival to response, in microseconds.
     pub time_us: u64,
 }
 
 /// One slow call.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SlowCall {
-    /// Its client.
+    /// The client that made the call.
     #[serde(flatten)]
     pub client: ClientName,
-    /// Its kind.
+    /// The name of the call, such as `Put`.
     pub call: Cow<'static, str>,
-    /// The beginning of its first key, as printable text.
+    /// The call's first key, escaped and possibly truncated.
     pub key: String,
-    /// Microseconds from its arrival to its response.
+    /// The time from arrival to response, in microseconds.
     pub time_us: u64,
-    /// Date of its end, in milliseconds since 1970.
+    /// When the call finished, in milliseconds since the Unix epoch.
     pub ended_ms: u64,
 }
 
-/// The watchers of one client within one prefix.
+/// Identifies the watchers that one client has within one key prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Watched {
     /// The client.
     #[serde(flatten)]
     pub client: ClientName,
-    /// Prefix of the first key that they watch.
+    /// The prefix of the first key in the watched range.
     #[serde(flatten)]
     pub prefix: Prefix,
 }
 
-/// Some watchers.
+/// The number of watchers in a group and their maximum lag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Lag {
-    /// Their number.
+    /// Number of watchers.
     pub watchers: u64,
-    /// Revisions since the oldest change that one of them was not sent yet.
+    /// How far the slowest watcher is behind: the number of revisions since the oldest change that
+    /// has not been sent to it yet.
     pub lag_revisions: u64,
 }
 
-/// The contents of the store at one revision.
+/// The data sizes in the store at one revision.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sizes {
-    /// The revision.
+    /// The revision at which the sizes were computed.
     pub revision: u64,
-    /// Date of the count, in milliseconds since 1970.
+    /// When the sizes were computed, in milliseconds since the Unix epoch.
     pub counted_ms: u64,
-    /// The contents by prefix.
+    /// The sizes per key prefix.
     pub prefixes: Ranking<Prefix, Size>,
 }
 
-/// The size of some keys, as the quota counts it: each record has 36 bytes besides key and value.
+/// The size of a set of keys, measured as the quota measures it: each record counts as its key and
+/// value plus 36 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Size {
-    /// Number of present keys.
+    /// Number of keys that currently exist.
     pub keys: u64,
-    /// Bytes of their records.
+    /// Size of the current records, in bytes.
     pub bytes: u64,
-    /// Bytes of older values and deletions, which a compaction would free.
+    /// Size of the older versions and tombstones, in bytes. History compaction would free this
+    /// space.
     pub history_bytes: u64,
 }
 
 impl Report {
-    /// Adds the report of another member. All have the same keys, so the newest sizes count.
+    /// Merges the report of another member into this one. All members store the same keys, so the
+    /// sizes are not added; the newest are kept.
     pub fn merge(&mut self, other: Self) {
         self.period_ms = self.period_ms.max(other.period_ms);
         self.calls.merge(&other.calls);
@@ -156,7 +165,7 @@ impl Report {
         self.sizes = both.max_by_key(|sizes| (sizes.revision, sizes.counted_ms));
     }
 
-    /// Shortens all prefixes; see [`Ranking::at_depth`].
+    /// Truncates all prefixes to `depth` levels; see [`Ranking::at_depth`].
     pub fn set_depth(&mut self, depth: Option<usize>) {
         self.calls.prefixes = self.calls.prefixes.at_depth(depth);
         if let Some(sizes) = &mut self.sizes {
@@ -180,6 +189,8 @@ impl Calls {
         self.delayed = self.delayed.saturating_add(other.delayed);
     }
 
+    /// Adds a call to the list of slowest calls if `time_us` qualifies it. `call` is evaluated only
+    /// in that case.
     pub(super) fn add_if_slow(&mut self, time_us: u64, call: impl FnOnce() -> SlowCall) {
         if time_us > self.slowest.get(SLOWEST - 1).map_or(0, |last| last.time_us) {
             self.slowest.truncate(SLOWEST - 1);
@@ -195,7 +206,8 @@ impl Calls {
 }
 
 impl ClientName {
-    /// Creates the name of a client from what it has sent.
+    /// Creates a client name. `user` and `agent` come from the client, so they are escaped and
+    /// truncated.
     #[must_use]
     pub fn new(user: &str, address: IpAddr, agent: &[u8]) -> Self {
         let short = |name: &[u8]| {
@@ -240,22 +252,24 @@ impl Group for CallName {
 
 impl Group for Watched {
     fn parent(&self) -> Self {
-        match self.prefix.prefix.is_empty() {
-            true => Self { client: self.client.parent(), prefix: Prefix::default() },
-            false => Self { client: self.client.clone(), prefix: self.prefix.parent() },
+        if self.prefix.prefix.is_empty() {
+            Self { client: self.client.parent(), prefix: Prefix::default() }
+        } else {
+            Self { client: self.client.clone(), prefix: self.prefix.parent() }
         }
     }
 
     fn contains(&self, other: &Self) -> bool {
-        match self.prefix.prefix.is_empty() {
-            true => self.client.contains(&other.client),
-            false => self.client == other.client && self.prefix.contains(&other.prefix),
+        if self.prefix.prefix.is_empty() {
+            self.client.contains(&other.client)
+        } else {
+            self.client == other.client && self.prefix.contains(&other.prefix)
         }
     }
 }
 
 impl Load {
-    /// Returns the bytes in both directions.
+    /// Returns the sum of the received and sent bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.received_bytes.saturating_add(self.sent_bytes)

@@ -1,4 +1,5 @@
-//! Conditions that a client sets for a gRPC call in its headers: a time limit, and that there is a leader.
+//! Enforces the conditions that a client can set in the headers of a gRPC call: a timeout, and the
+//! requirement that the cluster has a leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +13,15 @@ use crate::services::health::Phase;
 use crate::status::Status;
 use crate::transport::streams::Responses;
 
-/// Time for which a call that requires a leader waits for one: enough for a leader that hands over.
+/// How long a call that requires a leader waits for one. This is long enough for a leadership
+/// transfer.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Time without a leader after which a stream ends, if its client wants that: three election timeouts of
-/// etcd.
+/// If the client requires a leader, its stream is closed after this long without one. The value
+/// equals three of etcd's election timeouts.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the time limit of a call, such as `5S` or `250m`.
+/// Parses the `grpc-timeout` header, whose value is a number and a unit, such as `5S` or `250m`.
 pub(super) fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -36,15 +38,22 @@ pub(super) fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(number)
 }
 
-/// Checks that this member can serve a call that requires a leader.
+/// Waits briefly until this member has a leader and is serving. Otherwise fails with etcd's
+/// `no leader` error.
 pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
     let mut is_serving = etcd.is_serving.subscribe();
     let found = timeout(HANDOVER_TIMEOUT, is_serving.wait_for(|is_serving| *is_serving)).await;
-    found.map(drop).map_err(|_| Status::no_leader())
+    if found.is_err() {
+        return Err(Status::no_leader());
+    }
+    Ok(())
 }
 
-/// Ends a stream after its first error. That comes when this server stops or is removed, and with `needs_leader`
-/// when it cannot serve for a while.
+/// Wraps a response stream so that it finishes after its first error.
+///
+/// The wrapper also produces an error of its own when this server shuts down or is removed from the
+/// cluster. If `needs_leader` is set, it does the same when the server has been unable to serve for
+/// [`LEADER_TIMEOUT`].
 pub(super) fn limit_stream(
     etcd: Arc<Etcd>,
     needs_leader: bool,
@@ -68,11 +77,11 @@ pub(super) fn limit_stream(
     })
 }
 
-/// Waits until this member could not serve for [`LEADER_TIMEOUT`].
+/// Completes once this member has been unable to serve for [`LEADER_TIMEOUT`] without interruption.
 async fn wait_without_leader(etcd: &Etcd) {
     let mut is_serving = etcd.is_serving.subscribe();
     loop {
-        // The service keeps the sender, so there is no error.
+        // `wait_for` cannot fail, because `etcd` owns the sender.
         drop(is_serving.wait_for(|is_serving| !is_serving).await);
         let found = is_serving.wait_for(|is_serving| *is_serving);
         if timeout(LEADER_TIMEOUT, found).await.is_err() {

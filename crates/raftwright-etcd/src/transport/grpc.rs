@@ -1,4 +1,7 @@
-//! gRPC: each message has five bytes before it, and the status follows the last one as a trailer.
+//! Serves etcd's API over gRPC.
+//!
+//! On the wire, each message is preceded by a 5-byte header with a compression flag and the length.
+//! The status of the call follows the last message, as HTTP/2 trailers.
 
 use std::io;
 use std::sync::Arc;
@@ -29,7 +32,7 @@ use crate::transport::request_body::{BodyReader, discard};
 use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
 use crate::transport::{Response, ResponseBody, json};
 
-/// Memory for a request that renews leases, and for each of them.
+/// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
 const RENEWAL_BYTES: usize = 1024;
 const LEASE_BYTES: usize = 128;
 
@@ -37,7 +40,7 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type Frames = stream::BoxStream<'static, io::Result<Frame<Chunk>>>;
 
-/// Answers a call for the user of `etcd`, and counts it.
+/// Handles a gRPC call as the user that `etcd` is bound to, and counts the call in the metrics.
 pub(super) async fn answer(
     etcd: &Arc<Etcd>,
     call: Method,
@@ -50,14 +53,19 @@ pub(super) async fn answer(
     match answered {
         Ok(response) if call.is_stream() => Ok(count_at_end(response, counted)),
         _ => {
-            counted.set_code(answered.as_ref().err().map_or(0, |status| status.code as usize));
+            let code = match &answered {
+                Ok(_) => 0,
+                Err(status) => status.code as usize,
+            };
+            counted.set_code(code);
             counted.end_at(recording.end());
             answered
         }
     }
 }
 
-/// Lets a call count as handled when its stream ends, with the code in its trailers.
+/// Defers counting a streaming call until its response body is dropped. The status code is taken
+/// from the trailers.
 fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
     let note_code = move |frame: Frame<Chunk>| {
         let code =
@@ -70,7 +78,7 @@ fn count_at_end(response: Response, mut counted: CountedCall) -> Response {
     response.map(|body| body.map_frame(note_code).boxed_unsync())
 }
 
-/// Answers a call within the limits that its client sets.
+/// Handles a call, observing the client's timeout and its requirement for a leader.
 async fn answer_within_limits(
     etcd: &Arc<Etcd>,
     call: Method,
@@ -90,7 +98,8 @@ async fn answer_within_limits(
     }
     let answer = async { etcd.call(call, reader.only_message(etcd).await?, recording).await };
     let message = match time_limit(headers) {
-        // The limit may be that of a proxy, and the client may still wait.
+        // Send a response when the timeout expires, because a proxy may have set the header and the
+        // client may still be waiting.
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
@@ -98,13 +107,15 @@ async fn answer_within_limits(
     let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {
         let text =
-            "the response has more than 2 GiB, which gRPC cannot carry; read the keys in pages";
+            "the response exceeds gRPC's limit of 2 GiB; set a limit and read the keys in pages";
         return Err(Status::refusal(Code::OutOfRange, text));
     }
 
     etcd.counters.count_sent(message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
+    // Stream a large response in chunks. A small one that is entirely in memory fits in a single
+    // chunk.
     if message.len() > CHUNK_BYTES / 2 || message.unread_len() > 0 {
         let data = chunks(Arc::clone(etcd), message)?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
@@ -115,6 +126,7 @@ async fn answer_within_limits(
     Ok(response(stream::iter([Ok(Frame::data(chunk)), end])))
 }
 
+/// Handles a call whose response is a stream.
 async fn answer_stream(
     etcd: Arc<Etcd>,
     call: Method,
@@ -137,7 +149,8 @@ async fn answer_stream(
     };
 
     let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
-    // After the trailers of an error, nothing more is sent.
+    // An error is sent as trailers. The response body finishes at its first trailers, so the
+    // success trailers appended below are then never sent.
     let frames = responses.flat_map(move |responses| {
         let _charged_until_stream_ends = &charge;
         frames_of(&etcd, responses).unwrap_or_else(|status| {
@@ -150,6 +163,7 @@ async fn answer_stream(
     Ok(response(frames.chain(stream::iter([Ok(Frame::trailers(status_headers(None)))]))))
 }
 
+/// Encodes a group of stream responses as HTTP/2 data frames.
 fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
     let mut all = Message::default();
     all.kind = Kind::Stream;
@@ -160,23 +174,28 @@ fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
     Ok(chunks(Arc::clone(etcd), all)?.map_ok(Frame::data).boxed())
 }
 
-/// Returns the decoded requests of a stream. An error is the last item.
+/// Returns the decoded requests of a client stream. The stream finishes after its first error.
 fn requests<M: prost::Message + Default>(
     etcd: &Etcd,
     reader: BodyReader,
 ) -> impl Stream<Item = Result<M, Status>> + use<M> {
     stream::unfold(Some((reader, Arc::clone(&etcd.counters))), async |state| {
         let (mut reader, counters) = state?;
-        let message = reader.next_in_stream().await.transpose()?;
-        let message =
-            message.inspect(|bytes| counters.count_received(bytes.len())).and_then(decode);
+        let message: Result<M, Status> = match reader.next_in_stream().await {
+            Ok(None) => return None,
+            Ok(Some(bytes)) => {
+                counters.count_received(bytes.len());
+                decode(bytes)
+            }
+            Err(status) => Err(status),
+        };
         let rest = message.is_ok().then_some((reader, counters));
         Some((message, rest))
     })
 }
 
 fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = Responses> {
-    // A client with many leases sends their renewals at once.
+    // A client with many leases sends its renewals in a burst, so handle them in batches.
     let groups = requests(&etcd, reader).ready_chunks(REQUEST_IDS_MAX);
     let renew = move |requests: Vec<Result<_, Status>>| {
         let etcd = Arc::clone(&etcd);
@@ -194,7 +213,8 @@ fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = 
             Ok(responses.iter().map(encode).collect())
         }
     };
-    // A renewal does not wait for the answers to earlier ones, because its lease may end meanwhile.
+    // Run batches concurrently, because a lease could expire while its renewal waits for the
+    // responses to earlier ones.
     groups.map(renew).buffered(RENEWALS_MAX)
 }
 
@@ -209,14 +229,14 @@ fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
     messages.iter().map(prost::Message::encoded_len).sum()
 }
 
-/// Returns `true` if a request is a gRPC call. A web page of another site cannot send this type without
-/// permission.
+/// Returns `true` if the request has the gRPC content type. A cross-site web page cannot send this
+/// content type without CORS permission.
 pub(super) fn is_call(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns the method behind a path such as `/etcdserverpb.KV/Put`.
+/// Looks up the method for a path such as `/etcdserverpb.KV/Put`.
 pub(super) fn call_of(path: &str) -> Result<Method, Status> {
     let (service, method) = path.trim_start_matches('/').rsplit_once('/').unwrap_or_default();
     let is_in_service = |known: &Method| {
@@ -227,15 +247,19 @@ pub(super) fn call_of(path: &str) -> Result<Method, Status> {
     if let Some(found) = candidates.find(is_in_service) {
         return Ok(found);
     }
-    let text = match Method::ALL.iter().any(is_in_service) {
-        true => format!("unknown method {method:.200} for service {service:.200}"),
-        false => format!("unknown service {service:.200}"),
+
+    let text = if Method::ALL.iter().any(is_in_service) {
+        format!("unknown method {method:.200} for service {service:.200}")
+    } else {
+        format!("unknown service {service:.200}")
     };
     Err(Status::with_text(Code::Unimplemented, text).because(json::UNKNOWN_CALL))
 }
 
-/// Returns the response to a call that failed. Its headers must end the stream: clients would report missing
-/// trailers instead of the status.
+/// Builds the response for a failed call, with the status in the headers and no body.
+///
+/// The headers must also end the HTTP/2 stream. Otherwise clients report missing trailers instead
+/// of the status.
 pub(super) fn error_response(status: &Status) -> Response {
     with_headers(ResponseBody::default(), status_headers(Some(status)))
 }
@@ -251,7 +275,7 @@ fn with_headers(body: ResponseBody, mut headers: HeaderMap) -> Response {
     response
 }
 
-/// Returns the headers with the result of a call.
+/// Returns the headers or trailers that carry the status of a call. `None` means success.
 fn status_headers(status: Option<&Status>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let Some(status) = status else {
@@ -259,9 +283,9 @@ fn status_headers(status: Option<&Status>) -> HeaderMap {
         return headers;
     };
     headers.insert(STATUS, (status.code as u16).into());
-    headers.extend(
-        header_value(&status.text).map(|text| (HeaderName::from_static("grpc-message"), text)),
-    );
+    if let Some(text) = header_value(&status.text) {
+        headers.insert(HeaderName::from_static("grpc-message"), text);
+    }
     status.add_reason(&mut headers);
     headers
 }

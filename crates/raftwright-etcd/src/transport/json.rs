@@ -1,5 +1,8 @@
-//! The JSON gateway: the same calls as `POST` requests, with messages as JSON. The descriptions of the
-//! messages come from `proto/`.
+//! etcd's JSON gateway, which offers the gRPC methods as HTTP `POST` requests with JSON bodies.
+//!
+//! A request is converted to protobuf and passed to the same handler as a gRPC call, and the
+//! response is converted back. The conversion uses the message descriptors that are generated from
+//! `proto/`.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -36,31 +39,34 @@ use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
 use crate::transport::{Response, whole_response};
 
 pub(super) const UNKNOWN_CALL: &str =
-    "this server does not have the call; docs/etcd/differences.md lists the differences from etcd";
+    "this server does not implement this method; see docs/etcd/differences.md";
 
-/// Work for a byte of JSON that is read or written.
+/// The work metered for each byte of JSON that is parsed or written, as a multiple of the work to
+/// copy a byte.
 const BYTE_WORK: usize = 8;
 
-/// Memory for converting a response: for each of its bytes, and for each record in it.
-const BYTE_BYTES: usize = 3;
+/// The memory charged for converting a response to JSON: per encoded byte, and per record or event.
+const MEMORY_PER_BYTE: usize = 3;
 const ITEM_BYTES: usize = 1024;
 
-/// Memory for each value of a request while it is converted.
+/// The memory charged for each JSON value in a request while the request is converted.
 const VALUE_BYTES: usize = 64;
 
-/// Size above which a message of a stream is charged like a read.
+/// A stream message above this size is charged like a read, so it can be rejected if the connection
+/// is short of memory.
 const STREAMED_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
     DescriptorPool::decode(&include_bytes!("../../proto/descriptors.bin")[..]).ok()
 });
 
-/// Returns the rest of a path of the gateway, after the version.
+/// Strips the version prefix (`/v3/` or `/v3beta/`) from a gateway path. Returns `None` for any
+/// other path.
 pub(crate) fn below_version(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
-/// Returns the call behind a path.
+/// Looks up the method for a path such as `/v3/kv/put`.
 pub(crate) fn call_of(path: &str) -> Option<Method> {
     Method::of_json_path(below_version(path)?)
 }
@@ -69,21 +75,23 @@ fn json_response(status: u16, json: impl Into<Chunk>) -> Response {
     whole_response(status, "application/json", json)
 }
 
-/// Returns the response to a call that failed.
+/// Builds the response for a failed call.
 pub(crate) fn error_response(call: Option<Method>, status: &Status) -> Response {
     let text = json!(status.text);
     let code = status.code as u16;
-    let json = match call.is_some_and(Method::is_stream) {
-        true => stream_error(status),
-        // Some clients read the text from one field, some from the other.
-        false => format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}"),
+    let json = if call.is_some_and(Method::is_stream) {
+        stream_error(status)
+    } else {
+        // Send the text twice, because some clients read `error` and others read `message`.
+        format!("{{\"error\":{text},\"message\":{text},\"code\":{code}}}")
     };
     let mut response = json_response(status.http_status(), Bytes::from(json));
     status.add_reason(response.headers_mut());
     response
 }
 
-/// Returns the JSON of the error that ends a stream. Clients for etcd before 3.6 read the last two fields.
+/// Returns the JSON for an error that terminates a stream. Clients written for etcd before 3.6 read
+/// the fields `grpc_code` and `http_code`.
 fn stream_error(status: &Status) -> String {
     let text = &status.text;
     let code = status.code as u16;
@@ -96,7 +104,7 @@ fn invalid(what: &dyn std::fmt::Display) -> Status {
     Status::refusal(Code::InvalidArgument, format_args!("{what}; correct the JSON"))
 }
 
-/// Returns the types of the request and of the response of a call.
+/// Returns the descriptors of a method's request and response messages.
 fn types_of(method: Method) -> Result<(MessageDescriptor, MessageDescriptor), Status> {
     let service = method.row().service.name();
     let name = method.row().name;
@@ -108,6 +116,8 @@ fn types_of(method: Method) -> Result<(MessageDescriptor, MessageDescriptor), St
     Ok((method.input(), method.output()))
 }
 
+/// Converts a JSON request to protobuf. An empty body is treated as `{}`, and unknown fields are
+/// ignored.
 fn from_json(json: &[u8], kind: MessageDescriptor, limits: RequestLimits) -> Result<Bytes, Status> {
     let json = if json.trim_ascii().is_empty() { b"{}" } else { json };
     let mut from = serde_json::Deserializer::from_slice(json);
@@ -118,7 +128,8 @@ fn from_json(json: &[u8], kind: MessageDescriptor, limits: RequestLimits) -> Res
     Ok(message.encode_to_vec().into())
 }
 
-/// Returns a message as JSON, with its fields in the order of their numbers, between `around`.
+/// Converts a protobuf message to JSON, with its fields ordered by field number. The two strings in
+/// `around` are written before and after the JSON.
 fn to_json(message: Bytes, kind: MessageDescriptor, around: [&str; 2]) -> Result<Bytes, Status> {
     let mut json = Vec::with_capacity(message.len() * 3 / 2 + 64);
     let message = DynamicMessage::decode(kind, message).map_err(|error| invalid(&error))?;
@@ -134,14 +145,15 @@ fn to_json(message: Bytes, kind: MessageDescriptor, around: [&str; 2]) -> Result
     Ok(json.into())
 }
 
-/// Converts a response as a whole. A large one is converted on another thread.
+/// Converts a whole response to JSON. A large response is converted on a blocking thread, so that
+/// it does not delay other connections.
 async fn convert(
     etcd: &Etcd,
     message: Message,
     kind: MessageDescriptor,
     around: [&'static str; 2],
 ) -> Result<Chunk, Status> {
-    let bytes = BYTE_BYTES * message.len() + ITEM_BYTES * message.items();
+    let bytes = MEMORY_PER_BYTE * message.len() + ITEM_BYTES * message.items();
     let mut charge = etcd.charge_response(&message, bytes)?;
     let message = read_whole(etcd, message).await?;
     etcd.throttle(BYTE_WORK * message.len()).await;
@@ -154,15 +166,15 @@ async fn convert(
         chunk.charge = Some(charge);
         Ok(chunk)
     };
-    match is_large {
-        true => {
-            spawn_blocking(work).await.map_err(|error| Status::refusal(Code::Internal, error))?
-        }
-        false => work(),
+    if is_large {
+        spawn_blocking(work).await.map_err(|error| Status::refusal(Code::Internal, error))?
+    } else {
+        work()
     }
 }
 
-/// Reads the body of a request, unless a page of another site may have sent it.
+/// Reads the body of a request. Rejects a request that a browser has sent on behalf of another
+/// site, to prevent cross-site request forgery.
 async fn read_body(
     headers: &HeaderMap,
     reader: &mut BodyReader,
@@ -171,13 +183,14 @@ async fn read_body(
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text("host").unwrap_or_default();
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, own)| own == host);
-    // HTTP/2 has no host to compare with, but its browsers all tell the site.
+    // Prefer `Sec-Fetch-Site`. HTTP/2 requests have no `Host` header to compare `Origin` with, but
+    // all browsers that use HTTP/2 send `Sec-Fetch-Site`.
     let is_foreign = match text("sec-fetch-site") {
         Some(site) => !matches!(site, "same-origin" | "none"),
         None => text("origin").is_some_and(|origin| !is_own(origin)),
     };
     if is_foreign {
-        let text = "a page of another site asked; call the API from a program, not from a browser";
+        let text = "cross-site requests from a browser are not allowed; use an API client instead";
         return Err(Status::refusal(Code::PermissionDenied, text));
     }
 
@@ -185,14 +198,16 @@ async fn read_body(
     let json = json.map_err(|_| Status::incomplete())??;
     if json.len() > bytes_max {
         return Err(Status::too_large(format_args!(
-            "a JSON request has at most {bytes_max} bytes"
+            "the JSON request exceeds the limit of {bytes_max} bytes"
         )));
     }
     Ok(json)
 }
 
-/// Answers a request for the gateway or for `/version`. `call` is what [`call_of`] returns for its path. A stream
-/// continues until the client ends the connection.
+/// Handles a request to the gateway or to `/version`. `call` is the result of [`call_of`] for the
+/// request's path.
+///
+/// A streaming response continues until the client closes the connection.
 pub(super) async fn answer(
     etcd: Arc<Etcd>,
     call: Option<Method>,
@@ -249,7 +264,7 @@ fn version() -> Response {
     json_response(200, Bytes::from(format!("{{{}}}", fields.join(","))))
 }
 
-/// Decodes the requests of a watch, which follow each other in the body.
+/// Decodes the watch requests in a body, which contains a sequence of JSON objects.
 fn watch_requests(
     json: Bytes,
     kind: MessageDescriptor,
@@ -260,9 +275,10 @@ fn watch_requests(
         let json = value.map_err(|error| invalid(&error))?.to_string();
         decode(from_json(json.as_bytes(), kind.clone(), limits)?)
     });
-    // An error in the first request is the status of the response.
+    // Decode the first request now, so that an error in it becomes the HTTP status of the response.
     let first = requests.next().transpose()?;
-    // A body may have many requests, which must not delay other calls.
+    // Yield before each further request, so that a body with many requests does not delay other
+    // calls.
     let rest = stream::iter(requests).then(async |request| {
         yield_now().await;
         request
@@ -270,7 +286,8 @@ fn watch_requests(
     Ok(stream::iter(first.map(Ok)).chain(rest))
 }
 
-/// Returns a response with one JSON object for each message. Some clients parse each chunk of it as one object.
+/// Builds a streaming response with one JSON object per message. Each object is sent as its own
+/// HTTP chunk, because some clients parse every chunk as one object.
 fn stream_response(
     etcd: Arc<Etcd>,
     responses: impl Stream<Item = Responses> + Send + 'static,
@@ -281,7 +298,8 @@ fn stream_response(
         let (mut messages, etcd, kind) = state?;
         let line = match messages.next().await? {
             Ok(mut message) => {
-                // The events of a huge revision may be refused, like a read.
+                // The events of a very large revision may be rejected for lack of memory, like a
+                // read.
                 message.kind =
                     if message.len() > STREAMED_BYTES_MAX { Kind::Read } else { Kind::Stream };
                 convert(&etcd, message, kind.clone(), ["{\"result\":", "}\n"]).await

@@ -1,4 +1,8 @@
-//! The entry of all requests: finds the call and its user, and passes the request to gRPC or JSON.
+//! The entry point for all HTTP requests to etcd's API.
+//!
+//! The HTTP server creates one [`Api`] per connection. For each request, [`Api::find_call`]
+//! determines the method and authenticates the user. [`Api::answer`] then passes the request to the
+//! gRPC transport or to the JSON gateway.
 
 mod call_limits;
 mod grpc;
@@ -29,56 +33,60 @@ use crate::services::{Etcd, lock};
 use crate::status::{Code, Status};
 use crate::top::{ClientName, NAME_BYTES};
 
-/// Header that only etcd's Go client sends.
+/// A request header that only etcd's Go client sends.
 const GO_CLIENT: &str = "client-api-version";
 
-/// Body of a response. It ends with its first trailers. After an error, the stream or connection must be reset.
+/// The body of a response. The body finishes at its first trailers frame. If it yields an error,
+/// the HTTP server must reset the stream or the connection.
 pub type ResponseBody = UnsyncBoxBody<Chunk, io::Error>;
 
-/// An HTTP response. That to a call which failed has its [`Status`] as an extension.
+/// An HTTP response. The response to a failed call carries its [`Status`] as an extension.
 pub type Response = http::Response<ResponseBody>;
 
-/// etcd's API for one HTTP connection: gRPC, JSON and `/version`.
+/// Serves etcd's API on one HTTP connection: gRPC, the JSON gateway and `/version`.
 #[derive(Debug)]
 pub struct Api {
     peer: IpAddr,
-    /// Name in the client's certificate. `raft top` shows it while no login is required.
+    /// The name in the client's certificate. While authentication is disabled, `raft top` shows it
+    /// in place of a user name.
     certificate: OnceLock<String>,
     last: Mutex<LastCall>,
 }
 
-/// The service for the last call of a connection. Nearly all connections have only one user and one user agent.
+/// Caches the service handle that the connection's last call used. The cache nearly always hits,
+/// because most connections have only one user and one user agent.
 #[derive(Debug)]
 struct LastCall {
     etcd: Arc<Etcd>,
-    /// The user and the user agent that `raft top` shows.
+    /// The user and the user agent under which `raft top` reports the calls.
     client: Option<(UserId, Vec<u8>)>,
 }
 
-/// Kind of an HTTP request. It decides the form of an error.
+/// The protocol of an HTTP request, which determines how errors are formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// A gRPC call, known or not.
+    /// A gRPC call. The method may be unknown.
     Grpc,
-    /// A call of the JSON gateway, known or not, or `/version`.
+    /// A request to the JSON gateway or to `/version`. The method may be unknown.
     Json,
     /// A request that is not for etcd's API.
     Other,
 }
 
-/// A request that its user may make.
+/// A request that has been routed, and whose user is allowed to call its method.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
-    /// `None` for `/version`, and for an unknown path of the JSON gateway.
+    /// `None` for `/version` and for unknown paths of the JSON gateway.
     method: Option<Method>,
     protocol: Protocol,
     user: UserId,
-    /// The client has proved to be a user. Some calls need no login.
+    /// Whether the client has authenticated as a user. Some methods can be called without
+    /// authentication.
     pub is_authenticated: bool,
 }
 
 impl Call {
-    /// Returns `true` if a success of this call proves who the client is.
+    /// Returns `true` for an `Authenticate` call, whose success proves the client's identity.
     #[must_use]
     pub fn is_login(&self) -> bool {
         self.method == Some(Method::Authenticate)
@@ -86,7 +94,7 @@ impl Call {
 }
 
 impl Protocol {
-    /// Returns the kind of a request.
+    /// Determines the protocol of a request from its content type and path.
     #[must_use]
     pub fn of(head: &Parts) -> Self {
         let path = head.uri.path();
@@ -109,13 +117,14 @@ fn whole_response(status: u16, content_type: &'static str, body: impl Into<Chunk
     response
 }
 
-/// Reads what is left of a short request, and refuses it.
+/// Rejects a request with `status`. First reads and discards the rest of a short request body,
+/// because some HTTP/2 clients fail if the response arrives earlier.
 pub async fn refuse(head: &Parts, body: Body, status: Status) -> Response {
     request_body::discard(body).await;
     error_response(head, status)
 }
 
-/// Returns an error in the form that the client of a request can read.
+/// Builds an error response in the format of the request's protocol.
 #[must_use]
 pub fn error_response(head: &Parts, status: Status) -> Response {
     let mut response = match Protocol::of(head) {
@@ -134,25 +143,30 @@ pub fn error_response(head: &Parts, status: Status) -> Response {
 }
 
 impl Api {
-    /// Creates the API for a connection with this account. It is a client of its own for the server.
+    /// Creates the API for a new connection from `peer`, whose memory is charged to `account`. The
+    /// server treats each connection as a separate client for fair queuing.
     #[must_use]
     pub fn new(etcd: &Etcd, account: Arc<Account>, peer: IpAddr) -> Self {
         let last = LastCall { etcd: Arc::new(etcd.for_connection(account)), client: None };
         Self { peer, certificate: OnceLock::new(), last: last.into() }
     }
 
-    /// Returns the service of the last call.
+    /// Returns the cached service handle, for operations that do not depend on its user.
     fn any_service(&self) -> Arc<Etcd> {
         Arc::clone(&locked(&self.last).etcd)
     }
 
-    /// Returns the service with the rights of `user`. The request counts for `shown`, or else for the user of the last call.
+    /// Returns a service handle with the permissions of `user`.
+    ///
+    /// `raft top` attributes the request to `shown`. If `shown` is `None`, the request is
+    /// attributed to the same user as the connection's last call.
     fn service(&self, user: UserId, shown: Option<UserId>, head: &Parts) -> Arc<Etcd> {
         let agent = head.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         let agent = &agent[..agent.len().min(NAME_BYTES)];
         let LastCall { etcd, client } = &mut *locked(&self.last);
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
         let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
+
         if user != etcd.node.user() || last != Some((shown, agent)) {
             let mut service = etcd.as_user(user);
             let users = etcd.node.users();
@@ -168,10 +182,10 @@ impl Api {
         Arc::clone(etcd)
     }
 
-    /// Finds the call of a request for the API, and its user.
+    /// Determines the method of an API request and authenticates its user.
     ///
     /// # Errors
-    /// There is no such call, or the client may not make it.
+    /// Fails if the gRPC method does not exist or the client is not allowed to call the method.
     pub async fn find_call(&self, head: &Parts, client: &Client) -> Result<Call, Status> {
         if let Client::Certificate(name) | Client::TrustedAs(name) = client {
             self.certificate.get_or_init(|| name.clone());
@@ -188,7 +202,7 @@ impl Api {
         };
 
         let (user, is_authenticated) = match method {
-            // The version and the health need no user.
+            // `/version` and health checks need no authentication.
             None | Some(Method::Check | Method::HealthWatch) => (UserId::ANONYMOUS, false),
             Some(call) => {
                 let found = self.any_service().find_user(call, &head.headers, client).await;
@@ -198,15 +212,17 @@ impl Api {
         Ok(Call { method, protocol, user, is_authenticated })
     }
 
-    /// Finds the user of a request that is not for the API, from its token or its connection.
+    /// Authenticates a request that is not for etcd's API, such as a console request. The user is
+    /// determined by the request's token or by the connection.
     ///
     /// # Errors
-    /// The client has not proved to be a user.
+    /// Fails if the client has not authenticated.
     pub async fn find_login(&self, head: &Parts, client: &Client) -> Result<UserId, Status> {
         self.any_service().find_login(&head.headers, client).await
     }
 
-    /// Counts a call that is refused before [`Self::answer`], for the user of the last one.
+    /// Records a call that was rejected before it reached [`Self::answer`], in the metrics and for
+    /// `raft top`. The call is attributed to the user of the connection's last call.
     pub fn count_refusal(&self, head: &Parts, status: &Status) {
         let etcd = self.service(UserId::ANONYMOUS, None, head);
         let path = head.uri.path();
@@ -222,25 +238,26 @@ impl Api {
         }
     }
 
-    /// Answers a request, with the rights of its user.
+    /// Handles a request with the permissions of its user.
     pub async fn answer(&self, call: Call, head: &Parts, body: Body) -> Response {
-        let is = |rule: fn(Method) -> bool| call.method.is_some_and(rule);
-        let user = if is(Method::runs_as_root) { UserId::ROOT } else { call.user };
+        let runs_as_root = call.method.is_some_and(Method::runs_as_root);
+        let user = if runs_as_root { UserId::ROOT } else { call.user };
         let etcd = self.service(user, Some(call.user), head);
+
         let recording = &mut match call.method {
             Some(method) => etcd.begin_recording(method),
             None if head.uri.path() == "/version" => etcd.begin_recording_other("Version"),
             None => etcd.begin_recording_other("(unknown)"),
         };
-        let is_console_read =
-            |it| matches!(it, Method::Range | Method::KeyList | Method::LeaseList);
         if call.protocol != Protocol::Grpc
-            && is(is_console_read)
+            && matches!(call.method, Some(Method::Range | Method::KeyList | Method::LeaseList))
             && head.headers.contains_key("raft-console")
         {
             recording.set_console();
         }
-        if !call.method.is_none_or(Method::is_served_by_learners)
+
+        // As in etcd, a learner serves only a few methods.
+        if call.method.is_some_and(|method| !method.is_served_by_learners())
             && let Err(status) = etcd.check_not_learner().await
         {
             recording.set_error(&status);
@@ -257,8 +274,9 @@ impl Api {
         };
         answered.unwrap_or_else(|status| {
             recording.set_error(&status);
-            let is_repeated =
-                is(Method::is_repeated_by_go_client) && head.headers.contains_key(GO_CLIENT);
+            // Keep etcd's Go client from retrying a non-idempotent write whose outcome is unknown.
+            let is_repeated = call.method.is_some_and(Method::is_repeated_by_go_client)
+                && head.headers.contains_key(GO_CLIENT);
             error_response(head, if is_repeated { status.without_retry() } else { status })
         })
     }

@@ -1,4 +1,5 @@
-//! Reading the body of a request. All its bytes are charged to the connection.
+//! Reads request bodies and splits them into gRPC messages. All bytes that are read are charged to
+//! the connection's memory budget.
 
 use std::io::Read;
 use std::time::Duration;
@@ -15,39 +16,44 @@ use crate::services::request_limits::{COPIES, RequestLimits};
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
-/// Maximum bytes of a request in a stream: two keys, and a little more.
+/// Maximum size of one request on a stream, in bytes. This is enough for two keys and a few small
+/// fields.
 const STREAMED_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes before each message: a byte for the compression, and the length.
+/// Size of the header that precedes each gRPC message: a compression flag (1 byte) and the length
+/// (4 bytes).
 const HEAD_BYTES: usize = 5;
 
-/// Work for a byte that gzip produces.
+/// The work metered for each decompressed byte, as a multiple of the work to copy a byte.
 const GZIP_WORK: usize = 4;
 
-/// Maximum time for the rest of a request that is refused. The request for a stream has no end.
+/// How long to wait for the rest of a request that is being rejected. A limit is needed because the
+/// body of a streaming call never finishes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads the body of a request.
+/// Reads the body of a request and charges its memory to the connection.
 pub(super) struct BodyReader {
     body: BodyDataStream,
-    /// Bytes that have arrived, and were not taken yet.
+    /// Bytes that have arrived but have not been consumed yet.
     rest: Bytes,
-    /// Memory of what was taken last.
+    /// The memory charged for the most recently returned bytes.
     charge: Charge,
     limits: RequestLimits,
 }
 
-/// A gRPC message as it was sent.
+/// A gRPC message as it arrived, possibly still compressed.
 struct RawMessage {
     bytes: Bytes,
-    /// Length after decompression; `None` if the message is not compressed.
+    /// The length after decompression, or `None` if the message is not compressed.
     plain_length: Option<usize>,
 }
 
-/// Reads a short request that is going to be refused. Some HTTP/2 clients fail if the response comes first.
+/// Reads and discards the body of a request that is about to be rejected, up to a size limit and a
+/// timeout. Some HTTP/2 clients fail if the response arrives before they have sent the whole
+/// request.
 pub(super) async fn discard(body: Body) {
     let chunks = Limited::new(body, RequestLimits::DEFAULT.message_bytes()).into_data_stream();
-    // Whatever arrives, the request is refused.
+    // Ignore the result, because the request is rejected either way.
     let _request = timeout(REFUSAL_TIMEOUT, chunks.try_for_each(async |_| Ok(()))).await;
 }
 
@@ -62,10 +68,11 @@ impl BodyReader {
         }
     }
 
-    /// Waits until there are bytes to take. Returns `false` at the end of the body.
+    /// Waits until `rest` is not empty. Returns `false` at the end of the body.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.rest.is_empty() {
-            // The empty rest would keep the memory of its buffer.
+            // Even when empty, the old slice keeps its whole buffer alive, so release it before
+            // waiting.
             self.rest = Bytes::new();
             let Some(next) = self.body.next().await else { return Ok(false) };
             self.rest =
@@ -77,7 +84,8 @@ impl BodyReader {
         Ok(true)
     }
 
-    /// Takes this many bytes, or fewer at the end of the body. They are copied only if they arrive in pieces.
+    /// Reads `count` bytes, or fewer if the body finishes first. The bytes are copied only if they
+    /// arrive in several pieces.
     pub(super) async fn take(&mut self, count: usize) -> Result<Bytes, Status> {
         if count == 0 || self.fill().await? && self.rest.len() >= count {
             self.charge.resize(COPIES * count)?;
@@ -87,14 +95,15 @@ impl BodyReader {
         let mut bytes = BytesMut::new();
         while bytes.len() < count && self.fill().await? {
             let piece = self.rest.split_to(self.rest.len().min(count - bytes.len()));
-            // A buffer that doubles has at most twice the size of its bytes.
+            // The buffer grows by doubling, so its capacity is at most twice its length, which this
+            // charge covers.
             self.charge.resize(COPIES * (bytes.len() + piece.len()))?;
             bytes.put(piece);
         }
         Ok(bytes.freeze())
     }
 
-    /// Waits for the gRPC message of a call that has only one.
+    /// Reads and decompresses the message of a call that has a single request.
     pub(super) async fn only_message(&mut self, etcd: &Etcd) -> Result<Bytes, Status> {
         let read = async {
             let message = self.next_frame().await?.ok_or_else(Status::incomplete)?;
@@ -106,16 +115,17 @@ impl BodyReader {
         Ok(message)
     }
 
-    /// Waits for the next gRPC message of a stream. Returns `None` after the last one.
+    /// Reads and decompresses the next message of a client stream. Returns `None` at the end of the
+    /// stream.
     pub(super) async fn next_in_stream(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(message) = self.next_frame().await? else { return Ok(None) };
         if message.plain_length.unwrap_or(message.bytes.len()) > STREAMED_BYTES_MAX {
-            return Err(Status::too_large("a request in a stream takes at most 64 KiB"));
+            return Err(Status::too_large("a request on a stream exceeds the limit of 64 KiB"));
         }
         decompress(message).map(Some)
     }
 
-    /// Returns the next message as it was sent, or `None` after the last one.
+    /// Reads the next message without decompressing it. Returns `None` at the end of the body.
     async fn next_frame(&mut self) -> Result<Option<RawMessage>, Status> {
         self.charge.set(0);
         let mut head = self.take(HEAD_BYTES).await?;
@@ -131,17 +141,19 @@ impl BodyReader {
             return Err(Status::incomplete());
         }
 
-        let plain_length = is_compressed.then(|| gzip_length(&message)).transpose()?;
+        // Check and charge the decompressed size before anything is decompressed.
+        let plain_length = if is_compressed { Some(gzip_length(&message)?) } else { None };
         self.limits.check_message(plain_length.unwrap_or(0))?;
         self.charge.grow(COPIES * plain_length.unwrap_or(0))?;
         Ok(Some(RawMessage { bytes: message, plain_length }))
     }
 }
 
-/// Returns the plain length of a compressed message. gzip begins with two known bytes, and ends with that length.
+/// Returns the decompressed length that a gzip message declares in its last four bytes. Fails if
+/// the message does not start with gzip's magic number.
 fn gzip_length(message: &[u8]) -> Result<usize, Status> {
     let Some(length) = message.last_chunk().filter(|_| message.starts_with(&[0x1f, 0x8b])) else {
-        let text = "this compression is not supported; use gzip, or none";
+        let text = "unsupported compression; use gzip or no compression";
         return Err(Status::refusal(Code::Unimplemented, text));
     };
     Ok(u32::from_le_bytes(*length) as usize)
@@ -150,10 +162,11 @@ fn gzip_length(message: &[u8]) -> Result<usize, Status> {
 fn decompress(message: RawMessage) -> Result<Bytes, Status> {
     let Some(length) = message.plain_length else { return Ok(message.bytes) };
     let mut plain = Vec::with_capacity(length);
-    // The client names the length, and may lie. One more byte shows that, without inflating all.
+    // The declared length comes from the client and may be false. Reading one extra byte detects
+    // that without decompressing the whole message.
     let read = GzDecoder::new(&*message.bytes).take(length as u64 + 1).read_to_end(&mut plain);
-    match read.map_err(Status::malformed)? == length {
-        true => Ok(plain.into()),
-        false => Err(Status::malformed("gzip gives another length than it names")),
+    if read.map_err(Status::malformed)? != length {
+        return Err(Status::malformed("the gzip data does not match its declared length"));
     }
+    Ok(plain.into())
 }

@@ -1,4 +1,5 @@
-//! Calls with one request and a stream of responses, for both protocols.
+//! The server-streaming calls `Snapshot` and `Observe`, shared by gRPC and the JSON gateway. Each
+//! handler runs in its own task and sends its responses through a bounded channel.
 
 use std::sync::Arc;
 
@@ -13,13 +14,14 @@ use crate::services::maintenance::MaintenanceService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
-/// Responses that a stream prepares before its client has read them.
+/// How many responses a handler may queue before it has to wait for the client to read.
 const RESPONSES_AHEAD: usize = 1;
 
-/// Memory of a call with a stream of responses, besides that of any call.
+/// The extra memory charged for a streaming call, in addition to the charge for every call.
 pub(super) const STREAM_BYTES: usize = 8 * 1024;
 
-/// Responses that are ready together, or the error that ends their stream.
+/// A group of responses that are ready to be sent together, or the error that terminates the
+/// stream.
 pub(super) type Responses = Result<Vec<Message>, Status>;
 
 pub(super) fn snapshot(
@@ -47,6 +49,7 @@ pub(super) fn observe(
     Ok(encoded(etcd, "Observe", receiver))
 }
 
+/// Encodes the responses from a handler's channel and records them for `raft top`.
 fn encoded<M: prost::Message>(
     etcd: Arc<Etcd>,
     call: &'static str,

@@ -1,13 +1,25 @@
-//! Logins: finds the user of each call, from a token or a certificate.
+//! Authentication: determines the user of each call from a token or a client certificate.
 //!
-//! A client gets a token for its name and password. The token contains the name, the end of its validity, and a
-//! signature of both and of the user's state. Every member has the key for the signatures, because it is part of
-//! the replicated state. So a token is valid at all members, also after a restart, until the user changes or a
-//! member leaves the cluster.
+//! A client exchanges its user name and password for a token, which is the base64 encoding of:
 //!
-//! Some clients never log in again. So, as in etcd, each use of a token extends it at the member that sees the use.
+//! ```text
+//! HMAC-SHA256 signature (32 bytes) | expiry time (8 bytes) | user name
+//! ```
 //!
-//! A server that has keys for [JSON Web Tokens](super::jwt) uses those instead.
+//! The signature covers the expiry time, the name, and the user's number, password hash and roles.
+//! The signing key is part of the replicated state, so every member can verify the token, even
+//! after a restart. The token becomes invalid when the user changes, or when a member is removed,
+//! because a removal deletes the key.
+//!
+//! Some clients never authenticate a second time. As in etcd, each use of a token therefore extends
+//! its lifetime, but only on the member that handles the call. For example, with the default TTL of
+//! 10 minutes:
+//!
+//! 1. At 12:00, a client gets a token that expires at 12:10.
+//! 2. At 12:08, the client uses the token on member A, which now accepts it until 12:18.
+//! 3. At 12:12, member A still accepts the token. Member B has not seen it in use, and rejects it.
+//!
+//! A server that is configured with keys for [JSON Web Tokens](super::jwt) uses JWTs instead.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -29,57 +41,64 @@ use crate::method::{Callers, Method};
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
-/// Default validity of a token after its creation or its last use. Some clients get a new one every five minutes.
+/// How long a token stays valid by default after it was issued or last used. Some clients fetch a
+/// new token every five minutes.
 pub(crate) const TOKEN_TTL: Duration = Duration::from_secs(600);
 
-/// Seconds by which the clock of the member that created a token may be ahead.
+/// How far the clock of the member that issued a token may be ahead of the local clock, in seconds.
 const CLOCK_SKEW: u64 = 600;
 
-/// Number of tokens of one user that a member extends. All logins of a user in one second get the same token.
+/// Maximum number of tokens per user whose lifetime a member extends. A user who authenticates
+/// several times within one second gets the same token each time.
 const USED_TOKENS_MAX: usize = 4096;
 
-/// Interval at which tokens that are no longer in use are forgotten.
+/// How often idle tokens are removed from [`UsedTokens`].
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum time to wait for the users after a start.
+/// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes of a token before the name of the user: the signature, and the end of the validity.
+/// Sizes of the two fields that precede the user name in a token.
 const SIGNATURE_BYTES: usize = 32;
-const END_BYTES: usize = 8;
+const EXPIRY_BYTES: usize = 8;
 
-/// What a connection proves about its client.
+/// What the connection itself establishes about a client's identity, before any token is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Client {
-    /// The client may do everything until logins are required, for example because it is root on this machine.
+    /// The client has full access as long as authentication is disabled, for example because it
+    /// runs as root on this machine.
     Trusted,
-    /// The client has a valid certificate for the user with this name.
+    /// The client presented a valid certificate for the named user.
     Certificate(String),
-    /// The client is trusted until logins are required, and is then the user with this name.
+    /// The client has full access while authentication is disabled. Once authentication is enabled,
+    /// it acts as the named user.
     TrustedAs(String),
-    /// The client needs a password. The text says why it has no access without one, and what helps.
+    /// The client has to authenticate with a password. The string explains why it has no access
+    /// otherwise, and how to get access.
     Untrusted(String),
 }
 
-/// The tokens that are in use at this member. Times are seconds since 1970.
+/// Tracks when each token was last used on this member. Times are in seconds since the Unix epoch.
 #[derive(Default)]
 pub(crate) struct UsedTokens {
-    /// Time of the last use, by user and signature. Each user has a limit, so none can displace another.
+    /// The time of last use, by user and token signature. The size limit applies per user, so one
+    /// user cannot crowd out another user's tokens.
     last_uses: BTreeMap<UserId, BTreeMap<[u8; SIGNATURE_BYTES], u64>>,
     last_sweep: u64,
 }
 
 impl UsedTokens {
-    /// Returns `true` if a token with a correct signature is still valid, and then extends it.
+    /// Returns `true` if a token is still valid, and if so, records the use to extend its lifetime.
+    /// The caller has already verified the signature.
     fn extend(
         &mut self,
         user: UserId,
         signature: &[u8; SIGNATURE_BYTES],
-        end: u64,
+        expiry: u64,
         now: u64,
         ttl: u64,
     ) -> bool {
-        // The clock may have been set back.
+        // Use the absolute difference, because the clock may have been set back.
         let is_recent = |time: u64| now.abs_diff(time) < ttl;
         if now.abs_diff(self.last_sweep) >= SWEEP_INTERVAL.as_secs() {
             self.last_sweep = now;
@@ -91,8 +110,8 @@ impl UsedTokens {
 
         let tokens = self.last_uses.entry(user).or_default();
         let last_use = tokens.get(signature).copied();
-        let is_new = now < end && end <= now + ttl + CLOCK_SKEW;
-        let is_valid = is_new || last_use.is_some_and(is_recent);
+        let is_unexpired = now < expiry && expiry <= now + ttl + CLOCK_SKEW;
+        let is_valid = is_unexpired || last_use.is_some_and(is_recent);
         if is_valid && (last_use.is_some() || tokens.len() < USED_TOKENS_MAX) {
             tokens.insert(*signature, now);
         }
@@ -100,34 +119,37 @@ impl UsedTokens {
     }
 }
 
-/// Returns the key for signatures, and the text that is signed.
-fn signed_text(users: &UsersView, name: &str, end: u64) -> Option<(hmac::Key, String)> {
-    let key =
-        hmac::Key::new(hmac::HMAC_SHA256, users.token_key.as_ref().filter(|key| !key.is_empty())?);
+/// Returns the signing key and the text that a token's signature covers. Returns `None` if the
+/// cluster has no signing key or the user does not exist.
+fn signed_text(users: &UsersView, name: &str, expiry: u64) -> Option<(hmac::Key, String)> {
+    let secret = users.token_key.as_ref().filter(|key| !key.is_empty())?;
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     let user = users.users.get(name)?;
     // No field contains a space, so the joined text is unambiguous.
-    let mut signed = format!("{end} {name} {} {}", user.number, user.password_hash);
+    let mut signed = format!("{expiry} {name} {} {}", user.number, user.password_hash);
     for role in &user.roles {
         signed = format!("{signed} {role}");
     }
     Some((key, signed))
 }
 
+/// Returns the current time in seconds since the Unix epoch.
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Returns a token that is valid for `ttl` seconds, for a user who has proved the password. Returns `None` if no login
-/// is required.
+/// Issues a token that is valid for `ttl` seconds, for a user whose password has been verified.
+/// Returns `None` if the cluster has no signing key or the user does not exist.
 fn create_token(users: &UsersView, name: &str, ttl: u64) -> Option<String> {
-    let end = now() + ttl;
-    let (key, signed) = signed_text(users, name, end)?;
+    let expiry = now() + ttl;
+    let (key, signed) = signed_text(users, name, expiry)?;
     let signature = hmac::sign(&key, signed.as_bytes());
-    let token = [signature.as_ref(), &end.to_be_bytes(), name.as_bytes()].concat();
+    let token = [signature.as_ref(), &expiry.to_be_bytes(), name.as_bytes()].concat();
     Some(BASE64_URL_SAFE_NO_PAD.encode(token))
 }
 
-/// Returns the user of a token, if it is valid at this time. Extends its validity.
+/// Verifies a token, extends its lifetime and returns its user. Returns `None` if the token is not
+/// valid at the time `now`.
 fn use_token(
     users: &UsersView,
     used: &Mutex<UsedTokens>,
@@ -137,61 +159,67 @@ fn use_token(
 ) -> Option<UserId> {
     let token = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
     let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
-    let (end, name) = rest.split_first_chunk::<END_BYTES>()?;
-    let end = u64::from_be_bytes(*end);
+    let (expiry, name) = rest.split_first_chunk::<EXPIRY_BYTES>()?;
+    let expiry = u64::from_be_bytes(*expiry);
     let name = str::from_utf8(name).ok()?;
 
-    let (key, signed) = signed_text(users, name, end)?;
+    let (key, signed) = signed_text(users, name, expiry)?;
     hmac::verify(&key, signed.as_bytes(), signature).ok()?;
     let user = users.users.get(name)?.id(name);
-    locked(used).extend(user, signature, end, now, ttl).then_some(user)
+    locked(used).extend(user, signature, expiry, now, ttl).then_some(user)
 }
 
-/// Returns the token of a request.
+/// Extracts the token from a request's headers.
 fn token_of(headers: &HeaderMap) -> Option<&str> {
     let token = headers.get("token").or_else(|| headers.get("authorization"))?.to_str().ok()?;
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
-/// Returns `true` if the client wants an error from a member that has no leader.
+/// Returns `true` if the client wants the call to fail when this member has no leader (etcd's
+/// `hasleader` metadata).
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
-    // The second name is that of the JSON gateway.
+    // The JSON gateway uses the second header name.
     let is_set = |name: &&str| headers.get(*name).is_some_and(|value| value == "true");
     ["hasleader", "grpc-metadata-hasleader"].iter().any(is_set)
 }
 
 impl Etcd {
-    /// Returns `true` if clients have to log in.
+    /// Returns `true` if authentication is enabled.
     #[must_use]
     pub fn requires_logins(&self) -> bool {
         self.node.users().whole_view().token_key.is_some()
     }
 
-    /// Waits until this node knows the users after its start, but not for long: there may be no leader. Returns
-    /// `false` if it does not know them.
+    /// Waits until this member has loaded the current users after startup. Returns `false` if it
+    /// has not. The wait is short, because the cluster may have no leader.
     pub async fn wait_for_users(&self) -> bool {
         self.knows_users.load(Ordering::Relaxed) || Box::pin(self.learn_users()).await
     }
 
+    /// Runs the slow path of [`Self::wait_for_users`], and caches a positive result.
     async fn learn_users(&self) -> bool {
         let knows = self.wait_until_current().await && self.state_has_users().await;
         self.knows_users.fetch_or(knows, Ordering::Relaxed) || knows
     }
 
-    /// Like [`Self::wait_for_users`], but without a leader the users on the disk of a voter will do. They are as new as
-    /// those of a member that is cut off.
+    /// Like [`Self::wait_for_users`], but a voter that has no leader may rely on the users stored
+    /// on its disk. The risk of stale users is the same as on a running member that becomes
+    /// partitioned.
     async fn has_stored_users(&self) -> bool {
         if self.knows_users.load(Ordering::Relaxed) || self.is_serving() {
             return self.wait_for_users().await;
         }
         let Ok(status) = self.own_status().await else { return false };
-        // A server that has joined gets its vote only when it has caught up.
+        // A server that joins becomes a voter only after it has caught up, so a voter has received
+        // the users.
         let is_voter = status.members.iter().any(|member| member.voter && member.id == status.id);
         let has_replayed = status.commit_index.0 > 0 && status.applied_index >= status.commit_index;
         is_voter && has_replayed && !status.is_out_of_service() && self.state_has_users().await
     }
 
-    /// The users of a standby are those of its source. Until it has them, anybody could add a member, for example.
+    /// Returns `false` if this member is a standby that has not yet imported the users of its
+    /// source cluster. Until the import, authentication appears to be disabled, which would let
+    /// anyone add a member, for example.
     async fn state_has_users(&self) -> bool {
         let own = self.own.with_timeout(USERS_TIMEOUT);
         let lacks_import =
@@ -199,15 +227,21 @@ impl Etcd {
         self.requires_logins() || matches!(lacks_import, Ok(false))
     }
 
-    /// Returns `true` if this node has all changes of users up to now. What it shows of other members needs that: they
-    /// go on while this one is cut off, or removed without knowing it.
+    /// Returns `true` if this member has applied every change to the users that has been committed
+    /// so far.
+    ///
+    /// Check this before revealing information about other members. They keep running while this
+    /// member is partitioned, or has been removed without noticing, so its own copy of the users
+    /// may be stale.
     pub async fn has_latest_users(&self) -> bool {
-        // With a leader, the answer comes, however slow the cluster is.
+        // If there is a leader, even a slow cluster will respond, so allow the full request
+        // timeout.
         let limit = if self.is_serving() { REQUEST_TIMEOUT } else { USERS_TIMEOUT };
         self.own.with_timeout(limit).ready().await.is_ok()
     }
 
-    /// Waits for a limited time until this node has applied all that was committed before its start.
+    /// Waits for a limited time until this member has applied everything that was committed before
+    /// it started. Returns `false` if it has not caught up by then.
     pub async fn wait_until_current(&self) -> bool {
         if self.is_current.load(Ordering::Relaxed) {
             return true;
@@ -216,7 +250,10 @@ impl Etcd {
         self.is_current.fetch_or(is_current, Ordering::Relaxed) || is_current
     }
 
-    /// Returns the user of a call, if that user may make it, and `true` if the client has proved to be a user.
+    /// Authenticates a call and checks that the user may call the method.
+    ///
+    /// Returns the user, and whether the client is authenticated. The flag can be `false` because
+    /// some methods are open to unauthenticated clients.
     pub(crate) async fn find_user(
         &self,
         call: Method,
@@ -224,9 +261,11 @@ impl Etcd {
         client: &Client,
     ) -> Result<(UserId, bool), Status> {
         let knows_users = match call {
-            // These also serve an operator who looks for the reason why there is no leader.
+            // An operator uses these calls to find out why there is no leader.
             Method::Connect | Method::Send => Box::pin(self.has_stored_users()).await,
-            // These two save the data of a survivor. `etcdctl` leaves a login no time for a second wait.
+            // After quorum loss, an operator uses `Authenticate` and `Snapshot` to rescue the data
+            // from a surviving member. `Authenticate` tries the stored users first, because
+            // `etcdctl` times out too soon to wait for a leader twice.
             Method::Authenticate => {
                 Box::pin(self.has_stored_users()).await || self.wait_for_users().await
             }
@@ -236,7 +275,8 @@ impl Etcd {
             _ => self.wait_for_users().await,
         };
         if !knows_users {
-            // An operator needs the reports while there is no leader, and they show no data.
+            // An operator needs `Status` and `MemberList` while there is no leader, and they reveal
+            // no keys.
             if call.is_report() && !matches!(client, Client::Untrusted(_)) {
                 return Ok((UserId::ANONYMOUS, false));
             }
@@ -259,7 +299,7 @@ impl Etcd {
         Ok((user, true))
     }
 
-    /// Returns the user of a request that is no call.
+    /// Authenticates an HTTP request that is not part of the etcd API, and returns its user.
     pub(crate) async fn find_login(
         &self,
         headers: &HeaderMap,
@@ -271,7 +311,8 @@ impl Etcd {
         }
     }
 
-    /// Returns `true` if a request that began earlier would still be that of an administrator.
+    /// Returns `true` if the credentials of a request currently belong to an administrator. A
+    /// long-running request uses this to check that it is still authorized.
     #[must_use]
     pub fn is_administrator(&self, headers: &HeaderMap, client: &Client) -> bool {
         let user = match token_of(headers).filter(|_| self.requires_logins()) {
@@ -281,18 +322,22 @@ impl Etcd {
         user.is_some_and(|user| self.check_administrator(user).is_ok())
     }
 
-    /// Returns the name of a user. A client that needs no login has none.
+    /// Returns a user's name, or `None` if the user is anonymous or unknown.
     #[must_use]
     pub fn name_of(&self, id: UserId) -> Option<String> {
         let users = self.node.users();
         let found = users.whole_view().users.iter().find(|(name, user)| user.id(name) == id);
-        found.map(|(name, _)| name.clone()).or_else(|| id.is_root().then(|| ROOT_ROLE.into()))
+        match found {
+            Some((name, _)) => Some(name.clone()),
+            None if id.is_root() => Some(ROOT_ROLE.into()),
+            None => None,
+        }
     }
 
-    /// Returns the user of a client without a token.
+    /// Returns the user for a client that sent no token.
     ///
     /// # Errors
-    /// The client has no access.
+    /// Fails if the connection alone does not grant the client access.
     pub fn user_of(&self, client: &Client) -> Result<UserId, Status> {
         let users = self.node.users();
         let requires_logins = users.whole_view().token_key.is_some();
@@ -300,7 +345,7 @@ impl Etcd {
             |why: &str| Status::new(Code::InvalidArgument, "user name is empty").because(why);
         match client {
             Client::Trusted if requires_logins => {
-                Err(no_user("the cluster requires logins; give the client a name and a password"))
+                Err(no_user("authentication is enabled; give the client a user name and password"))
             }
             Client::Trusted => Ok(UserId::ANONYMOUS),
             Client::TrustedAs(_) if !requires_logins => Ok(UserId::ANONYMOUS),
@@ -318,7 +363,8 @@ impl Etcd {
         }
     }
 
-    /// Returns a token for a user who has proved the password; `None` if there is no such user.
+    /// Issues a token for a user whose password has been verified. Returns `None` if the user does
+    /// not exist.
     pub(super) async fn issue_token(
         &self,
         users: Arc<Users>,
@@ -332,6 +378,7 @@ impl Etcd {
         signed.map_err(|error| Status::refusal(Code::Internal, error))?.map(Some)
     }
 
+    /// Verifies a token against this member's copy of the users, and returns its user.
     fn use_token(&self, token: &str) -> Option<UserId> {
         let users = self.node.users();
         let ttl = self.options.token_ttl.as_secs();
@@ -347,33 +394,38 @@ impl Etcd {
         }
     }
 
+    /// Verifies a token and returns its user, or fails with etcd's `invalid auth token`.
     async fn log_in_with_token(&self, token: &str) -> Result<UserId, Status> {
         let find = || self.use_token(token);
         if let Some(user) = find() {
             return Ok(user);
         }
-        // Another member may know a change of the user that this one does not know yet.
+        // The token may have been issued by a member that has already applied a newer change to the
+        // user. Catch up and try again.
         self.node.as_user(UserId::ROOT).ready().await?;
-        let why = "the token has expired, or its user or the members have changed; log in again";
+        let why = "the token has expired, or was invalidated by a change to its user or to the \
+                   cluster membership; authenticate again";
         find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token").because(why))
     }
 
-    /// Checks that a user exists, and may make this kind of call.
+    /// Checks that `user` exists and may call this method.
     pub(crate) fn authorize(&self, user: UserId, call: Method) -> Result<(), Status> {
         let is_for_users = |_: &_| call.row().callers != Callers::Administrators;
         self.node.users().check(user, is_for_users).map_err(Status::permission_denied)
     }
 
-    /// Checks that a user may do everything.
+    /// Checks that `user` is an administrator, and so has every permission.
     ///
     /// # Errors
-    /// The user lacks the role `root`, or does not exist any more.
+    /// Fails if the user does not have the `root` role or no longer exists.
     pub fn check_administrator(&self, user: UserId) -> Result<(), Status> {
         self.node.users().check(user, |_| false).map_err(Status::permission_denied)
     }
 
-    /// Checks that the user of this call may read or write these keys. For a read, this must be called after it:
-    /// only then does this node know all changes of permissions that came before the read.
+    /// Checks that the current user may read or write `keys`.
+    ///
+    /// For a read, call this after reading. Only then is this member guaranteed to have applied
+    /// every permission change that preceded the read.
     pub(crate) fn check_access(&self, access: Access, keys: &Keys) -> Result<(), Status> {
         let checked =
             self.node.users().check(self.node.user(), |user| user.allow(access, &keys.scope()));
@@ -381,16 +433,19 @@ impl Etcd {
     }
 }
 
-/// Returns the error for a certificate whose user does not exist. etcd has this error only while it requires logins.
+/// Returns the error for a client certificate whose user does not exist. etcd's error text is used
+/// only if authentication is enabled, because etcd has no such error otherwise.
 fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
     let quoted = name.replace('\'', r"'\''");
     let why = format!(
-        "the certificate is for the user {name}, who does not exist; to let it in, run on a member's machine: \
-         raft auth user set '{quoted}' --role root --endpoints HOST:PORT"
+        "the client certificate is for user {name}, which does not exist; to grant access, run \
+         this on a member's machine: raft auth user set '{quoted}' --role root \
+         --endpoints HOST:PORT"
     );
-    match requires_logins {
-        true => Status::new(Code::PermissionDenied, "permission denied").because(why),
-        false => Status::refusal(Code::PermissionDenied, why),
+    if requires_logins {
+        Status::new(Code::PermissionDenied, "permission denied").because(why)
+    } else {
+        Status::refusal(Code::PermissionDenied, why)
     }
 }
 
@@ -426,10 +481,10 @@ mod tests {
             time += VALID - 1;
             assert!(is_valid(&member, time), "after {} s", time - start);
         }
-        assert!(!is_valid(&other, time), "another member has not seen the uses");
-        assert!(!is_valid(&member, time + VALID), "not used for too long");
-        assert!(!is_valid(&member, time + VALID + 1), "a refused call is no use");
-        assert!(!is_valid(&other, start - 2 * VALID), "valid for too long");
+        assert!(!is_valid(&other, time), "use extends a token on one member only");
+        assert!(!is_valid(&member, time + VALID), "an idle token expires");
+        assert!(!is_valid(&member, time + VALID + 1), "a rejected call does not extend the token");
+        assert!(!is_valid(&other, start - 2 * VALID), "the expiry is too far in the future");
     }
 
     #[test]
@@ -442,30 +497,33 @@ mod tests {
             let (member, other) = (Mutex::default(), Mutex::default());
             assert!(!is_valid(&other, now() + ttl));
             assert!(is_valid(&member, start) && is_valid(&member, start + ttl - 1));
-            assert!(is_valid(&member, start + 2 * ttl - 2), "extended");
+            assert!(is_valid(&member, start + 2 * ttl - 2), "use extends the token");
             assert!(!is_valid(&member, start + 3 * ttl - 2));
         }
     }
 
     #[test]
-    fn too_many_tokens_of_a_user_displace_no_others() {
+    fn a_user_over_the_token_limit_does_not_evict_other_tokens() {
         let [greedy, polite] = [1, 2].map(UserId::of_number);
         let mut used = UsedTokens::default();
-        let mut is_valid = |user, number: usize, end, time| {
+        let mut is_valid = |user, number: usize, expiry, time| {
             let mut signature = [0; SIGNATURE_BYTES];
             signature[..8].copy_from_slice(&(number as u64).to_be_bytes());
-            used.extend(user, &signature, end, time, VALID)
+            used.extend(user, &signature, expiry, time, VALID)
         };
         assert!((0..=USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, 1)));
         assert!(is_valid(polite, 0, VALID, 1));
         assert!((0..USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, VALID)));
-        assert!(!is_valid(greedy, USED_TOKENS_MAX, VALID, VALID), "it was not extended");
+        assert!(
+            !is_valid(greedy, USED_TOKENS_MAX, VALID, VALID),
+            "a token over the limit is not extended"
+        );
         assert!(is_valid(polite, 0, VALID, VALID));
         assert!(is_valid(greedy, 0, VALID, 2 * VALID - 1), "extended although the table is full");
 
         assert!(is_valid(polite, 1, 4 * VALID, 3 * VALID));
         let sizes: Vec<_> = used.last_uses.values().map(BTreeMap::len).collect();
-        assert_eq!(sizes, [1], "all other tokens are forgotten");
+        assert_eq!(sizes, [1], "the sweep removes all idle tokens");
     }
 
     #[test]
@@ -493,11 +551,11 @@ mod tests {
         assert_eq!(
             create_token(&without_key, "alice", VALID),
             None,
-            "everybody knows the empty key"
+            "an empty key must not sign tokens"
         );
         let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
-        forged.truncate(SIGNATURE_BYTES + END_BYTES);
+        forged.truncate(SIGNATURE_BYTES + EXPIRY_BYTES);
         let forged = BASE64_URL_SAFE_NO_PAD.encode([&forged[..], b"bob"].concat());
-        assert_eq!(use_token(&users, &used, &forged, now(), VALID), None, "another name");
+        assert_eq!(use_token(&users, &used, &forged, now(), VALID), None, "the name was replaced");
     }
 }

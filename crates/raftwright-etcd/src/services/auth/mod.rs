@@ -1,6 +1,9 @@
-//! The service Auth: users and roles, which are those of `raft auth user` and `raft auth role`.
+//! The Auth service: authentication, users and roles. These are the same users and roles that
+//! `raft auth user` and `raft auth role` manage.
 //!
-//! A change is planned from the users that this server knows, and carried out only if they are still the same.
+//! Changes use optimistic concurrency control. A handler reads the current users, validates the
+//! request against them, and builds a list of commands (a [`Plan`]). The cluster applies the
+//! commands only if the users have not changed in the meantime. Otherwise the handler starts over.
 
 pub(crate) mod jwt;
 pub(crate) mod login;
@@ -27,10 +30,10 @@ use crate::password;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// Commands that carry out a call, or the reason why it is refused.
+/// The commands that carry out a request, or the error with which the request is rejected.
 type Plan = Result<Vec<AdminCommand>, Status>;
 
-/// Checks passwords, and reads and changes users and roles for one caller.
+/// Verifies passwords, and reads and changes users and roles, on behalf of one caller.
 pub(crate) struct AuthService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -48,12 +51,13 @@ impl AuthService<'_> {
         }
     }
 
-    /// Returns the newest users, and a header.
+    /// Reads the users linearizably, and returns them with a response header.
     async fn newest_users(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
         let revision = self.etcd.history_bounds(Consistency::Linearizable).await?.newest;
         Ok((self.etcd.node.users(), self.etcd.header(revision).await?))
     }
 
+    /// Verifies a user name and password, and issues a token.
     async fn authenticate(&self, request: AuthPasswordRequest) -> Result<Message, Status> {
         if let Some(response) = self.etcd.log_in_without_quorum(&request).await? {
             return Ok(encode(&response));
@@ -61,7 +65,8 @@ impl AuthService<'_> {
         let (users, header) = self.ensure_token_key().await?;
         let AuthPasswordRequest { name, password, .. } = request;
         let hash = users.whole_view().users.get(&name).map(|user| user.password_hash.clone());
-        // The name may be a password that was typed in the wrong place, so the log does not get it.
+        // Keep the name out of the error, which is logged. It could be a password that was typed
+        // into the wrong field.
         let wrong = || {
             invalid("authentication failed, invalid user ID or password")
                 .because("wrong name or password; to set a password: raft auth user passwd NAME")
@@ -69,13 +74,16 @@ impl AuthService<'_> {
         if !self.etcd.passwords.verify(password, hash.unwrap_or_default()).await? {
             return Err(wrong());
         }
-        // If the user has changed in the meantime, the token is not valid.
+        // The token is based on the users that were read above. If the user has changed since then,
+        // the token is invalid from the start.
         let token = self.etcd.issue_token(users, name).await?.ok_or_else(wrong)?;
         Ok(encode(&AuthenticateResponse { header, token }))
     }
 
-    /// Returns the newest users, with a key for tokens. The removal of a member deletes the key. The first login
-    /// after it creates another one, in a log entry that the removed member never gets.
+    /// Like [`Self::newest_users`], but first creates a token signing key if the cluster has none.
+    ///
+    /// Removing a member deletes the key. The next authentication creates a new key, in a log entry
+    /// that the removed member never receives.
     async fn ensure_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
         loop {
             let (users, header) = self.newest_users().await?;
@@ -86,16 +94,18 @@ impl AuthService<'_> {
             }
             let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
             let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
-            // It is refused if another login was faster.
+            // The command is rejected if a concurrent call set the key first. The next iteration
+            // reads the key either way.
             let _set = self.etcd.node.as_user(UserId::ROOT).administer(command).await?;
         }
     }
 
+    /// Handles all methods that modify users or roles, or that enable or disable authentication.
     async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
             (password, _) if !password.is_empty() => self.etcd.passwords.hash(password).await?,
             (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
-            // Nobody can log in with an empty password.
+            // An empty hash matches no password, so nobody can authenticate with an empty password.
             _ => String::new(),
         };
         loop {
@@ -109,7 +119,7 @@ impl AuthService<'_> {
                     if self.newest_users().await?.0.last_change() == since {
                         return Err(Status::refusal(Code::InvalidArgument, text));
                     }
-                    // Another administrator was faster.
+                    // Another administrator changed the users first, so plan again.
                     continue;
                 }
             }
@@ -117,11 +127,13 @@ impl AuthService<'_> {
         }
     }
 
+    /// Handles the read-only methods. Users other than administrators may read only their own user
+    /// and their own roles.
     async fn read_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let (users, header) = self.newest_users().await?;
         let view = users.whole_view();
         let caller = self.etcd.node.user();
-        // The read may have brought a change of the rights of the caller.
+        // Authorize again, because the read may have revealed a change to the caller's permissions.
         self.etcd.authorize(caller, method)?;
         let check =
             |is_own: bool| users.check(caller, |_| is_own).map_err(Status::permission_denied);
@@ -172,16 +184,18 @@ fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, St
     users.roles.get(name).ok_or_else(|| refused("role name not found"))
 }
 
-/// Refuses to remove the user or the role `root` while logins are required.
+/// Rejects the removal of the `root` user or role while authentication is enabled.
 fn check_not_root(users: &UsersView, name: &str) -> Result<(), Status> {
-    match name == ROOT_ROLE && users.token_key.is_some() {
-        true => Err(invalid("invalid auth management")
-            .because("root is needed while logins are required; first run: etcdctl auth disable")),
-        false => Ok(()),
+    if name == ROOT_ROLE && users.token_key.is_some() {
+        let why = "cannot remove root while authentication is enabled; first run: etcdctl auth \
+                   disable";
+        return Err(invalid("invalid auth management").because(why));
     }
+    Ok(())
 }
 
-/// Returns the permissions of a role in the order of their keys. The role `root` has one, for all keys.
+/// Returns a role's permissions, sorted by key. The `root` role has a single permission that covers
+/// all keys.
 fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermission>, Status> {
     let Permissions(permissions) = find_role(users, role)?;
     if role == ROOT_ROLE {
@@ -196,19 +210,24 @@ fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermissio
     Ok(listed)
 }
 
-/// Returns the new password in a request, and the field with its hash. Either may be empty.
+/// Returns the `password` and `hashed_password` fields of a request that sets a password. Either
+/// may be empty, and both are empty for other methods.
 fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
     match method {
         Method::UserAdd => {
-            decode(request).map(|add: AuthUserAddRequest| (add.password, add.hashed_password))
+            let add: AuthUserAddRequest = decode(request)?;
+            Ok((add.password, add.hashed_password))
         }
-        Method::UserChangePassword => decode(request)
-            .map(|change: AuthPasswordRequest| (change.password, change.hashed_password)),
+        Method::UserChangePassword => {
+            let change: AuthPasswordRequest = decode(request)?;
+            Ok((change.password, change.hashed_password))
+        }
         _ => Ok(Default::default()),
     }
 }
 
-/// Returns the commands for a call that changes users or roles. `hash` is that of the password in the request.
+/// Validates a request that changes users or roles, and returns the commands that carry it out.
+/// `hash` is the hash of the password in the request, if there is one.
 fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
     match method {
         Method::AuthEnable => require_logins(users),
@@ -241,15 +260,16 @@ fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan
                 check_not_root(users, &role)?;
             }
             let mut roles = find_user(users, &name)?.roles.clone();
-            match roles.remove(&role) {
-                true => Ok(vec![AdminCommand::SetUser { name, roles }]),
-                false => Err(refused("role is not granted to the user")),
+            if !roles.remove(&role) {
+                return Err(refused("role is not granted to the user"));
             }
+            Ok(vec![AdminCommand::SetUser { name, roles }])
         }
         _ => plan_role(method, request, users),
     }
 }
 
+/// Does the work of [`plan`] for the methods that change roles.
 fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
     match method {
         Method::RoleAdd => {
@@ -287,15 +307,16 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             let Permissions(before) = find_role(users, &name)?;
             let others = before.iter().filter(|permission| permission.scope != scope);
             let permissions: Vec<Permission> = others.cloned().collect();
-            match permissions.len() == before.len() {
-                true => Err(refused("permission is not granted to the role")),
-                false => Ok(vec![AdminCommand::SetRole { name, permissions }]),
+            if permissions.len() == before.len() {
+                return Err(refused("permission is not granted to the role"));
             }
+            Ok(vec![AdminCommand::SetRole { name, permissions }])
         }
         _ => Err(Status::unknown_method()),
     }
 }
 
+/// Plans `AuthEnable`, which requires a `root` user that has the `root` role.
 fn require_logins(users: &UsersView) -> Plan {
     let root = users.users.get(ROOT_ROLE).ok_or_else(|| refused("root user does not exist"))?;
     if !root.roles.contains(ROOT_ROLE) {
@@ -307,7 +328,7 @@ fn require_logins(users: &UsersView) -> Plan {
     Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
 }
 
-/// Returns a random key with which a cluster signs the tokens of logins.
+/// Generates a random key with which a cluster signs authentication tokens.
 #[must_use]
 pub fn new_token_key() -> Bytes {
     rand::random::<[u8; 32]>().to_vec().into()

@@ -1,7 +1,9 @@
-//! The login of an administrator at a member without a quorum, which a snapshot of that member needs.
+//! Lets an administrator authenticate on a member that has lost quorum, in order to take a snapshot
+//! of that member.
 //!
-//! Such a member may have missed a change of the password. The token names the password's hash, or the revision
-//! of the users, so every member that knows the change refuses it.
+//! Such a member may have missed a password change, and so accept an old password. The resulting
+//! token is bound to the old password hash (or, for a JWT, to the old auth revision), so every
+//! member that has applied the change rejects the token.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,8 +18,11 @@ use crate::services::Etcd;
 use crate::status::Status;
 
 impl Etcd {
-    /// Returns a token if there is no quorum, and this member knows the password as that of an administrator. Any
-    /// other login needs the newest users, even to be refused.
+    /// Issues a token if there is no quorum and this member's copy of the users confirms an
+    /// administrator's password.
+    ///
+    /// Returns `None` in all other cases, including a wrong password. The caller then authenticates
+    /// the normal way, because even a rejection has to be based on the latest users.
     pub(super) async fn log_in_without_quorum(
         &self,
         AuthPasswordRequest { name, password, .. }: &AuthPasswordRequest,
@@ -32,10 +37,11 @@ impl Etcd {
             let Some(user) = administrator else { return Ok(false) };
             self.passwords.verify(password.clone(), user.password_hash.clone()).await
         };
-        // If there was no quorum since the start, the connection has waited for one already.
+        // If this member has not reached a quorum since startup, the connection has already waited
+        // for one, so do not wait again.
         let lacks_quorum =
             async { !self.is_current.load(Ordering::Relaxed) || self.lacks_quorum().await };
-        // `etcdctl` gives a login two seconds, so these run at the same time.
+        // Run both checks concurrently, because `etcdctl` allows only 2 s for authentication.
         let (lacks_quorum, is_right) = tokio::join!(lacks_quorum, is_right);
         if !lacks_quorum || !is_right? {
             return Ok(None);
@@ -45,8 +51,10 @@ impl Etcd {
         Ok(token.map(|token| AuthenticateResponse { header, token }))
     }
 
-    /// Returns the users with a key for tokens. After the removal of a member, only a quorum can create the cluster's
-    /// next key. Until then, this process has its own.
+    /// Returns `users` with a usable token signing key.
+    ///
+    /// Removing a member deletes the cluster's key, and creating the next key requires a quorum.
+    /// Until then, this process uses a random key of its own.
     pub(super) fn with_usable_key<'a>(&self, users: &'a UsersView) -> Cow<'a, UsersView> {
         let mut users = Cow::Borrowed(users);
         if users.token_key.as_ref().is_some_and(Bytes::is_empty) {

@@ -1,4 +1,7 @@
-//! The service KV: reads, writes and compaction.
+//! The KV service: range reads, puts, deletes, transactions and history compaction.
+//!
+//! Every write becomes a transaction of the store and is replicated through the Raft log. Reads are
+//! served from a view of this member's state.
 
 pub(crate) mod range;
 pub(crate) mod range_stream;
@@ -21,16 +24,16 @@ use crate::services::view::HistoryBounds;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// Reads and writes keys for one caller.
+/// Reads and writes keys on behalf of one caller.
 pub(crate) struct KvService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
 
-/// What a transaction has done.
+/// The result of an applied transaction.
 pub(crate) struct TxnOutcome {
-    /// Revision after the transaction.
+    /// The store's revision after the transaction.
     pub(crate) revision: u64,
-    /// All conditions held.
+    /// `true` if all compares succeeded, so that the `success` branch ran.
     pub(crate) succeeded: bool,
     pub(crate) results: Results,
 }
@@ -47,8 +50,8 @@ impl KvService<'_> {
             }
             Method::Put => self.put(decode(request)?).await,
             Method::Txn => self.txn(decode(request)?).await,
-            // These futures are large. Boxing them keeps the future of the frequent calls small and cheap to
-            // move.
+            // These futures are large. Boxing them keeps the future of the frequent calls small and
+            // cheap to move.
             Method::RangeStream => Box::pin(self.range_stream(decode(request)?)).await,
             Method::DeleteRange => Box::pin(self.delete_range(decode(request)?)).await,
             Method::Compact => {
@@ -66,7 +69,7 @@ impl KvService<'_> {
             && !keeps_value_or_lease
             && !request.key.is_empty()
         {
-            // The store applies this command without decoding it.
+            // Fast path for a plain put, which the store can apply without decoding the command.
             let put = Txn::put(request.key, request.value);
             let revision = self.run(Command::Txn(put)).await?.revision;
             return Ok(Message::of(&PutResponse {
@@ -84,32 +87,35 @@ impl KvService<'_> {
         let TxnOutcome { revision, mut results, .. } = self.run_operation(&operation).await?;
         let header = self.etcd.header(revision).await?;
         match results.0.as_mut_slice() {
-            // The answer to a command has only the first of many deleted values.
+            // The store limits the size of a command's result, so the list of previous values is
+            // incomplete. Discard the list.
             [Done::Got(old), ..] if old.more => old.records = Vec::new(),
             _ => return Ok(results.delete_range(&request, |_| header)),
         }
 
-        // So all of them are read from the history, at the revision before the deletion.
+        // Read all previous values from the history instead, at the revision just before the
+        // deletion.
         let mut message = results.delete_range(&request, |_| header);
         let DeleteRangeRequest { key, range_end, .. } = request;
         let revision = revision - 1;
         let before =
             RangeRequest { key, range_end, revision: revision.cast_signed(), ..Default::default() };
-        let text = "applied: the keys are deleted, but their previous values cannot be read; do not send the \
-                    request again";
+        let text = "applied: the keys were deleted, but their previous values could not be read; \
+                    do not send the request again";
         let (_, all) =
             self.find(&before).await.map_err(|_| Status::refusal(Code::Internal, text))?;
         message.shared_at = all.shared_at.map(|_| revision);
         Ok(message.with_records(PREV_KVS, all.records))
     }
 
+    /// Runs a single operation as a transaction without compares.
     async fn run_operation(&self, operation: &Request) -> Result<TxnOutcome, Status> {
         let mut txn = Txn::default();
         add_operation(operation, &mut txn.success)?;
         self.run(Command::Txn(txn)).await
     }
 
-    /// Runs a transaction through the log.
+    /// Replicates a transaction through the Raft log, and returns its result.
     pub(crate) async fn run(&self, command: Command) -> Result<TxnOutcome, Status> {
         match self.etcd.write(command).await? {
             Answer::Txn { revision, succeeded, done } => {
@@ -119,7 +125,8 @@ impl KvService<'_> {
         }
     }
 
-    /// Removes the history before a revision. Its own changes can still be watched.
+    /// Discards the history before `request.revision`. The changes made at that revision can still
+    /// be watched.
     pub(crate) async fn compact(
         &self,
         request: CompactionRequest,
@@ -137,17 +144,22 @@ impl KvService<'_> {
         let command = if revision > 2 {
             Command::Compact(revision - 1)
         } else {
-            // Revision 1 is the empty store: up to 2 there is nothing to remove, and only the number is recorded.
+            // Revision 1 is the empty store, so there is no history before revision 2. Only record
+            // the revision number.
             Command::MarkCompacted(revision)
         };
         self.etcd.write(command).await?;
-        // The next watch at this member must find the history compacted.
+        // Wait until this member has applied the compaction, so that the client's next watch sees
+        // it.
         self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
         Ok(CompactionResponse { header: self.etcd.header(newest).await? })
     }
 }
 
-/// Returns the keys that a request names by a key and the end of a range.
+/// Converts etcd's `key` and `range_end` fields to a set of keys.
+///
+/// An empty `range_end` selects only `key`, and `"\0"` selects all keys from `key` on. Any other
+/// value is the exclusive end of the range.
 pub(crate) fn keys_of(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
     if key.is_empty() {
         return Err(Status::key_not_provided());

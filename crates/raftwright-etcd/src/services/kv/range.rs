@@ -1,4 +1,12 @@
-//! Ranges: finding, selecting and sorting their records.
+//! The `Range` call: reads a range of keys, and applies the request's filters, sort order and
+//! limit.
+//!
+//! The store returns records in ascending key order, so a request for that order without filters
+//! can stop reading at its limit. Any other request has to scan the whole range first.
+//!
+//! For example, to return the 10 most recently modified keys out of 100,000, the server scans all
+//! 100,000 keys, sorts them by `mod_revision` and keeps the first 10. If the store is on disk, the
+//! scan skips the values, and only the 10 selected values are read afterward.
 
 use std::cmp::Ordering;
 
@@ -13,24 +21,28 @@ use crate::services::kv::{KvService, keys_of};
 use crate::services::view::{FOUND_BYTES, NEWEST_ONLY, View};
 use crate::status::{Code, Status};
 
-/// Number of the field `kvs` of a `RangeResponse`.
+/// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
 
-/// Number of records above which they are sorted on another thread, and the work for each.
-const SORTED_HERE_MAX: usize = 512;
+/// Maximum number of records that are sorted on the serving thread. Longer lists are sorted on a
+/// blocking thread.
+const INLINE_SORT_MAX: usize = 512;
+/// Work units for sorting, per record.
 const SORT_WORK: usize = 512;
 
-/// The answer to a range request.
+/// The result of a range request.
 #[derive(Debug)]
 pub(crate) struct Selected {
     pub(crate) records: Records,
-    /// Number of keys in the range, whatever the limit and the filters.
+    /// Total number of keys in the range, ignoring the limit and the filters.
     pub(super) count: u64,
+    /// `true` if the result was truncated.
     pub(super) more: bool,
     /// See [`Message::shared_at`].
     pub(super) shared_at: Option<u64>,
 }
 
+/// Returns `true` if the request filters by modification or creation revision.
 pub(super) fn has_filters(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
@@ -41,7 +53,8 @@ pub(super) fn has_filters(request: &RangeRequest) -> bool {
     filters != [0; 4]
 }
 
-/// Returns `true` if the revisions of a record are within the bounds of a request. 0 is no bound.
+/// Returns `true` if a record's revisions are within the request's bounds. A bound of 0 means no
+/// bound.
 fn passes_filters(request: &RangeRequest, record: &Record) -> bool {
     let is_between = |revision: u64, min: i64, max: i64| {
         let revision = revision.cast_signed();
@@ -54,14 +67,14 @@ fn passes_filters(request: &RangeRequest, record: &Record) -> bool {
         && is_between(created, request.min_create_revision, request.max_create_revision)
 }
 
-/// Returns `true` if the records have to be sorted or filtered after they were read.
+/// Returns `true` if the records have to be sorted or filtered after they are read.
 fn needs_selection(request: &RangeRequest) -> bool {
     let is_sorted =
         request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
     !is_sorted || has_filters(request)
 }
 
-/// Returns the read that finds the records for a request.
+/// Validates a range request and converts it to a read of the store.
 pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     let keys = keys_of(&request.key, &request.range_end)?;
     if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
@@ -73,13 +86,13 @@ pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
         (_, true) if !needs_values => Only::Keys,
         _ => Only::All,
     };
-    // The limit applies after sorting and filtering, so these need all records.
+    // The limit applies after sorting and filtering, so such a request has to read all records.
     let limit = if needs_selection(request) { 0 } else { request.limit.max(0).cast_unsigned() };
     let revision = request.revision.max(0).cast_unsigned();
     Ok(Range { keys, revision, limit, only })
 }
 
-/// Returns the oldest revision that a request reads; [`NEWEST_ONLY`] for the newest.
+/// Returns the revision that a request reads, or [`NEWEST_ONLY`] if it reads the latest revision.
 pub(crate) const fn oldest_wanted(request: &RangeRequest) -> u64 {
     if request.revision > 0 { request.revision.cast_unsigned() } else { NEWEST_ONLY }
 }
@@ -88,15 +101,17 @@ pub(super) const fn consistency_of(request: &RangeRequest) -> Consistency {
     if request.serializable { Consistency::Local } else { Consistency::Linearizable }
 }
 
-/// Returns `true` if a range may drop records that it has found, and needs no values to choose them.
-fn drops_unseen_values(request: &RangeRequest, range: &Range) -> bool {
+/// Returns `true` if it pays to read the values only after selecting the records. That is the case
+/// if a limit or filter may discard records, and the selection does not depend on the values.
+fn can_defer_values(request: &RangeRequest, range: &Range) -> bool {
     range.only == Only::All
         && !matches!(range.keys, Keys::One(_))
         && request.sort_target() != SortTarget::Value
         && (request.limit > 0 || has_filters(request))
 }
 
-/// Returns the number of keys in a range, and `true` if more are wanted than were found.
+/// Computes the `count` and `more` fields of a response, after a scan that returned `found`
+/// records. `has_all` says whether that scan reached the end of the range.
 pub(super) async fn count_and_more(
     view: &View<'_>,
     range: &Range,
@@ -120,25 +135,29 @@ fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
 }
 
 impl Selected {
-    /// Sorts and filters the records that [`range_of`] found.
+    /// Filters, sorts and limits the records that the store returned for [`range_of`].
     pub(crate) fn of(request: &RangeRequest, found: Found) -> Self {
         let Found { mut records, count, mut more } = found;
         if needs_selection(request) {
-            // Only the answer to a transaction can be cut. The first of some records may not be the first of all.
+            // `more` is set at this point only if the store truncated the result of a transaction.
+            // Sorting an incomplete list could select the wrong records, so return none.
             if more {
                 records.clear();
             }
             records.retain(|record| passes_filters(request, record));
 
             let target = request.sort_target();
-            // In both directions, equal records stay in the order of their keys.
+            // The sort is stable, so records that compare equal stay in key order for both
+            // directions.
             match request.sort_order() {
                 SortOrder::Descend => records.sort_by(|left, right| compare(target, right, left)),
                 _ => records.sort_by(|left, right| compare(target, left, right)),
             }
 
-            let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-            if let Some(limit) = limit.filter(|limit| *limit < records.len()) {
+            if let Ok(limit) = usize::try_from(request.limit)
+                && limit > 0
+                && limit < records.len()
+            {
                 records.truncate(limit);
                 more = true;
             }
@@ -165,14 +184,15 @@ impl KvService<'_> {
         Ok(message)
     }
 
-    /// Returns the newest revision, and the records that a request asks for.
+    /// Runs a range request. Returns the store's latest revision and the selected records.
     pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
         let range = range_of(request)?;
         let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
         Ok((view.revision(), self.select(&mut view, request, &range).await?))
     }
 
-    /// Answers a request from a view. `range` is what [`range_of`] returns for it.
+    /// Runs a range request against `view`. `range` must be the result of [`range_of`] for the
+    /// request.
     pub(super) async fn select(
         &self,
         view: &mut View<'_>,
@@ -188,14 +208,14 @@ impl KvService<'_> {
         Ok(Selected { records, count, more, shared_at: view.shared_at() })
     }
 
-    /// Answers a request that sorts or filters.
+    /// Runs a range request that sorts or filters, and so has to scan the whole range.
     async fn select_among_all(
         &self,
         view: &mut View<'_>,
         request: &RangeRequest,
         range: &Range,
     ) -> Result<Selected, Status> {
-        let reads_values_last = !view.is_in_memory() && drops_unseen_values(request, range);
+        let reads_values_last = !view.is_in_memory() && can_defer_values(request, range);
         let only = if reads_values_last { Only::Keys } else { range.only };
         let range = &Range { only, ..range.clone() };
 
@@ -203,9 +223,11 @@ impl KvService<'_> {
         let mut found = 0;
         let keep = |record| {
             found += 1;
-            let is_kept = passes_filters(request, &record);
-            records.extend(is_kept.then_some(record));
-            Some(if is_kept { FOUND_BYTES } else { 0 })
+            if !passes_filters(request, &record) {
+                return Some(0);
+            }
+            records.push(record);
+            Some(FOUND_BYTES)
         };
         let has_all = only != Only::Count && view.scan(range, keep).await?;
         let (count, more) = count_and_more(view, range, found, has_all).await?;
@@ -218,13 +240,15 @@ impl KvService<'_> {
         Ok(Selected { shared_at: view.shared_at(), ..selected })
     }
 
+    /// Runs [`Selected::of`], on a blocking thread if there are many records.
     async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {
         let count = found.records.len();
         self.etcd.throttle(count * SORT_WORK).await;
-        if count <= SORTED_HERE_MAX {
+        if count <= INLINE_SORT_MAX {
             return Ok(Selected::of(request, found));
         }
-        // The work goes on if the client leaves.
+        // The blocking task owns the memory charge, because it keeps running if the client
+        // disconnects.
         let request = request.clone();
         let charge = self.etcd.charge(count * FOUND_BYTES)?;
         let sorted = spawn_blocking(move || (Selected::of(&request, found), charge)).await;

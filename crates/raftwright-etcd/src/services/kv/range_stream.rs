@@ -1,7 +1,9 @@
-//! `RangeStream`: the answer to a range in several gRPC messages. Only the last has the header, `more` and `count`.
+//! The `RangeStream` call, which returns the result of a range read in several gRPC messages. Only
+//! the last message has the `header`, `more` and `count` fields.
 //!
-//! The records are found as for `Range`, and the messages are sent like one long response. So both calls have the
-//! same permissions, charges and turns.
+//! The records are read in the same way as for `Range`, and the messages are sent as one long
+//! response. Both calls therefore have the same permission checks, memory accounting and
+//! throttling.
 
 use std::mem;
 
@@ -17,16 +19,19 @@ use crate::services::kv::range::{
 use crate::status::{Code, Status};
 use crate::unread::Listed;
 
-/// Number of the only field of a `RangeStreamResponse`.
+/// Protobuf field number of the only field of `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
 
-/// Number of records in the first message, and the bytes that later ones aim at, as in etcd.
+/// Number of records in the first message, and the target size of later messages in bytes. etcd
+/// uses the same values.
 const FIRST_RECORDS: usize = 10;
 const TARGET_BYTES: usize = 1536 * 1024;
 
-/// Bytes after which a message gets no further record, because gRPC cannot carry 2 GiB.
+/// A message is closed once it reaches this size in bytes, because gRPC cannot carry a message of 2
+/// GiB.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
+/// Rejects invalid requests, and the options that etcd does not support in `RangeStream`.
 fn check_options(request: &RangeRequest) -> Result<(), Status> {
     range_of(request)?;
     let has_default_order = matches!(
@@ -43,7 +48,8 @@ fn check_options(request: &RangeRequest) -> Result<(), Status> {
     Err(Status::with_text(Code::Unimplemented, format!("RangeStream does not support {what}")))
 }
 
-/// Returns the number of records for the message after one with this many records and bytes.
+/// Returns the number of records for the next message, given the record count and size of the
+/// previous message. The count is doubled or halved to approach [`TARGET_BYTES`].
 fn next_count(count: usize, bytes: usize) -> usize {
     if bytes < TARGET_BYTES / 2 {
         count * 2
@@ -55,11 +61,13 @@ fn next_count(count: usize, bytes: usize) -> usize {
 }
 
 impl KvService<'_> {
-    /// Returns all messages of the stream, with their gRPC frames.
+    /// Returns all messages of the stream, already framed for gRPC, as a single [`Message`].
     pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
         if request.sort_target() != SortTarget::Key {
-            // A target without an order passes etcd's check, and sorts. etcd sorts each message by itself.
+            // A request with a sort target but no sort order passes etcd's check, and is still
+            // sorted. etcd sorts each message separately. This server sends the whole sorted result
+            // in one message.
             return Ok(self.range(request).await?.into_field(RANGE_RESPONSE).into_frame());
         }
         let range = range_of(&request)?;

@@ -1,4 +1,5 @@
-//! Transactions that cannot change anything. They are answered from a view, without a log entry.
+//! Read-only transactions. They are served from a view of this member's state, and do not write a
+//! log entry.
 
 use raftwright_protocol::Consistency;
 use raftwright_store::{Compare, Only, Range, Record, Test, Txn, permits_txn};
@@ -12,10 +13,12 @@ use crate::services::kv::txn::{add_response, compare_of, inner_header, request_o
 use crate::services::view::{NEWEST_ONLY, View};
 use crate::status::Status;
 
+/// Returns the operations of both branches.
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
     txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
 }
 
+/// Returns `true` if neither branch contains a put or a delete, including in nested transactions.
 pub(super) fn is_read_only(txn: &TxnRequest) -> bool {
     operations(txn).all(|operation| match operation {
         Request::RequestRange(_) => true,
@@ -24,7 +27,7 @@ pub(super) fn is_read_only(txn: &TxnRequest) -> bool {
     })
 }
 
-/// Adds the ranges of both branches, with those of inner transactions.
+/// Appends the range requests of both branches to `ranges`, including those of nested transactions.
 fn add_ranges<'a>(txn: &'a TxnRequest, ranges: &mut Vec<&'a RangeRequest>) {
     for operation in operations(txn) {
         match operation {
@@ -35,7 +38,8 @@ fn add_ranges<'a>(txn: &'a TxnRequest, ranges: &mut Vec<&'a RangeRequest>) {
     }
 }
 
-/// Returns `true` if a condition holds for all its keys. Without any, it is tested for a missing key.
+/// Returns `true` if `compare` holds for every key in its range. If the range has no keys, the
+/// compare is evaluated against a nonexistent key.
 async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
     let test = match &compare.test {
         Test::Range { test, .. } => test,
@@ -47,11 +51,13 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
         holds.then_some(0)
     };
     let only = if test.needs_value() { Only::All } else { Only::Keys };
-    view.scan(&Range { only, ..Range::of(compare.keys()) }, visit).await.map(|_| holds)
+    view.scan(&Range { only, ..Range::of(compare.keys()) }, visit).await?;
+    Ok(holds)
 }
 
 impl KvService<'_> {
-    /// Answers a request for which [`is_read_only`] holds. `txn` is the same as a transaction of the store.
+    /// Runs a transaction for which [`is_read_only`] is `true`. `txn` is the same request,
+    /// converted to a transaction of the store.
     pub(super) async fn read_only_txn(
         &self,
         request: &TxnRequest,
@@ -65,7 +71,7 @@ impl KvService<'_> {
             if is_serializable { Consistency::Local } else { Consistency::Linearizable };
         let oldest = ranges.into_iter().map(oldest_wanted).min().unwrap_or(NEWEST_ONLY);
         let mut view = self.etcd.view(consistency, oldest).await?;
-        // The user needs the permissions for both branches, whichever runs.
+        // The user needs permission for both branches, regardless of which one runs.
         view.check(|user| permits_txn(user, txn))?;
 
         let header = self.etcd.header(view.revision()).await?;
@@ -75,6 +81,7 @@ impl KvService<'_> {
         Ok(message)
     }
 
+    /// Evaluates the compares against `view`, and then runs the chosen branch.
     async fn run_in_view(
         &self,
         view: &mut View<'_>,

@@ -1,4 +1,14 @@
-//! Transactions: conversion of the operations, and of their results.
+//! The `Txn` call: converts etcd transactions to transactions of the store, and the store's results
+//! back to etcd responses.
+//!
+//! The store has no `prev_kv` option, so one etcd operation can become two store operations.
+//! [`Results`] consumes the results in the same order:
+//!
+//! ```text
+//! etcd operation           store operations     store results
+//! put a, with prev_kv      Get(a), Update(a)    Got(old record), Put
+//! delete b                 Delete(b)            Deleted(1)
+//! ```
 
 use std::vec;
 
@@ -17,22 +27,23 @@ use crate::services::kv::read_only_txn::is_read_only;
 use crate::services::kv::{KvService, TxnOutcome, keys_of};
 use crate::status::{Code, Status};
 
-/// Numbers of the fields with the previous records in a `PutResponse` and in a `DeleteRangeResponse`.
+/// Protobuf field numbers of `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`.
 const PREV_KV: u32 = 2;
 pub(super) const PREV_KVS: u32 = 3;
 
-/// Results of the operations of a transaction, in order.
+/// The results of a transaction's store operations, in execution order.
 pub(crate) struct Results(pub(crate) vec::IntoIter<Done>);
 
-/// Revisions for the headers of the operations in a transaction.
+/// Tracks which revision to report in the response header of each operation in a transaction.
 struct Revisions {
-    /// Revision that the next read sees. It is the old one until an operation changes a key.
+    /// The revision that the next read sees. This is the revision before the transaction until an
+    /// operation changes a key.
     current: u64,
-    /// Revision after the transaction.
+    /// The revision after the transaction.
     last: u64,
 }
 
-/// Returns `true` if the operation has changed a key.
+/// Returns `true` if the operation changed a key.
 fn has_changed(done: &Done) -> bool {
     match done {
         Done::Put => true,
@@ -43,7 +54,8 @@ fn has_changed(done: &Done) -> bool {
 }
 
 impl Revisions {
-    /// Returns the header for the next operation.
+    /// Returns the header for the next operation. `has_changed` says whether that operation changed
+    /// a key.
     fn next_header(&mut self, has_changed: bool) -> Option<ResponseHeader> {
         if has_changed {
             self.current = self.last;
@@ -52,17 +64,19 @@ impl Revisions {
     }
 }
 
-/// Returns the header of a response within a transaction.
+/// Returns the header for a response that is nested in a transaction's response. It contains only
+/// the revision.
 pub(super) fn inner_header(revision: u64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision.cast_signed(), ..Default::default() })
 }
 
-/// Returns the beginning of the response to a transaction.
+/// Starts the response to a transaction. Use [`add_response`] to append the responses of its
+/// operations.
 pub(super) fn txn_response(header: Option<ResponseHeader>, succeeded: bool) -> Message {
     Message::of(&TxnResponse { header, succeeded, responses: Vec::new() })
 }
 
-/// Adds the response to an operation to that of its transaction.
+/// Appends the response of one operation to the transaction's response.
 pub(super) fn add_response(txn: &mut Message, operation: &Request, response: Message) {
     let kind = match operation {
         Request::RequestRange(_) => 1,
@@ -70,7 +84,7 @@ pub(super) fn add_response(txn: &mut Message, operation: &Request, response: Mes
         Request::RequestDeleteRange(_) => 3,
         Request::RequestTxn(_) => 4,
     };
-    // A `ResponseOp`, in the field `responses`.
+    // Wrap the response in a `ResponseOp`, and wrap that in field 3, `TxnResponse.responses`.
     txn.append(response.into_field(kind).into_field(3));
 }
 
@@ -78,12 +92,13 @@ fn invalid(text: &str) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
+/// Unwraps an operation. An empty operation fails with etcd's `key not found`.
 pub(super) fn request_of(operation: &RequestOp) -> Result<&Request, Status> {
     operation.request.as_ref().ok_or_else(|| invalid("key not found"))
 }
 
-/// Adds the operations of the store that carry out an operation of etcd. To return the records before a change,
-/// it reads them first.
+/// Converts an etcd operation and appends the resulting store operations to `ops`. A write with
+/// `prev_kv` is preceded by a read of the affected keys.
 pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<(), Status> {
     match operation {
         Request::RequestRange(request) => ops.push(Op::Get(range_of(request)?)),
@@ -116,7 +131,7 @@ pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<()
     Ok(())
 }
 
-/// Converts a transaction.
+/// Converts an etcd transaction to a transaction of the store.
 fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     let compares = request.compare.iter().map(compare_of).collect::<Result<_, _>>()?;
     let mut txn = Txn { compares, ..Txn::default() };
@@ -128,6 +143,7 @@ fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     Ok(txn)
 }
 
+/// Converts an etcd compare to a compare of the store.
 pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
     if compare.key.is_empty() {
         return Err(Status::key_not_provided());
@@ -142,7 +158,10 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
         _ => 0,
     };
 
-    // The store compares unsigned numbers. Each of them is greater than a negative one, and differs from its cast.
+    // The store compares unsigned numbers, so a negative operand needs special handling. No
+    // revision or version equals the operand after its cast to unsigned. `Greater`, which must
+    // always hold, therefore becomes `NotEqual`, and `Less`, which must never hold, becomes
+    // `Equal`.
     let is_negative = number < 0 && compare.target() != CompareTarget::Value;
     let is = match compare.result() {
         CompareResult::Greater if is_negative => Is::NotEqual,
@@ -173,6 +192,7 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
 }
 
 impl Results {
+    /// Consumes the result of a read.
     fn take_found(&mut self) -> Found {
         match self.0.next() {
             Some(Done::Got(found)) => found,
@@ -180,19 +200,22 @@ impl Results {
         }
     }
 
-    /// Returns the records before an operation, if it has asked for them.
+    /// Consumes the result of the read that precedes a write with `prev_kv`. Returns no records if
+    /// `is_wanted` is `false`, because there was no such read.
     fn take_previous(&mut self, is_wanted: bool) -> Records {
         Records::new(if is_wanted { self.take_found().records } else { Vec::new() }, true)
     }
 
+    /// Consumes the results of a put, and builds its response.
     pub(super) fn put(&mut self, request: &PutRequest, header: Option<ResponseHeader>) -> Message {
         let old = self.take_previous(request.prev_kv);
-        // The put itself has no result.
+        // Skip the result of the put itself, which carries no data.
         self.0.next();
         Message::of(&PutResponse { header, prev_kv: None }).with_records(PREV_KV, old)
     }
 
-    /// `header` is told if a key was deleted.
+    /// Consumes the results of a delete, and builds its response. `header` is called with `true` if
+    /// at least one key was deleted.
     pub(super) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
@@ -208,7 +231,7 @@ impl Results {
         Message::of(&fields).with_records(PREV_KVS, old)
     }
 
-    /// Converts the results of the branch that ran.
+    /// Consumes the results of the branch that ran, and builds the transaction's response.
     fn txn(
         &mut self,
         request: &TxnRequest,
@@ -247,7 +270,7 @@ impl KvService<'_> {
         }
 
         let TxnOutcome { revision, succeeded, mut results } = self.run(Command::Txn(txn)).await?;
-        // A transaction that changes no key creates no revision.
+        // A transaction creates a new revision only if it changes a key.
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };
         results.txn(&request, self.etcd.header(revision).await?, succeeded, &mut revisions)

@@ -1,4 +1,7 @@
-//! The service Lease.
+//! The Lease service: grants, renews, revokes and lists leases.
+//!
+//! Leases are part of the replicated state. They expire according to cluster time, a clock that the
+//! leader advances through log entries, so all members agree on when a lease expires.
 
 pub(crate) mod renewals;
 
@@ -20,12 +23,12 @@ use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 use crate::{TTL_MAX, TTL_MIN};
 
-/// Work for a request that renews leases, and for each of them. So a connection may renew 80,000 leases a second
-/// before it has to take turns.
+/// Work units for a batch of renewals, and for each lease in the batch. At these costs, a
+/// connection can renew 80,000 leases per second before it is throttled.
 const REQUEST_WORK: usize = 256;
 const LEASE_WORK: usize = 32;
 
-/// Grants, renews, revokes and lists leases for one caller.
+/// Grants, renews, revokes and lists leases on behalf of one caller.
 pub(crate) struct LeaseService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -35,7 +38,8 @@ impl LeaseService<'_> {
         Ok(match method {
             Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
             Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
-            // The JSON gateway renews one lease in each request. gRPC has a stream for this.
+            // Only the JSON gateway takes this path, with one lease per request. gRPC clients renew
+            // over a stream.
             Method::LeaseKeepAlive => {
                 let responses = self.renew_leases(&[decode(request)?]).await?;
                 responses.first().map(encode).unwrap_or_default()
@@ -46,13 +50,15 @@ impl LeaseService<'_> {
         })
     }
 
+    /// Grants a lease. A TTL below the minimum is raised to the minimum, and an ID of 0 selects a
+    /// random ID.
     pub(crate) async fn grant_lease(
         &self,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Status> {
         if request.ttl > TTL_MAX {
-            return Err(Status::new(Code::OutOfRange, "too large lease TTL")
-                .because(format_args!("a lease lasts at most {TTL_MAX} s; ask for less")));
+            let why = format!("the maximum lease TTL is {TTL_MAX} s; request a shorter TTL");
+            return Err(Status::new(Code::OutOfRange, "too large lease TTL").because(why));
         }
 
         let ttl = request.ttl.max(TTL_MIN);
@@ -70,7 +76,7 @@ impl LeaseService<'_> {
                     return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
                 }
                 Ok(_) => return Err(Refusal::Malformed.into()),
-                // The random id is taken.
+                // The random ID is already in use, so try another.
                 Err(error) if request.id == 0 && error == Refusal::LeaseExists.into() => {}
                 Err(error) => return Err(error),
             }
@@ -89,7 +95,7 @@ impl LeaseService<'_> {
         }
     }
 
-    /// Renews leases. An unknown one is no error, but has no time left.
+    /// Renews leases. An unknown lease is not an error, but is reported with a TTL of 0.
     pub(crate) async fn renew_leases(
         &self,
         requests: &[LeaseKeepAliveRequest],
@@ -108,11 +114,13 @@ impl LeaseService<'_> {
         Ok(requests.iter().zip(ttls_ms).map(response).collect())
     }
 
+    /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
     async fn lease_time(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        // An empty renewal updates the store's cluster time, from which the remaining TTL is computed.
+        // Write an empty renewal to advance the store's cluster time, from which the remaining TTL
+        // is computed.
         self.etcd.write(Command::RenewLeases(Vec::new())).await?;
 
         let id = request.id;
@@ -124,7 +132,7 @@ impl LeaseService<'_> {
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
-                // The leases of a standby begin with its promotion.
+                // On a standby, leases do not count down until the standby is promoted.
                 let left = lease.ends_at.saturating_sub(store.time_ms());
                 response.ttl = seconds(if store.is_standby() { lease.ttl_ms } else { left });
                 response.granted_ttl = seconds(lease.ttl_ms);
@@ -144,7 +152,7 @@ impl LeaseService<'_> {
     }
 
     async fn list_leases(&self, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
-        // As in etcd, the user must be allowed to read the keys of all leases.
+        // As in etcd, the user needs read permission for the keys of every lease.
         let user = self.etcd.node.user();
         let count = self.etcd.read_own(Store::lease_count).await?;
         let _list = self.etcd.begin_list(count).await?;

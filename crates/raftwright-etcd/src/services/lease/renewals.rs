@@ -1,7 +1,19 @@
-//! Renewals of leases. Each is a write, so those of all clients share commands.
+//! Batches lease renewals. Every renewal is a write to the Raft log, so the renewals of all clients
+//! are combined into shared commands.
 //!
-//! The leader does not know of a renewal that waits here, and would end its lease. So a renewal waits for
-//! a shared command only while its lease is certain to last. Otherwise it gets a command of its own.
+//! Batching delays a renewal, and the leader could expire the lease in the meantime. A renewal
+//! therefore waits for a batch only while its lease is certain to stay alive. After that, it is
+//! sent as a separate command.
+//!
+//! For example, suppose that this member sent the last renewal of a lease with a TTL of 5 s at
+//! time 0. The lease cannot expire before 5 s, and [`RESERVE`] is 1 s:
+//!
+//! - A renewal that arrives at 2 s joins a batch. If the batch has not completed by 4 s, the
+//!   renewal is also sent separately.
+//! - A renewal that arrives at 4.5 s is sent separately right away.
+//!
+//! A renewal is also sent separately if this member has no record of the lease, for example because
+//! the client used another member before.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -22,37 +34,43 @@ use crate::status::{Code, Status};
 /// Maximum number of leases in a request.
 pub(crate) const REQUEST_IDS_MAX: usize = 1000;
 
-/// Number of requests in a command at or above which the next one waits for more. A few clients never wait.
+/// If a batch has at least this many requests, the next batch is delayed to collect more. With only
+/// a few clients, renewals are never delayed.
 const BUSY_REQUESTS: usize = 4;
 
-/// Time for which a command waits for more requests.
+/// How long the next batch is delayed after a batch with at least [`BUSY_REQUESTS`] requests.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time reserved for a renewal to reach the leader. It does not wait for a batch if its lease may end sooner.
+/// The time allowed for a renewal to reach the leader. A renewal stops waiting for a batch this
+/// long before its lease could expire.
 const RESERVE: Duration = Duration::from_secs(1);
 
-/// Number of leases whose earliest ends are kept. Then all are forgotten, because most may be gone.
-const KNOWN_MAX: usize = 200_000;
+/// Maximum number of leases in [`EarliestExpiries`]. At this size it is cleared, because most
+/// of its leases may no longer exist.
+const TRACKED_LEASES_MAX: usize = 200_000;
 
-/// Interval at which a member without a session for renewals looks for leases.
+/// How often [`open_session`] checks whether the cluster has any leases.
 const LEASES_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The newest revision, and the time of each lease in milliseconds; 0 if it does not exist.
+/// The store's latest revision, and the TTL of each renewed lease in milliseconds. The TTL is 0 for
+/// a lease that does not exist.
 type Renewed = (u64, Vec<u64>);
 
-/// Sends the renewals that arrive at this member.
+/// Forwards the renewals that this member receives to the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Renewals {
     node: Node<Store>,
-    /// Requests that wait for a shared command.
+    /// Requests that are waiting for the next batch.
     queue: mpsc::Sender<Request>,
-    ends: Arc<Mutex<EarliestEnds>>,
+    expiries: Arc<Mutex<EarliestExpiries>>,
 }
 
-/// Times before which leases do not expire, by id. The cluster time is never faster than a clock, so a
-/// lease lasts for its TTL after this member has sent its grant or a renewal.
+/// A lower bound on the expiry time of each lease, by lease ID.
+///
+/// Leases expire according to cluster time, which never runs faster than a real clock. A lease
+/// therefore lives for at least its TTL after this member sent its grant or a renewal.
 #[derive(Debug, Default)]
-struct EarliestEnds(HashMap<u64, Instant>);
+struct EarliestExpiries(HashMap<u64, Instant>);
 
 #[derive(Debug)]
 struct Request {
@@ -62,33 +80,35 @@ struct Request {
 }
 
 impl Renewals {
-    /// Starts the tasks that send the commands. They end with the node and the last clone of this value.
+    /// Starts the background tasks that send renewals. The tasks finish once the node has stopped
+    /// and the last clone of this value has been dropped.
     pub(crate) fn start(node: Node<Store>) -> Self {
         let node = node.urgent();
         let (queue, requests) = mpsc::channel(RENEWED_MAX);
         tokio::spawn(send_commands(node.clone(), requests));
         tokio::spawn(open_session(node.clone()));
-        Self { node, queue, ends: Arc::default() }
+        Self { node, queue, expiries: Arc::default() }
     }
 
-    /// Records a new lease, whose grant was sent at this time.
+    /// Records a new lease. `sent` is the time at which the grant was sent to the leader.
     pub(crate) fn note_grant(&self, id: u64, sent: Instant, ttl_ms: u64) {
-        locked(&self.ends).record(id, sent, ttl_ms);
+        locked(&self.expiries).record(id, sent, ttl_ms);
     }
 
-    /// Renews at most [`REQUEST_IDS_MAX`] leases.
+    /// Renews up to [`REQUEST_IDS_MAX`] leases on behalf of `user`.
     pub(crate) async fn renew(&self, user: UserId, ids: Vec<u64>) -> Result<Renewed, Status> {
         let sent = Instant::now();
         let renewed = timeout(REQUEST_TIMEOUT, self.send_in_time(user, &ids, sent)).await;
         let (revision, ttls_ms) = renewed.unwrap_or_else(|_| Err(Status::timed_out()))?;
-        let mut ends = locked(&self.ends);
+        let mut expiries = locked(&self.expiries);
         for (id, ttl_ms) in ids.iter().zip(&ttls_ms) {
-            ends.record(*id, sent, *ttl_ms);
+            expiries.record(*id, sent, *ttl_ms);
         }
         Ok((revision, ttls_ms))
     }
 
-    /// Sends a request in a shared command, or alone if that takes too long. It does no harm if both arrive.
+    /// Sends the renewals in a batch, and falls back to a separate command if the batch takes too
+    /// long. It is harmless if both commands are applied.
     async fn send_in_time(
         &self,
         user: UserId,
@@ -100,7 +120,7 @@ impl Renewals {
             self.queue.send(Request { user, ids: ids.to_vec(), answer }).await.ok()?;
             answered.await.ok()
         };
-        let limit = locked(&self.ends).wait_limit(ids, now);
+        let limit = locked(&self.expiries).wait_limit(ids, now);
         if let Some(limit) = limit
             && let Ok(Some(result)) = timeout_at(limit, shared).await
         {
@@ -110,27 +130,33 @@ impl Renewals {
     }
 }
 
-impl EarliestEnds {
-    /// Records that a lease has this TTL from `sent` on; 0 if it does not exist.
+impl EarliestExpiries {
+    /// Records that a lease lives for `ttl_ms` from the time `sent`. A TTL of 0 means that the
+    /// lease does not exist.
     fn record(&mut self, id: u64, sent: Instant, ttl_ms: u64) {
-        if self.0.len() >= KNOWN_MAX {
+        if self.0.len() >= TRACKED_LEASES_MAX {
             self.0.clear();
         }
-        match sent.checked_add(Duration::from_millis(ttl_ms)).filter(|_| ttl_ms > 0) {
-            Some(end) => self.0.insert(id, end),
-            None => self.0.remove(&id),
+        match sent.checked_add(Duration::from_millis(ttl_ms)) {
+            Some(expiry) if ttl_ms > 0 => self.0.insert(id, expiry),
+            _ => self.0.remove(&id),
         };
     }
 
-    /// Returns the time until which the renewal of these leases may wait; `None` if it may not.
+    /// Returns the deadline until which a renewal of these leases may wait for a batch. Returns
+    /// `None` if it must not wait, because a lease is unknown or could expire soon.
     fn wait_limit(&self, ids: &[u64], now: Instant) -> Option<Instant> {
-        let limit = |id| self.0.get(id)?.checked_sub(RESERVE).filter(|limit| *limit > now);
-        ids.iter().map(limit).min().flatten()
+        let (first, rest) = ids.split_first()?;
+        let mut earliest = *self.0.get(first)?;
+        for id in rest {
+            earliest = earliest.min(*self.0.get(id)?);
+        }
+        earliest.checked_sub(RESERVE).filter(|limit| *limit > now)
     }
 }
 
-/// Opens the client session for renewals as soon as the cluster has leases. Otherwise the first renewal at
-/// this member would wait for that.
+/// Opens the client session that renewals use, as soon as the cluster has any leases. Otherwise the
+/// first renewal on this member would be delayed by opening the session.
 async fn open_session(node: Node<Store>) {
     while !node.has_ended() {
         let leases = node.read_inline_for_any_user(Consistency::Local, Store::lease_count).await;
@@ -141,11 +167,13 @@ async fn open_session(node: Node<Store>) {
     }
 }
 
+/// Collects queued requests into batches, and sends each batch as one command per user.
 async fn send_commands(node: Node<Store>, mut queue: mpsc::Receiver<Request>) {
     while let Some(first) = queue.recv().await {
         let mut count = first.ids.len();
         let mut requests = vec![first];
-        // The size of the next request is unknown, so the largest one must still fit.
+        // The size of the next request is not known in advance, so take it only if a request of the
+        // maximum size would fit.
         while count + REQUEST_IDS_MAX <= RENEWED_MAX
             && let Ok(request) = queue.try_recv()
         {
@@ -168,8 +196,10 @@ async fn send_commands(node: Node<Store>, mut queue: mpsc::Receiver<Request>) {
     }
 }
 
-/// Sends the renewals of one user in one command. The store refuses all of them for one lease that the user may not
-/// renew, so each request then gets a command of its own.
+/// Sends one user's renewals in a single command.
+///
+/// The store rejects the whole command if the user may not renew one of the leases. In that case
+/// each request is retried as a separate command, so that only the offending requests fail.
 async fn renew_as(node: Node<Store>, requests: Vec<Request>) {
     let ids = requests.iter().flat_map(|request| &request.ids).copied().collect();
     match write(&node, ids).await {
@@ -184,6 +214,7 @@ async fn renew_as(node: Node<Store>, requests: Vec<Request>) {
     }
 }
 
+/// Sends one `RenewLeases` command and decodes the result.
 async fn write(node: &Node<Store>, ids: Vec<u64>) -> Result<Renewed, Status> {
     match Answer::decode(&node.write(Command::RenewLeases(ids).encode()).await?)? {
         Answer::Renewed { revision, ttls_ms } => Ok((revision, ttls_ms)),
@@ -192,16 +223,19 @@ async fn write(node: &Node<Store>, ids: Vec<u64>) -> Result<Renewed, Status> {
     }
 }
 
-/// Gives each request its part of the result.
+/// Splits the result of a batch, and sends each request the TTLs of its own leases.
 fn answer_all(requests: Vec<Request>, result: &Result<Renewed, Status>) {
     let mut first = 0;
     for Request { ids, answer, .. } in requests {
-        let part = result.as_ref().map(|(revision, ttls_ms)| {
-            (*revision, ttls_ms.iter().skip(first).take(ids.len()).copied().collect())
-        });
+        let part = match result {
+            Ok((revision, ttls_ms)) => {
+                Ok((*revision, ttls_ms.iter().skip(first).take(ids.len()).copied().collect()))
+            }
+            Err(status) => Err(status.clone()),
+        };
         first += ids.len();
-        // The client may be gone.
-        let _sent = answer.send(part.map_err(Status::clone));
+        // The client may have disconnected.
+        let _sent = answer.send(part);
     }
 }
 
@@ -211,17 +245,17 @@ mod tests {
 
     #[test]
     fn a_renewal_waits_only_while_all_its_leases_are_certain_to_last() {
-        let mut ends = EarliestEnds::default();
+        let mut expiries = EarliestExpiries::default();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        ends.record(1, start, 3000);
-        ends.record(2, start, 60_000);
-        assert_eq!(ends.wait_limit(&[2], after(1)), Some(after(59)));
-        assert_eq!(ends.wait_limit(&[2, 1], after(1)), Some(after(2)));
-        assert_eq!(ends.wait_limit(&[2, 1], after(2)), None);
-        assert_eq!(ends.wait_limit(&[2, 3], after(1)), None, "another member has renewed it");
-        ends.record(2, after(1), 0);
-        assert_eq!(ends.wait_limit(&[2], after(1)), None);
+        expiries.record(1, start, 3000);
+        expiries.record(2, start, 60_000);
+        assert_eq!(expiries.wait_limit(&[2], after(1)), Some(after(59)));
+        assert_eq!(expiries.wait_limit(&[2, 1], after(1)), Some(after(2)));
+        assert_eq!(expiries.wait_limit(&[2, 1], after(2)), None);
+        assert_eq!(expiries.wait_limit(&[2, 3], after(1)), None, "lease 3 is unknown here");
+        expiries.record(2, after(1), 0);
+        assert_eq!(expiries.wait_limit(&[2], after(1)), None);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The service Lock. The owner of a lock is the first client in a [queue].
+//! The Lock service: distributed locks. Clients wait for a lock in a [queue], and the first client
+//! in the queue holds the lock.
 
 pub(crate) mod queue;
 
@@ -15,7 +16,7 @@ use crate::services::lock::queue::Queues;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// Takes and releases locks for one caller.
+/// Acquires and releases locks on behalf of one caller.
 pub(crate) struct LockService<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
@@ -31,9 +32,8 @@ impl LockService<'_> {
 
     async fn lock(&self, request: LockRequest) -> Result<LockResponse, Status> {
         let queues = Queues { etcd: self.etcd };
-        let (place, header) =
-            queues.wait_for_turn(request.name, request.lease, Bytes::new()).await?;
-        Ok(LockResponse { header, key: place.key })
+        let (entry, header) = queues.acquire(request.name, request.lease, Bytes::new()).await?;
+        Ok(LockResponse { header, key: entry.key })
     }
 
     async fn unlock(&self, request: UnlockRequest) -> Result<UnlockResponse, Status> {
@@ -44,12 +44,14 @@ impl LockService<'_> {
     }
 }
 
-/// Removes the code of an error. As in etcd, the errors of the services Lock and Election have none.
+/// Replaces an error's status code with `Unknown`. etcd returns all errors of the Lock and Election
+/// services with that code.
 pub(super) fn without_code(status: Status) -> Status {
     Status { code: Code::Unknown, ..status }
 }
 
-/// Returns the error of a call without a valid login, in the form that its service gives it.
+/// Adapts an authentication error to the service that was called, because Lock and Election report
+/// such errors with the code `Unknown`.
 pub(crate) fn login_error(call: Method, status: Status) -> Status {
     let has_no_codes = matches!(call.row().service, Service::Lock | Service::Election);
     match status.code {

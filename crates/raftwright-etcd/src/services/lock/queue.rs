@@ -1,5 +1,19 @@
-//! Queues of clients that wait for a lock or an election. As in etcd's clients, each client has a key
-//! `NAME/LEASE`, and the oldest key is the first in the queue.
+//! The wait queues behind the Lock and Election services.
+//!
+//! As in etcd's client library, each waiting client creates the key `NAME/LEASE`, with its lease ID
+//! in hexadecimal. The key with the lowest creation revision is first in the queue. For example,
+//! with three clients that want the lock `db`:
+//!
+//! ```text
+//! key      created at revision
+//! db/1f    10                    holds the lock
+//! db/a4    12                    waits for db/1f
+//! db/07    15                    waits for db/a4
+//! ```
+//!
+//! Each client waits for a change to the key just ahead of it or to its own key, and then reads the
+//! queue again. The keys are attached to their leases, so a client that crashes leaves the queue
+//! when its lease expires.
 
 use std::sync::Arc;
 
@@ -19,53 +33,54 @@ use crate::services::kv::{KvService, TxnOutcome};
 use crate::services::lease::LeaseService;
 use crate::status::{Code, Status};
 
-/// Seconds of the lease for a request that names none, as in etcd.
+/// TTL in seconds of the lease that is granted if a request specifies no lease. etcd uses the same
+/// TTL.
 const TTL: i64 = 60;
 
-/// Memory of the task that waits in a queue.
+/// Estimated memory use of the task that waits in a queue, in bytes.
 const TASK_BYTES: usize = 8 * 1024;
 
-/// Place in a queue.
+/// One client's key in a queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub(crate) key: Bytes,
-    /// Revision that created the key.
+    /// The revision at which the key was created, which determines its position in the queue.
     pub(crate) created: i64,
     pub(crate) lease: i64,
 }
 
-/// The first place in a queue, and the header of the response.
-type Turn = (Place, Option<ResponseHeader>);
+/// The entry that has reached the front of its queue, and the header for the response.
+type Acquired = (QueueEntry, Option<ResponseHeader>);
 
-/// Returns an error that has no code in etcd.
+/// Returns an error that etcd reports with the status code `Unknown`.
 pub(crate) fn failure(text: &str) -> Status {
     Status::with_text(Code::Unknown, text.into())
 }
 
-/// Returns the request for the keys of a queue.
+/// Returns a range request for all keys of a queue, sorted by creation revision.
 pub(crate) fn queue_range(name: &Bytes) -> RangeRequest {
     let key: Bytes = [name, &b"/"[..]].concat().into();
     let range_end = end_of_prefix(&key).unwrap_or_default();
     RangeRequest { key, range_end, sort_target: SortTarget::Create.into(), ..Default::default() }
 }
 
-/// The queues of all locks and elections, with the rights of one caller.
+/// Accesses the lock and election queues with the permissions of one caller.
 pub(crate) struct Queues<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
 
 impl Queues<'_> {
-    /// Joins a queue and waits for the first place. Returns it, and the header of the response. If the
-    /// caller stops waiting, the key is deleted.
-    pub(crate) async fn wait_for_turn(
+    /// Joins a queue and waits until the caller is first. If this future is dropped, the caller's
+    /// key is deleted.
+    pub(crate) async fn acquire(
         &self,
         name: Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<Turn, Status> {
+    ) -> Result<Acquired, Status> {
         let (caller, result) = oneshot::channel();
         let etcd = Arc::clone(self.etcd);
-        // The task outlives a call that is cancelled.
+        // Wait in a separate task, which can still delete the key if the call is canceled.
         let charge = self.etcd.charge(TASK_BYTES + name.len() + value.len())?;
         tokio::spawn(async move {
             let _charge = charge;
@@ -74,43 +89,51 @@ impl Queues<'_> {
         result.await.unwrap_or_else(|_| Err(Status::timed_out()))
     }
 
-    /// Waits in a queue on behalf of a caller. Leaves it again unless the caller learns that it is the first.
+    /// Waits in a queue on behalf of `caller`. Leaves the queue again unless the caller has been
+    /// told that it is first.
     async fn wait_for_caller(
         &self,
         name: &Bytes,
         lease: i64,
         value: Bytes,
-        mut caller: oneshot::Sender<Result<Turn, Status>>,
+        mut caller: oneshot::Sender<Result<Acquired, Status>>,
     ) {
-        let place = match self.join_queue(name, lease, value).await {
-            Ok(place) => place,
+        let entry = match self.join_queue(name, lease, value).await {
+            Ok(entry) => entry,
             Err(status) => {
-                // The caller may have gone.
+                // The call may have been canceled.
                 let _sent = caller.send(Err(status));
                 return;
             }
         };
 
-        let turn = tokio::select! {
-            turn = self.wait_until_first(name, &place) => Some(turn),
+        let outcome = tokio::select! {
+            outcome = self.wait_until_first(name, &entry) => Some(outcome),
             () = caller.closed() => None,
             () = self.etcd.wait_for_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
         };
-        if let Some(turn) = turn {
-            let is_first = turn.is_ok();
-            let sent = caller.send(turn.map(|header| (place.clone(), header)));
+        if let Some(outcome) = outcome {
+            let is_first = outcome.is_ok();
+            let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
             if is_first && sent.is_ok() {
                 return;
             }
         }
 
-        // If this fails, the key is deleted at the end of its lease.
-        let _left = self.run_if_held(&place, Op::Delete(Keys::One(place.key.clone()))).await;
+        // If this fails, the key is deleted when its lease expires.
+        let _left = self.run_if_held(&entry, Op::Delete(Keys::One(entry.key.clone()))).await;
     }
 
-    /// Creates the key of a place in a queue. If it exists, the same client repeats its request.
-    async fn join_queue(&self, name: &Bytes, lease: i64, value: Bytes) -> Result<Place, Status> {
-        // A refusal must come before the lease is granted. The id takes up to 16 digits after the slash.
+    /// Creates the client's key in a queue. If the key already exists, the same client is repeating
+    /// its request, and keeps its position.
+    async fn join_queue(
+        &self,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<QueueEntry, Status> {
+        // Check the key length first, so that a rejected request leaves no lease behind. The suffix
+        // is a slash and up to 16 hexadecimal digits.
         if name.len() + 17 > KEY_BYTES_MAX {
             return Err(Refusal::KeyTooLong.into());
         }
@@ -135,41 +158,47 @@ impl Queues<'_> {
         let TxnOutcome { revision, succeeded: is_new, mut results } =
             kv.run(Command::Txn(txn)).await?;
         if is_new {
-            return Ok(Place { key, created: revision.cast_signed(), lease });
+            return Ok(QueueEntry { key, created: revision.cast_signed(), lease });
         }
 
-        // The client keeps its place, and only its value may change.
+        // The key already exists. Update only its value, if that differs.
         let Some(Done::Got(found)) = results.0.next() else {
             return Err(Refusal::Malformed.into());
         };
         let record = found.records.first().ok_or(Refusal::Malformed)?;
-        let place = Place { key, created: record.create_revision().cast_signed(), lease };
+        let entry = QueueEntry { key, created: record.create_revision().cast_signed(), lease };
         if record.value() != value {
-            self.run_if_held(&place, put).await?;
+            self.run_if_held(&entry, put).await?;
         }
-        Ok(place)
+        Ok(entry)
     }
 
-    /// Runs an operation if the key of a place still exists. Returns the revision, and `true` if it did.
-    pub(crate) async fn run_if_held(&self, place: &Place, op: Op) -> Result<(u64, bool), Status> {
-        let test = Test::Created(Is::Equal, place.created.cast_unsigned());
-        let compares = vec![Compare { key: place.key.clone(), test }];
+    /// Runs `op` if the entry's key still exists with the same creation revision. Returns the
+    /// store's revision, and whether `op` ran.
+    pub(crate) async fn run_if_held(
+        &self,
+        entry: &QueueEntry,
+        op: Op,
+    ) -> Result<(u64, bool), Status> {
+        let test = Test::Created(Is::Equal, entry.created.cast_unsigned());
+        let compares = vec![Compare { key: entry.key.clone(), test }];
         let txn = Txn { compares, success: vec![op], failure: Vec::new() };
         let kv = KvService { etcd: self.etcd };
         let TxnOutcome { revision, succeeded: is_held, .. } = kv.run(Command::Txn(txn)).await?;
         Ok((revision, is_held))
     }
 
-    /// Waits until no key of the queue is older than that of this place.
+    /// Waits until the queue has no key that is older than `entry`. Fails if the entry's own key is
+    /// deleted, for example because its lease expired.
     async fn wait_until_first(
         &self,
         name: &Bytes,
-        place: &Place,
+        entry: &QueueEntry,
     ) -> Result<Option<ResponseHeader>, Status> {
         let request = RangeRequest {
             limit: 2,
             sort_order: SortOrder::Descend.into(),
-            max_create_revision: place.created,
+            max_create_revision: entry.created,
             keys_only: true,
             ..queue_range(name)
         };
@@ -179,10 +208,11 @@ impl Queues<'_> {
             let (revision, found) = kv.find(&request).await?;
             let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
             let kvs: Vec<KeyValue> = found.records.list().iter().map(without_value).collect();
-            // The own key, and the one before it.
+            // The result is this client's key, followed by the key just ahead of it, if there is
+            // one.
             match &kvs[..] {
-                [own] if own.key == place.key => return self.etcd.header(revision).await,
-                [own, _] if own.key == place.key => {
+                [own] if own.key == entry.key => return self.etcd.header(revision).await,
+                [own, _] if own.key == entry.key => {
                     self.wait_for_change(&mut changes, &kvs).await?
                 }
                 _ => return Err(failure("mutex: session is expired")),
@@ -190,7 +220,7 @@ impl Queues<'_> {
         }
     }
 
-    /// Waits until one of these keys is changed or deleted.
+    /// Waits until one of `kvs` is modified or deleted.
     pub(crate) async fn wait_for_change(
         &self,
         changes: &mut watch::Receiver<u64>,

@@ -1,9 +1,17 @@
-//! The service Maintenance: alarms, status, hashes of the keys, snapshots, and the change of the leader.
+//! The Maintenance service: alarms, status, key hashes, snapshots and leadership transfer.
 //!
-//! There is an alarm while writes fail with "database space exceeded": a client has set it, the store of
-//! the leader is full, or too many disks are. The leader decides about writes, so every member asks it for
-//! the last two. They end by themselves when there is room again. The alarm `CORRUPT` is a fence, which only
-//! clients set.
+//! A `NOSPACE` alarm is active while writes fail with "database space exceeded". There are three
+//! possible causes:
+//!
+//! - A client has set the alarm. Such an alarm is part of the replicated state.
+//! - The leader's store is full.
+//! - So many members have a full disk that the remaining members are not a quorum.
+//!
+//! The leader decides whether to accept writes, so every member asks the leader about the last two
+//! causes. Those alarms clear automatically when space becomes available.
+//!
+//! Only clients set the `CORRUPT` alarm. It acts as a fence: while it is active, no key changes and
+//! no lease is granted or expires.
 
 pub(crate) mod snapshot;
 
@@ -29,16 +37,17 @@ use crate::services::view::NEWEST_ONLY;
 use crate::services::{Etcd, REQUEST_TIMEOUT, decode, encode};
 use crate::status::{Status, precondition};
 
-/// Version of etcd that clients are told. Some of them need the features of at least this one.
+/// The etcd version that this server reports to clients. Some clients use certain features only
+/// with this version or later.
 pub const ETCD_VERSION: &str = "3.7.0";
 
-/// Time for the leader to tell its alarms, in a call that must also work without a leader.
+/// How long to wait for the leader's alarms in calls that must also work without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Kind and member of an alarm.
+/// An alarm's type, and the ID of the member that it applies to.
 type Alarm = (AlarmType, u64);
 
-/// Answers an operator's calls about this member and the alarms.
+/// Handles an operator's calls about this member and the cluster's alarms.
 pub(crate) struct MaintenanceService<'a> {
     pub(crate) etcd: &'a Etcd,
 }
@@ -48,7 +57,8 @@ impl MaintenanceService<'_> {
         Ok(match method {
             Method::Alarm => encode(&self.alarm(decode(request)?).await?),
             Method::Status => encode(&self.status(decode(request)?).await?),
-            // Space comes back by itself. In etcd, too, the response is empty.
+            // There is nothing to do, because the store reclaims space automatically. etcd's
+            // response is also empty.
             Method::Defragment => {
                 let DefragmentRequest {} = decode(request)?;
                 encode(&DefragmentResponse { header: None })
@@ -60,7 +70,8 @@ impl MaintenanceService<'_> {
         })
     }
 
-    /// Lists, sets or clears alarms. The response to a change has the alarm that it concerns.
+    /// Lists, activates or deactivates alarms. The response to a change contains the affected
+    /// alarm.
     async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
         if request.action() != AlarmAction::Get {
             self.etcd.check_administrator(self.etcd.node.user())?;
@@ -75,7 +86,8 @@ impl MaintenanceService<'_> {
         let requested_alarm = (kind, member);
         let is_on = request.action() == AlarmAction::Activate;
         if is_on {
-            // An alarm on a standby would stop its copying, or the writes after its promotion.
+            // On a standby, an alarm would stop replication from the source cluster, or block
+            // writes after promotion.
             self.etcd.check_not_standby().await?;
         }
         match (request.action(), kind) {
@@ -100,38 +112,43 @@ impl MaintenanceService<'_> {
         Ok(AlarmResponse { header: self.etcd.header(revision).await?, alarms })
     }
 
-    /// Returns the alarms. Without an answer of the leader, these are only the ones that clients have set.
+    /// Returns the active alarms. If `asks_leader` is `false` or the leader does not respond, the
+    /// result contains only the alarms that clients have set.
     pub(crate) async fn known_alarms(&self, asks_leader: bool) -> Result<BTreeSet<Alarm>, Status> {
         let mut alarms = BTreeSet::new();
         if asks_leader && self.etcd.is_serving() {
-            // A client may have set or cleared an alarm through another member just now.
+            // Also catch up with the leader, because a client may just have set or cleared an alarm
+            // through another member.
             let node = self.etcd.own.with_timeout(LEADER_TIMEOUT);
             let (_caught_up, full) =
                 tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
             alarms.extend(full.unwrap_or_default());
         }
-        let own =
-            self.etcd.own.with_timeout(if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO });
+
+        let time_limit = if asks_leader { REQUEST_TIMEOUT } else { Duration::ZERO };
+        let own = self.etcd.own.with_timeout(time_limit);
         match own.read_inline_for_any_user(Consistency::Local, stored_alarms).await {
             Err(error) if asks_leader => return Err(error.into()),
-            // A probe must not wait for the first leader of a restored cluster.
-            set => alarms.extend(set.unwrap_or_default()),
+            // Ignore a failed read. A restored cluster serves no reads until it has elected a
+            // leader, and a health probe must not wait for that.
+            Err(_) => {}
+            Ok(stored) => alarms.extend(stored),
         }
         Ok(alarms)
     }
 
-    /// Asks the leader because of which members it refuses writes.
+    /// Asks the leader which members are out of space and are causing it to reject writes.
     async fn members_out_of_space(&self, time_limit: Duration) -> Result<Vec<Alarm>, Status> {
-        // `/health` needs no login.
+        // Use the service's own handle, because `/health` requires no authentication.
         let view = self.etcd.own.with_timeout(time_limit).members().await?;
         Ok(view.out_of_space.iter().map(|id| (AlarmType::Nospace, id.0)).collect())
     }
 
     async fn status(&self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.etcd.node.status().await?;
-        let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
-        let (bytes, quota) = map.map_or((0, 0), |map| (map.bytes, map.bytes_max));
-        // The file of etcd is never empty, and clients take a size of zero for a missing one.
+        let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
+            .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
+        // etcd's database file is never empty, and clients treat a size of zero as a missing field.
         let bytes = bytes.max(1);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.known_alarms(true).await?;
@@ -158,7 +175,7 @@ impl MaintenanceService<'_> {
         })
     }
 
-    /// Hands leadership over from this member to another one.
+    /// Transfers leadership from this member to another voter.
     async fn move_leader(&self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {
         let status = self.etcd.node.status().await?;
         if status.leader.is_none_or(|(leader, _)| Some(leader) != status.id) {
@@ -167,27 +184,30 @@ impl MaintenanceService<'_> {
 
         let mut voters = status.members.iter().filter(|member| member.voter);
         let target = voters.find(|member| member.id.is_some_and(|id| id.0 == request.target_id));
-        let address = target.and_then(|member| member.address.parse().ok());
-        let address = address.ok_or_else(|| precondition("bad leader transferee"))?;
+        let Some(address) = target.and_then(|member| member.address.parse().ok()) else {
+            return Err(precondition("bad leader transferee"));
+        };
 
         let moved = timeout(REQUEST_TIMEOUT, self.etcd.node.transfer(Some(&address))).await;
         moved.map_err(|_| Status::timed_out())??;
         Ok(MoveLeaderResponse { header: None })
     }
 
-    /// Returns the hash of all keys at the newest revision.
+    /// Handles `Hash`, which returns the hash of all keys and values at the latest revision.
     async fn hash_newest(&self, _: HashRequest) -> Result<HashResponse, Status> {
         let HashKvResponse { header, hash, .. } = self.hash(HashKvRequest::default()).await?;
         Ok(HashResponse { header, hash })
     }
 
-    /// Returns the hash of all keys at a revision. Members with the same data have the same hash.
+    /// Handles `HashKV`, which returns the hash of all keys and values at a revision. Members with
+    /// the same data return the same hash.
     async fn hash(&self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
         let revision = request.revision.max(0).cast_unsigned();
         let oldest_revision = if revision == 0 { NEWEST_ONLY } else { revision };
         let mut view = self.etcd.view(Consistency::Linearizable, oldest_revision).await?;
 
-        // JSON would leave out a hash of 0, which etcd does not have for an empty store.
+        // Start at 1, because JSON would omit a hash of 0, and etcd's hash of an empty store is not
+        // 0.
         let mut hash = 1;
         let add = |record: Record| {
             hash = crc32c::crc32c_append(hash, record.as_bytes());

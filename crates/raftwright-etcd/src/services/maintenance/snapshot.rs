@@ -1,11 +1,14 @@
-//! Snapshots: a file of etcd's database, from which `raft backup restore` and `etcdutl snapshot restore` make the
-//! data directory of a new cluster.
+//! The `Snapshot` call, which streams the store as an etcd database file. `raft backup restore` and
+//! `etcdutl snapshot restore` can create the data directory of a new cluster from that file.
 //!
-//! The file is never stored here. It is written twice from the same state: first to find its layout, and then
-//! to the client.
+//! The server never stores the file. It generates the file twice from the same view of the store.
+//! The first pass discards its output and only computes the layout. The second pass streams the
+//! bytes to the client.
 //!
-//! Without a quorum, a snapshot of a survivor is the operator's way to the data, so it has this member's own state.
-//! A client that must get all writes, such as a standby, requires a leader in its call.
+//! After quorum loss, an operator rescues the data by taking a snapshot of a surviving member. A
+//! member without a quorum therefore sends its local state, which may be missing acknowledged
+//! writes. A client that needs every write, such as a standby, prevents this by requiring a leader
+//! in its call.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -26,21 +29,23 @@ use crate::services::long_responses::STALL_MAX;
 use crate::services::maintenance::{ETCD_VERSION, MaintenanceService};
 use crate::status::{Code, Status};
 
-/// Maximum bytes of the file in a response.
+/// Maximum number of file bytes in one response.
 const BLOB_BYTES: usize = 64 * 1024;
 
-/// Interval of the empty responses while the layout is found. For a large store that takes minutes, and clients give up
-/// on a server that is silent.
+/// How often an empty response is sent during the layout pass. For a large store that pass takes
+/// minutes, and clients disconnect from a server that stays silent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of snapshots that are sent at the same time. Each takes a thread, and keeps an old state in memory.
+/// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread and pins
+/// an old state in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 2;
 
-/// Responses of a stream; an error ends it.
+/// The sending side of the response stream. An error terminates the stream.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 impl MaintenanceService<'_> {
-    /// Sends a snapshot. With `needs_leader` or a quorum, it has all writes that were acknowledged before.
+    /// Streams a snapshot to `responses`. If `needs_leader` is set or this member has a quorum, the
+    /// snapshot contains every write that was acknowledged before the call.
     pub(crate) async fn snapshot(&self, needs_leader: bool, responses: Responses) {
         let permit = tokio::select! {
             permit = Arc::clone(&self.etcd.snapshots).acquire_owned() => permit,
@@ -59,12 +64,13 @@ impl MaintenanceService<'_> {
         let read =
             |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
         let read = self.etcd.node.read(consistency, read).await;
-        // The user may have lost the rights since the request began.
+        // Check again, because the user may have lost the permission since the call started.
         self.etcd.check_administrator(self.etcd.node.user())?;
         let (map, compacted, awaits_import) = read?;
         if awaits_import {
-            // A valid file without keys could take the place of a good backup.
-            let text = "this standby has no data yet; wait for its import, or take the snapshot at its source";
+            // An empty but valid snapshot could replace a good backup.
+            let text = "this standby has no data yet; wait for its import to finish, or take the \
+                        snapshot from its source cluster";
             return Err(Status::refusal(Code::FailedPrecondition, text));
         }
         let users = self.etcd.node.users();
@@ -72,12 +78,12 @@ impl MaintenanceService<'_> {
         if is_local {
             tracing::warn!(
                 target: "raft",
-                "this member reaches no quorum, and sends a snapshot of its own state at revision {}; it may lack \
-                 acknowledged writes",
+                "this member cannot reach a quorum; sending a snapshot of its local state at \
+                 revision {}, which may be missing acknowledged writes",
                 map.revision()
             );
         }
-        // The client may have gone; then the rest is not sent.
+        // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
         let send = move || send(&Export::new(&map, compacted, &users), header, responses);
         let sent =
             spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
@@ -85,20 +91,21 @@ impl MaintenanceService<'_> {
             if error.kind() != io::ErrorKind::BrokenPipe {
                 return Refusal::Unreadable.into();
             }
-            let text =
-                "the snapshot is incomplete, because it was not read for a minute; take another";
+            let text = "the snapshot is incomplete because the client stopped reading for 60 s; \
+                        take a new snapshot";
             Status::refusal(Code::Unavailable, text)
         })
     }
 }
 
-/// Sends a snapshot, and then the hash of its bytes.
+/// Sends the database file, followed by its SHA-256 hash.
 fn send(
     export: &Export<'_>,
     header: Option<ResponseHeader>,
     responses: Responses,
 ) -> io::Result<()> {
-    // The size is not known yet, but 0 would mean the end.
+    // The size is not known yet. Report 1 remaining byte, because 0 would signal the end of the
+    // file.
     let mut blobs = Blobs { responses, header, remaining_bytes: 1, hash: Sha256::new() };
     let layout = export.layout(&mut KeepAlive { blobs: &mut blobs, last: Instant::now() })?;
     blobs.remaining_bytes = layout.bytes();
@@ -109,10 +116,10 @@ fn send(
     blobs.send(&hash)
 }
 
-/// Sends the bytes that are written to it.
+/// A writer that hashes its input and sends it to the client as snapshot responses.
 struct Blobs {
     responses: Responses,
-    /// Header of the first response, with the revision of the snapshot.
+    /// The header for the first response, which contains the snapshot's revision.
     header: Option<ResponseHeader>,
     remaining_bytes: u64,
     hash: Sha256,
@@ -144,7 +151,8 @@ impl Write for Blobs {
     }
 }
 
-/// Drops the bytes that are written to it, and sends an empty response now and then. That fails if the client has gone.
+/// A writer for the layout pass. It discards its input, and sends an empty response every
+/// [`KEEP_ALIVE_INTERVAL`]. The write fails if the client has disconnected.
 struct KeepAlive<'a> {
     blobs: &'a mut Blobs,
     last: Instant,
@@ -169,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_search_for_the_layout_sends_empty_responses_until_the_client_has_gone() {
+    fn a_long_layout_pass_sends_empty_responses_until_the_client_disconnects() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime");
         let _entered = runtime.enter();

@@ -1,8 +1,21 @@
-//! The feed: all changes of the store, read once for all watchers.
+//! The feed, which reads each change from the store once and shares it among all watchers.
 //!
-//! The feed keeps the recent changes, and marks the watchers whose keys have changed. A marked watcher reads the
-//! changes after its own revision: from the feed, or from the store if it is further behind. So nothing is
-//! queued for a watcher, however slow its client is.
+//! Queuing events per watcher would let a slow client use unbounded memory. Instead, the feed keeps
+//! a single buffer of recent changes, and only marks the watchers whose keys have changed. When a
+//! client is ready for more events, its marked watchers read them from the buffer, or from the
+//! store if they have fallen too far behind.
+//!
+//! For example, watcher 1 watches the key `a`, and watcher 2 watches the key `b`:
+//!
+//! ```text
+//! event                     marks afterward
+//! revision 8 puts a         watcher 1: unread changes after revision 7
+//! revision 9 puts c         unchanged, because nobody watches c
+//! revision 10 puts a        unchanged, because watcher 1 is already marked
+//! watcher 1 reads 8, 10     none
+//! ```
+//!
+//! Watcher 2 is never woken up.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,13 +29,15 @@ use tokio::sync::Notify;
 use crate::locked;
 use crate::top::{ClientName, Lag};
 
-/// Bytes of events that are sent at once, if no single revision has more. Tests reach the small limit.
+/// Target size of a batch of events in bytes. A batch is larger only if a single revision is. Tests
+/// use a small value so that they reach the limit.
 pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 
-/// Maximum bytes of the recent changes. The store's history nearly always has their records, too.
+/// Maximum size of the buffer of recent changes in bytes. The buffer nearly always shares its
+/// records with the store's history.
 const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 16 * 1024 * 1024 };
 
-/// Number of ranges whose check takes as long as a marked watcher.
+/// Checking this many watched ranges costs about as much as marking one watcher.
 const RANGES_PER_WATCHER: usize = 100;
 
 /// Identifies a watcher among all streams of this server.
@@ -32,34 +47,34 @@ pub(crate) struct WatcherId {
     pub(crate) watch_id: i64,
 }
 
-/// Watchers of the same keys, each with the marks of its stream.
+/// The watchers of one key or range, each with the [`Marks`] of its stream.
 type Watchers = BTreeMap<WatcherId, Arc<Marks>>;
 
-/// The recent changes, and the keys of all watchers.
+/// A buffer of recent changes, and an index of all watchers by the keys that they watch.
 #[derive(Debug)]
 pub(crate) struct Feed {
     recent: RecentChanges,
     generation: u64,
-    /// Number of the last stream.
+    /// The most recently allocated stream number.
     last_stream: u64,
     watchers: usize,
-    /// Watchers of single keys.
+    /// Watchers of a single key, by key.
     single: HashMap<Bytes, Watchers>,
-    /// Watchers of ranges, by the first key and the end, if there is one.
+    /// Watchers of a range, by start key and end key. The end is `None` for an unbounded range.
     ranges: BTreeMap<(Bytes, Option<Bytes>), Watchers>,
 }
 
-/// The watchers of one stream that have unread changes.
+/// Records which watchers of one stream have unread changes.
 #[derive(Debug)]
 pub(crate) struct Marks {
-    /// The client of the stream.
+    /// The client that opened the stream.
     pub(crate) client: Arc<ClientName>,
-    /// For each watch id, a revision that precedes all its unread changes.
+    /// The marks, by watch ID. All unread changes of a watcher come after the revision in its mark.
     unread: Mutex<BTreeMap<i64, u64>>,
     changes: Notify,
 }
 
-/// Returns the memory that a watcher of these keys takes.
+/// Returns the estimated memory use of a watcher of `keys`, in bytes.
 pub(crate) fn watcher_bytes(keys: &Keys) -> usize {
     1024 + match keys {
         Keys::One(key) | Keys::From(key) => key.len(),
@@ -72,6 +87,8 @@ impl Marks {
         Self { client, unread: Mutex::default(), changes: Notify::new() }
     }
 
+    /// Notes that a watcher has unread changes after the revision `after`, and wakes its stream. If
+    /// the watcher is already marked, the lower revision is kept.
     pub(crate) fn mark(&self, watch_id: i64, after: u64) {
         let mut unread = locked(&self.unread);
         unread.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
@@ -79,7 +96,7 @@ impl Marks {
         self.changes.notify_one();
     }
 
-    /// Waits until a watcher is marked.
+    /// Waits until at least one watcher is marked.
     pub(crate) async fn wait(&self) {
         while self.is_empty() {
             self.changes.notified().await;
@@ -94,7 +111,8 @@ impl Marks {
         locked(&self.unread).contains_key(&watch_id)
     }
 
-    /// Removes the mark of the next watcher after the last one, in round-robin order.
+    /// Removes the next mark after the watch ID `last`, in round-robin order. Returns its watch ID
+    /// and revision.
     pub(crate) fn take_next(&self, last: i64) -> Option<(i64, u64)> {
         let mut unread = locked(&self.unread);
         let next = unread.range((Excluded(last), Unbounded)).next();
@@ -104,7 +122,8 @@ impl Marks {
 }
 
 impl Feed {
-    /// Creates the feed of a server with this budget for its clients, in bytes.
+    /// Creates an empty feed. `budget` is the server's client memory budget in bytes, and the
+    /// buffer uses at most 1/16 of it.
     pub(crate) fn new(budget: usize) -> Self {
         let recent = RecentChanges::new(RECENT_BYTES_MAX.min(budget / 16));
         Self {
@@ -117,17 +136,19 @@ impl Feed {
         }
     }
 
-    /// Returns the revision up to which all changes were read; 0 before the first read.
+    /// Returns the revision up to which the feed has read all changes, or 0 before the first read.
     pub(crate) const fn through(&self) -> u64 {
         self.recent.through()
     }
 
-    /// Returns a number that changes when a standby replaces its copy, and with it the meaning of all revisions.
+    /// Returns the generation of the data. It changes when a standby reimports its data, after
+    /// which earlier revision numbers no longer refer to the same contents.
     pub(crate) const fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Continues with another copy, after one of its revisions. All watchers are marked, so that they end.
+    /// Restarts the feed after the revision `after` of newly imported data. All watchers are
+    /// marked, so that they notice the new generation and are canceled.
     pub(crate) fn begin_generation(&mut self, generation: u64, after: u64) {
         self.generation = generation;
         self.restart(after);
@@ -138,7 +159,7 @@ impl Feed {
         self.watchers
     }
 
-    /// Returns the stream, the first key and the lag of each watcher.
+    /// Returns each watcher's stream, start key and lag, for `raft top`.
     pub(crate) fn lags(&self) -> Vec<(Arc<Marks>, Bytes, Lag)> {
         let ranges = self.ranges.iter().map(|((from, _), watchers)| (from, watchers));
         let mut lags = Vec::with_capacity(self.watchers);
@@ -162,13 +183,13 @@ impl Feed {
         }
     }
 
-    /// Returns a number for a new stream.
+    /// Allocates a unique number for a new stream.
     pub(crate) const fn allocate_stream_number(&mut self) -> u64 {
         self.last_stream += 1;
         self.last_stream
     }
 
-    /// Adds a watcher. From now on it is marked when its keys change.
+    /// Registers a watcher, so that it is marked whenever its keys change.
     pub(crate) fn add(&mut self, keys: &Keys, watcher: WatcherId, marks: &Arc<Marks>) {
         self.watchers += 1;
         self.watchers_mut(keys).insert(watcher, Arc::clone(marks));
@@ -180,17 +201,18 @@ impl Feed {
         watchers.remove(&watcher);
         if watchers.is_empty() {
             match keys {
-                Keys::One(key) => _ = self.single.remove(key),
-                Keys::From(from) => _ = self.ranges.remove(&(from.clone(), None)),
-                Keys::Between(from, end) => {
-                    self.ranges.remove(&(from.clone(), Some(end.clone())));
-                }
-            }
+                Keys::One(key) => self.single.remove(key),
+                Keys::From(from) => self.ranges.remove(&(from.clone(), None)),
+                Keys::Between(from, end) => self.ranges.remove(&(from.clone(), Some(end.clone()))),
+            };
         }
     }
 
-    /// Adds the next changes, which are complete up to a revision, and marks their watchers. Returns the
-    /// work for that, as a number of watchers.
+    /// Appends `changes`, which are complete up to the revision `through`, and marks the affected
+    /// watchers.
+    ///
+    /// Returns an estimate of the work, expressed as a number of watchers. The caller uses it to
+    /// decide how long to pause.
     pub(crate) fn push(&mut self, changes: Vec<KeyChange>, through: u64) -> usize {
         let mut marked = self.ranges.len() / RANGES_PER_WATCHER;
         let mut mark = |watchers: &Watchers, after| {
@@ -200,7 +222,7 @@ impl Feed {
             marked += watchers.len();
         };
 
-        // Watchers of the same key are marked once, for its first change.
+        // Mark the watchers of a key only once, for the key's first change.
         let mut seen = HashSet::new();
         for KeyChange { record, .. } in &changes {
             if let Some(watchers) = self.single.get(record.key())
@@ -210,7 +232,7 @@ impl Feed {
             }
         }
 
-        // A range has changed if the first changed key from its start on is before its end.
+        // A range has changed if the smallest changed key at or after its start is before its end.
         let mut keys: Vec<&[u8]> = changes.iter().map(|change| change.record.key()).collect();
         keys.sort_unstable();
         for ((from, end), watchers) in &self.ranges {
@@ -224,8 +246,8 @@ impl Feed {
         marked
     }
 
-    /// Continues after a revision without the changes before it. All watchers are marked, and read from the store
-    /// what they have missed.
+    /// Skips ahead to the revision `after` without buffering the changes in between. All watchers
+    /// are marked, so that they read the skipped changes from the store.
     pub(crate) fn restart(&mut self, after: u64) {
         for (watcher, marks) in self.single.values().chain(self.ranges.values()).flatten() {
             marks.mark(watcher.watch_id, self.through());
@@ -233,7 +255,8 @@ impl Feed {
         self.recent.restart(after);
     }
 
-    /// Returns the first batch of events after a revision, or `None` if the recent changes begin later.
+    /// Returns the first batch of matching events after the revision `after`. Returns `None` if the
+    /// buffer does not reach back that far.
     pub(crate) fn read(&self, selection: &Selection, after: u64) -> Option<EventBatch> {
         self.recent.read(selection, after, EVENT_BYTES)
     }

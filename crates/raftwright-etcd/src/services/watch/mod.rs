@@ -1,5 +1,21 @@
-//! The service Watch: streams of watchers. A watcher is a range of keys, and the revision up to which its client has all changes.
-//! The next response is only prepared when the client has read the last one.
+//! The Watch service. A client opens a stream, and creates any number of watchers on it.
+//!
+//! A watcher consists of a key range and a cursor, which is the revision up to which the client has
+//! been sent all changes. Events are never queued. The stream prepares its next response only after
+//! the client has read the previous one, which provides backpressure.
+//!
+//! For example, a client creates a watcher with `start_revision` 5 while the store is at revision
+//! 20:
+//!
+//! 1. The stream confirms the watcher, and sets its cursor to 4.
+//! 2. The stream sends the events after the cursor in batches, and advances the cursor to 20. It
+//!    reads the events from the [feed], or from the store if the feed does not reach back far
+//!    enough.
+//! 3. Revision 31 changes a watched key. The feed marks the watcher as having unread changes, and
+//!    the stream sends the event.
+//!
+//! If the history is compacted beyond the cursor of a slow watcher, the watcher is canceled with
+//! `compact_revision` set, as in etcd.
 
 pub(crate) mod feed;
 
@@ -33,37 +49,42 @@ use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes}
 use crate::status::Status;
 use crate::top::Traffic;
 
-/// Maximum bytes of events in a response to a client that accepts fragments. Tests reach the small limit.
+/// Maximum bytes of events per response, for a client that accepts fragmented responses. Tests use
+/// a small value so that they reach the limit.
 const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
-/// Work charged for a response, for an event in it, and for a revision that is searched for events. The bytes of
-/// events are not charged, because the writes that produced them were already throttled.
+/// Work units for a response, for each event in it, and for each revision that is searched for
+/// events. The size of the events is not counted, because the writes that produced them were
+/// already throttled.
 const RESPONSE_WORK: usize = 512;
 const EVENT_WORK: usize = 512;
 const REVISION_WORK: usize = 64;
 
-/// Work of a stream after which it lets other calls run.
+/// Work units after which a stream pauses to let other calls run.
 const SLICE_WORK: usize = 64 * 1024;
 
-/// Maximum time until this member knows a leader and has applied what was committed before its start.
+/// How long the creation of a watcher waits for this member to find a leader and catch up after
+/// startup.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default interval at which idle watchers are told the revision, if they ask for it.
+/// Default interval between progress notifications, for idle watchers that have requested them.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Id in responses that concern no watcher, or one that could not be created.
+/// The watch ID in responses that are not for a specific watcher, or that report a failure to
+/// create one.
 const NO_WATCHER: i64 = -1;
 
-/// Reason for the end of a watch whose user may not read the keys, or not any more.
+/// The cancel reason for a watcher whose user lacks, or has lost, read permission for the keys.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// Opens streams of watchers for one caller.
+/// Opens watch streams on behalf of one caller.
 pub(crate) struct WatchService<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
 
 impl WatchService<'_> {
-    /// Returns the responses to the requests of one client, until it ends the stream. An error is the last item.
+    /// Returns the stream of responses to one client's watch requests. The stream continues until
+    /// the client closes it, or until it has yielded an error.
     pub(crate) fn watch<R>(
         &self,
         requests: R,
@@ -86,34 +107,34 @@ impl WatchService<'_> {
 struct Watcher {
     selection: Selection,
     cursor: Cursor,
-    /// The [generation](feed::Feed::generation) of the data to which the cursor belongs.
+    /// The [generation](feed::Feed::generation) of the data that the cursor refers to.
     generation: u64,
     wants_idle_progress: bool,
     accepts_fragments: bool,
-    /// Nothing was sent since the last progress notification was due.
+    /// `true` if no events have been sent since the last tick of the progress timer.
     is_idle: bool,
 }
 
-/// A stream with its watchers.
+/// The state of one watch stream and its watchers.
 struct WatchStream {
     etcd: Arc<Etcd>,
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
-    /// Number of the stream in the feed.
+    /// Identifies this stream in the feed.
     number: u64,
     watchers: BTreeMap<i64, Watcher>,
-    /// Memory of the watchers.
+    /// The memory charge for all watchers of this stream.
     charge: Charge,
-    /// Work that was not spent yet.
+    /// Work units that the stream has used since it was last throttled.
     work: usize,
-    /// Lowest id to try for a watcher whose client chooses none.
+    /// The lowest ID to try for the next watcher whose client does not choose an ID.
     next_id: i64,
-    /// Watchers with unread changes. The feed sets the marks.
+    /// The watchers that have unread changes. The feed sets these marks.
     marks: Arc<Marks>,
-    /// Watcher that was the last one to get changes.
+    /// The watcher that was served most recently, for round-robin scheduling.
     last_served: i64,
-    /// Newest revision in a response.
+    /// The highest revision that has been sent in a response header.
     newest: u64,
-    /// The client asked for the revision up to which all watchers have all changes.
+    /// `true` if the client has sent a progress request that has not been answered yet.
     wants_progress: bool,
     /// Timer for the progress notifications of idle watchers.
     progress: Interval,
@@ -134,7 +155,8 @@ impl WatchStream {
             charge: etcd.caller.watcher_account.empty_charge(),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
             etcd,
-            // A client that has no more requests still wants its events.
+            // Keep the stream open after the client has finished sending requests, because it still
+            // expects events.
             requests: Box::pin(requests.chain(stream::pending())),
             number,
             watchers: BTreeMap::new(),
@@ -148,7 +170,8 @@ impl WatchStream {
         }
     }
 
-    /// Waits for the next responses.
+    /// Handles requests, changes and timers until at least one response is ready, and returns the
+    /// ready responses.
     async fn next(&mut self) -> Result<Vec<Message>, Status> {
         let marks = Arc::clone(&self.marks);
         let etcd = Arc::clone(&self.etcd);
@@ -156,6 +179,7 @@ impl WatchStream {
             if self.work >= SLICE_WORK {
                 self.etcd.throttle(mem::take(&mut self.work)).await;
             }
+            // A progress request can be answered only after all pending changes have been sent.
             let may_report = self.wants_progress && marks.is_empty();
             let known_revision = if may_report { self.newest_known() } else { 0 };
             if may_report {
@@ -177,6 +201,7 @@ impl WatchStream {
         Ok(mem::take(&mut self.responses))
     }
 
+    /// Adds the header and `events` to a response, and queues it for [`Self::next`].
     async fn queue_response(
         &mut self,
         revision: u64,
@@ -189,10 +214,13 @@ impl WatchStream {
 
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        // A store on disk drops its records from memory long before they are compacted.
+        // The events share their memory with the history only in an in-memory store. A store on
+        // disk evicts records from memory long before they are compacted.
         let is_shared = self.etcd.is_in_memory.load(Ordering::Relaxed);
-        message.shared_at =
-            first.as_ref().filter(|_| is_shared).map(|record| record.mod_revision() - 1);
+        message.shared_at = match &first {
+            Some(record) if is_shared => Some(record.mod_revision() - 1),
+            _ => None,
+        };
         self.etcd.record_stream_response(
             "Watch",
             first.as_ref().map_or(b"", Record::key),
@@ -202,7 +230,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Returns the newest revision that the client knows. It must not get an older one as progress.
+    /// Returns the highest revision that the client knows of. A progress notification must not
+    /// report a lower revision.
     fn newest_known(&self) -> u64 {
         self.watchers.values().map(|watcher| watcher.cursor.after()).fold(self.newest, u64::max)
     }
@@ -227,16 +256,19 @@ impl WatchStream {
         }
     }
 
+    /// Creates a watcher, and queues the response that confirms or rejects it.
     async fn handle_create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         let traffic = Traffic { requests: 1, received_bytes: request.encoded_len(), sent_bytes: 0 };
         self.etcd.record_messages("WatchCreate", &request.key, traffic);
-        // After a start, the node first applies old commands.
+        // After startup, wait until the node has replayed its old commands and the feed has
+        // started.
         let started = timeout(START_TIMEOUT, self.etcd.wait_for_feed(1)).await;
         started.map_err(|_| Status::starting())?;
         self.etcd.wait_for_own_writes().await?;
         let HistoryBounds { newest: revision, oldest, compacted } =
             self.etcd.history_bounds(Consistency::Local).await?;
-        // Wait for the feed, so that the first response with events has all past changes, as in etcd.
+        // Wait for the feed to catch up, so that the first response with events contains all past
+        // changes, as in etcd.
         self.etcd.wait_for_feed(revision).await;
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
@@ -265,12 +297,13 @@ impl WatchStream {
         {
             return self.cancel_compacted(watch_id, compacted).await;
         }
-        // The feed marks only for new changes. This mark makes the watcher read the past ones.
+        // The feed marks watchers only for new changes. Mark this watcher now, so that it reads the
+        // past changes.
         self.marks.mark(watch_id, cursor.after());
         Ok(())
     }
 
-    /// Adds a watcher. The error is the reason for a refusal.
+    /// Validates and registers a watcher. On failure, returns the cancel reason for the client.
     fn add(
         &mut self,
         watch_id: i64,
@@ -292,7 +325,8 @@ impl WatchStream {
             return Err(DENIED);
         }
         if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
-            self.etcd.refusals.log("a watch", &format!("{error}; watch prefixes instead of keys"));
+            let why = format!("{error}; watch a prefix instead of many individual keys");
+            self.etcd.refusals.log("a watch", &why);
             return Err("etcdserver: too many requests");
         }
 
@@ -313,7 +347,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Removes a watcher. Returns `false` if it is unknown.
+    /// Removes a watcher. Returns `false` if there is no watcher with this ID.
     fn remove(&mut self, watch_id: i64) -> bool {
         let Some(Watcher { selection, .. }) = self.watchers.remove(&watch_id) else { return false };
         self.charge.set(self.charge.bytes() - watcher_bytes(&selection.keys));
@@ -321,7 +355,7 @@ impl WatchStream {
         true
     }
 
-    /// Ends a watcher that has missed changes, because the history of the store begins later.
+    /// Cancels a watcher because the changes that it needs have been compacted.
     async fn cancel_compacted(&mut self, watch_id: i64, compacted: u64) -> Result<(), Status> {
         self.remove(watch_id);
         let compact_revision = compacted.cast_signed();
@@ -330,7 +364,7 @@ impl WatchStream {
         self.queue_response(0, response, Vec::new()).await
     }
 
-    /// Ends a watcher whose user may not read the keys any more.
+    /// Cancels a watcher because its user may no longer read the keys.
     async fn cancel_denied(&mut self, watch_id: i64) -> Result<(), Status> {
         self.remove(watch_id);
         let cancel_reason = DENIED.into();
@@ -339,7 +373,8 @@ impl WatchStream {
         self.queue_response(self.newest, response, Vec::new()).await
     }
 
-    /// Sends changes to the marked watchers in round-robin order, until there are enough for the client to read.
+    /// Queues events for the marked watchers in round-robin order. Stops after about one batch of
+    /// events, or when the stream is due for a pause.
     async fn send_changes(&mut self) -> Result<(), Status> {
         let mut bytes = 0;
         while bytes < EVENT_BYTES
@@ -352,8 +387,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends the next changes for a watcher. Its unread changes are after the revision `mark`. Returns their
-    /// size in bytes.
+    /// Queues the next batch of events for one watcher, whose unread changes all come after the
+    /// revision `mark`. Returns the size of the events in bytes.
     async fn send_changes_of(&mut self, watch_id: i64, mark: u64) -> Result<usize, Status> {
         let Some(watcher) = self.watchers.get_mut(&watch_id) else { return Ok(0) };
         watcher.cursor.advance(mark);
@@ -370,14 +405,15 @@ impl WatchStream {
             },
         };
 
-        // A standby has replaced its copy, so the revisions that the client knows mean nothing.
+        // A standby has reimported its data, so the revisions that the client has seen no longer
+        // refer to the same contents.
         if watcher.generation != self.etcd.feed().generation() {
             self.newest = 0;
             let revision = self.etcd.feed().through();
             self.cancel_compacted(watch_id, revision).await?;
             return Ok(0);
         }
-        // The permission may have ended since the last changes.
+        // The permission may have been revoked since the last batch.
         if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
             self.cancel_denied(watch_id).await?;
             return Ok(0);
@@ -385,6 +421,7 @@ impl WatchStream {
 
         watcher.cursor.advance(through);
         self.work += RESPONSE_WORK + through.saturating_sub(after) as usize * REVISION_WORK;
+        // Mark the watcher again if this batch did not bring it up to date.
         if through < self.etcd.feed().through() {
             self.marks.mark(watch_id, through);
         }
@@ -404,11 +441,13 @@ impl WatchStream {
         Ok(bytes)
     }
 
-    /// Tells the client the revision up to which all watchers have all changes.
+    /// Answers a progress request with the revision up to which every watcher of the stream has
+    /// received all changes. Does nothing if such a response is not possible yet.
     async fn send_progress(&mut self) -> Result<(), Status> {
         let known_revision = self.newest_known();
         let revision = {
-            // The feed advances and marks watchers under this lock, so revision and marks agree.
+            // The feed advances and marks watchers under this lock, so the revision and the marks
+            // are consistent with each other.
             let feed = self.etcd.feed();
             if !allows_progress(feed.through(), known_revision, !self.marks.is_empty()) {
                 return Ok(());
@@ -420,7 +459,8 @@ impl WatchStream {
         self.queue_response(revision, response, Vec::new()).await
     }
 
-    /// Tells idle watchers the revision up to which they have all changes.
+    /// Sends a progress notification to each idle, up-to-date watcher that has requested
+    /// notifications.
     async fn notify_idle(&mut self) -> Result<(), Status> {
         let mut idle = Vec::new();
         let revision = {
@@ -458,7 +498,8 @@ impl Drop for WatchStream {
 
 impl From<&WatchCreateRequest> for Selection {
     fn from(request: &WatchCreateRequest) -> Self {
-        // The fields of a request share the memory of all of it.
+        // Copy the keys. The fields of a decoded request share one buffer, and a reference would
+        // keep the whole buffer alive.
         let key = match &*request.key {
             [] => Bytes::from_static(&[0]),
             key => Bytes::copy_from_slice(key),
@@ -468,9 +509,9 @@ impl From<&WatchCreateRequest> for Selection {
             [0] => Keys::From(key),
             end => Keys::Between(key, Bytes::copy_from_slice(end)),
         };
-        let has = |unwanted| request.filters().all(|filter| filter != unwanted);
-        let has_puts = has(FilterType::Noput);
-        let has_deletions = has(FilterType::Nodelete);
+        let has_filter = |kind| request.filters().any(|filter| filter == kind);
+        let has_puts = !has_filter(FilterType::Noput);
+        let has_deletions = !has_filter(FilterType::Nodelete);
         Self { keys, has_puts, has_deletions, has_previous: request.prev_kv, compacted: 0 }
     }
 }
@@ -478,14 +519,15 @@ impl From<&WatchCreateRequest> for Selection {
 /// Result of reading a watcher's events from the store.
 enum HistoryRead {
     Events(EventBatch),
-    /// The events are no longer in the history. Contains the compacted revision.
+    /// The events have been compacted. Contains the compacted revision.
     Compacted(u64),
 }
 
-/// Reads the events after a revision from the store, for a watcher that is too far behind for the feed.
+/// Reads a watcher's events after the revision `after` from the store. This is for watchers that
+/// are too far behind to read from the feed.
 async fn read_store(etcd: &Etcd, selection: &Selection, after: u64) -> Result<HistoryRead, Status> {
     let read = |store: &Store| (store.changes_view(after), compacted_revision(store));
-    // The caller checks the permission, as for events from the feed.
+    // The caller checks the user's permission, as it does for events from the feed.
     let (view, compacted) = etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
     let Ok(view) = view.map(Arc::new) else { return Ok(HistoryRead::Compacted(compacted)) };
 
@@ -504,7 +546,8 @@ async fn read_store(etcd: &Etcd, selection: &Selection, after: u64) -> Result<Hi
     }
 }
 
-/// Splits the events of a large response, if the client accepts that.
+/// Splits a large batch of events into fragments of up to [`FRAGMENT_BYTES`], if the client accepts
+/// fragments. A single event is never split.
 fn split(events: Vec<KeyChange>, accepts_fragments: bool) -> Vec<Vec<KeyChange>> {
     if !accepts_fragments {
         return vec![events];

@@ -1,4 +1,5 @@
-//! Tests with a real node: random transactions, and clients that read at different speeds.
+//! Tests of the Watch service against a real node, with varied transactions and clients that read
+//! at different speeds.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -19,10 +20,10 @@ use crate::messages::{
 };
 use crate::services::kv::KvService;
 
-/// Limit for every wait. Nothing takes this long on a working system.
+/// Timeout for every wait in these tests. It is reached only if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client of a stream of watchers.
+/// The client side of a watch stream.
 struct Client {
     requests: mpsc::UnboundedSender<Result<WatchRequest, Status>>,
     responses: BoxStream<'static, Result<Vec<Message>, Status>>,
@@ -39,7 +40,9 @@ impl Client {
     }
 
     fn send(&self, request: RequestUnion) {
-        self.requests.send(Ok(WatchRequest { request_union: Some(request) })).expect("it is open");
+        self.requests
+            .send(Ok(WatchRequest { request_union: Some(request) }))
+            .expect("the stream is open");
     }
 
     fn ask_for_progress(&self) {
@@ -56,7 +59,7 @@ impl Client {
         }
     }
 
-    /// Creates a watcher. Returns its id, and the revision of the store.
+    /// Creates a watcher. Returns its ID and the store's current revision.
     async fn create(&mut self, request: WatchCreateRequest) -> (i64, i64) {
         self.send(RequestUnion::CreateRequest(request));
         let response = self.next().await;
@@ -64,8 +67,8 @@ impl Client {
         (response.watch_id, revision(&response))
     }
 
-    /// Returns all events until the client has everything up to a revision, and checks what has to be true of
-    /// each response.
+    /// Reads events until a progress notification confirms that the client has all changes up to
+    /// the revision `end`. Checks the ordering guarantees of each response along the way.
     async fn read(&mut self, end: i64) -> Vec<Event> {
         let (mut events, mut last): (Vec<Event>, _) = (Vec::new(), 0);
         let mut is_fragment = false;
@@ -74,7 +77,8 @@ impl Client {
             let response = self.next().await;
             if response.events.is_empty() {
                 assert_eq!(response.watch_id, NO_WATCHER);
-                // Progress is neither ahead of events nor older than them.
+                // A progress notification never reports a lower revision than an earlier response.
+                // If it ran ahead of the events, the assertion on `first` below would fail.
                 assert!(revision(&response) >= last);
                 last = revision(&response);
                 if last >= end {
@@ -84,7 +88,7 @@ impl Client {
                 continue;
             }
             let first = changed_at(response.events.first().expect("an event"));
-            assert!(first > last || is_fragment, "a revision is whole, and comes once");
+            assert!(first > last || is_fragment, "a revision was split or repeated");
             last = response.events.iter().map(changed_at).max().expect("an event");
             assert!(revision(&response) >= last);
             is_fragment = response.fragment;
@@ -105,7 +109,7 @@ fn key(event: &Event) -> &[u8] {
     &event.kv.as_ref().expect("a key").key
 }
 
-/// Starts a node. It ends with the directory.
+/// Starts a single-node cluster. The caller has to keep the returned data directory alive.
 async fn start() -> (TempDir, Arc<Etcd>) {
     let dir = tempfile::tempdir().expect("a directory");
     let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
@@ -115,7 +119,7 @@ async fn start() -> (TempDir, Arc<Etcd>) {
         .cluster([address])
         .commands_version(raftwright_store::COMMANDS_VERSION)
         .start(Store::default)
-        .expect("it starts");
+        .expect("the node starts");
     let collector = crate::top::Collector::start(&node).expect("a thread");
     (
         dir,
@@ -125,10 +129,11 @@ async fn start() -> (TempDir, Arc<Etcd>) {
     )
 }
 
-/// Changes some of the keys `a` to `h` at one revision, which is returned.
+/// Changes one to three of the keys `a` to `h` in one transaction, and returns the resulting
+/// revision. `number` determines the operations.
 async fn change(etcd: &Etcd, number: u64) -> i64 {
     let mut operations = Vec::new();
-    // Keys are different within a transaction, and not in order.
+    // The keys within a transaction are distinct, and are not sorted.
     for step in 0..=number % 3 {
         let key = Bytes::from(vec![b'a' + ((number * 5 + step * 3) % 8) as u8]);
         let request = if (number + step).is_multiple_of(4) {
@@ -140,12 +145,14 @@ async fn change(etcd: &Etcd, number: u64) -> i64 {
         operations.push(RequestOp { request: Some(request) });
     }
     let txn = TxnRequest { success: operations, ..Default::default() };
-    let response = KvService { etcd }.txn(txn).await.expect("it is done").into_bytes();
+    let response =
+        KvService { etcd }.txn(txn).await.expect("the transaction succeeds").into_bytes();
     let response = TxnResponse::decode(response).expect("a response");
     response.header.expect("a header").revision
 }
 
-/// Checks the events of all keys since the first revision against each other.
+/// Replays a complete event history, and checks that each event's version, creation revision and
+/// `prev_kv` match the earlier events.
 fn check_history(events: &[Event]) {
     let mut keys = BTreeMap::new();
     for event in events {
@@ -169,8 +176,9 @@ fn all_keys(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { range_end, start_revision, prev_kv: true, ..Default::default() }
 }
 
-/// Each watcher gets every change that it wants once, in order and in whole revisions, with the state before it,
-/// wherever it starts and however slowly it reads.
+/// Every watcher receives each matching change exactly once, in order, and with the previous value.
+/// A revision is never split across responses, except into fragments. This holds for any start
+/// revision and any reading speed.
 #[tokio::test]
 async fn every_watcher_gets_its_changes() {
     let (_dir, etcd) = start().await;
@@ -191,7 +199,7 @@ async fn every_watcher_gets_its_changes() {
     let mut end = 0;
     for round in 0..20 {
         let changes = join_all((0..20).map(|step| change(&etcd, round * 20 + step))).await;
-        end = changes.into_iter().max().expect("some");
+        end = changes.into_iter().max().expect("a revision");
         events.extend(fast.read(end).await);
     }
     check_history(&events);
@@ -228,12 +236,14 @@ async fn a_watcher_that_misses_changes_is_cancelled() {
     }
     let revision = end - 1;
     let kv = KvService { etcd: &etcd };
-    kv.compact(CompactionRequest { revision, physical: false }).await.expect("it is done");
+    kv.compact(CompactionRequest { revision, physical: false })
+        .await
+        .expect("the compaction succeeds");
     let mut client = Client::new(&etcd);
     client.create(all_keys(revision - 1)).await;
     let cancelled = client.next().await;
     assert!(cancelled.canceled && cancelled.compact_revision == revision);
-    // The changes of the compacted revision itself are there.
+    // The changes made at the compacted revision itself can still be watched.
     client.create(all_keys(revision)).await;
     let events = client.read(end).await;
     assert_eq!(events.first().map(changed_at), Some(revision));
@@ -260,7 +270,7 @@ async fn ids_and_future_revisions() {
     }
     let events = client.read(end).await;
     assert_eq!(events.first().map(changed_at), Some(future));
-    // An id is not used again.
+    // The IDs of canceled watchers are not reused.
     assert_eq!(client.create(all_keys(0)).await.0, 3);
     assert_eq!(etcd.feed().watchers(), 2);
     drop(client);
@@ -273,18 +283,19 @@ async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let mut stream = WatchStream::new(etcd, stream::empty());
     for progress_notify in [false, true] {
         let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
-        stream.handle_create(request).await.expect("it is created");
+        stream.handle_create(request).await.expect("the watcher is created");
     }
-    stream.send_changes().await.expect("there are none");
+    stream.send_changes().await.expect("the initial marks are cleared");
     stream.responses.clear();
-    stream.notify_idle().await.expect("it is sent");
+    stream.notify_idle().await.expect("the notification is queued");
     let decode = |response: Message| WatchResponse::decode(response.into_bytes());
     let responses = stream.responses.drain(..).flat_map(decode);
     let progress = responses.map(|response| (response.watch_id, revision(&response)));
     assert_eq!(progress.collect::<Vec<_>>(), [(1, 1)]);
 }
 
-/// The feed cannot read between the changes and their compaction: the test blocks its thread.
+/// A watcher still receives changes that are compacted before the feed has read them. The test
+/// forces this order by blocking the feed's thread during the writes and the compaction.
 #[tokio::test]
 async fn a_compaction_does_not_overtake_the_feed() {
     let (_dir, etcd) = start().await;
@@ -295,7 +306,7 @@ async fn a_compaction_does_not_overtake_the_feed() {
     let node = etcd.own.clone();
     let write = move || {
         for command in commands {
-            raftwright::block_on(node.write(command.encode())).expect("it is written");
+            raftwright::block_on(node.write(command.encode())).expect("the write succeeds");
         }
     };
     std::thread::spawn(write).join().expect("no panic");

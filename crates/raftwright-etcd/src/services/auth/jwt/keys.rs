@@ -1,4 +1,7 @@
-//! Reads keys in all the encodings that etcd takes. The library for tokens takes only one for each algorithm.
+//! Parses JWT signing and verification keys in every encoding that etcd accepts.
+//!
+//! The `jsonwebtoken` crate accepts only one encoding per algorithm, so this module converts the
+//! other encodings.
 
 use aws_lc_rs::signature::{
     self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, ParsedPublicKey, RsaKeyPair, RsaParameters,
@@ -12,7 +15,8 @@ use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Decode, Encode};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
-/// Returns the key for signing, if there is a private one, and the key for verifying.
+/// Parses the contents of the `priv-key` and `pub-key` files. Returns the signing key, which is
+/// `None` without a private key, and the verification key.
 pub(super) fn read(
     algorithm: Algorithm,
     private: Option<&[u8]>,
@@ -20,23 +24,36 @@ pub(super) fn read(
 ) -> Result<(Option<EncodingKey>, DecodingKey), String> {
     if algorithm.family() == AlgorithmFamily::Hmac {
         let secret = private.unwrap_or_default();
-        let keys = EncodingKey::from_secret(secret).ok().zip(DecodingKey::from_secret(secret).ok());
-        let missing = format!("{algorithm:?} needs a priv-key that is not empty");
-        return keys.map(|(signing, verifying)| (Some(signing), verifying)).ok_or(missing);
+        return match (EncodingKey::from_secret(secret), DecodingKey::from_secret(secret)) {
+            (Ok(signing), Ok(verifying)) => Ok((Some(signing), verifying)),
+            _ => Err(format!("{algorithm:?} needs a priv-key that is not empty")),
+        };
     }
-    let unfit = |option| {
+
+    let invalid = |option: &str| {
         format!(
-            "{option} is no key for {algorithm:?}; it must be PEM without a password, and RSA needs 2048 to 8192 bits"
+            "{option} is not a valid key for {algorithm:?}; it must be unencrypted PEM, and an RSA \
+             key must have 2048 to 8192 bits"
         )
     };
-    let private = private.map(|pem| private_key(algorithm, pem).ok_or_else(|| unfit("priv-key")));
-    let public = public.map(|pem| public_key(algorithm, pem).ok_or_else(|| unfit("pub-key")));
-    let (signing, own_public) = private.transpose()?.unzip();
-    let public = match (own_public, public.transpose()?) {
-        (Some(own), Some(given)) if own != given => {
-            return Err("pub-key does not belong to priv-key".into());
+    let mut signing = None;
+    let mut derived_public = None;
+    if let Some(pem) = private {
+        let (key, bits) = private_key(algorithm, pem).ok_or_else(|| invalid("priv-key"))?;
+        signing = Some(key);
+        derived_public = Some(bits);
+    }
+    let given_public = match public {
+        Some(pem) => Some(public_key(algorithm, pem).ok_or_else(|| invalid("pub-key"))?),
+        None => None,
+    };
+
+    let public = match (derived_public, given_public) {
+        (Some(derived), Some(given)) if derived != given => {
+            return Err("pub-key does not match priv-key".into());
         }
-        (own, given) => own.or(given).ok_or("it needs priv-key or pub-key")?,
+        (Some(key), _) | (None, Some(key)) => key,
+        (None, None) => return Err("jwt requires priv-key or pub-key".into()),
     };
     let verifying = match algorithm.family() {
         AlgorithmFamily::Rsa => DecodingKey::from_rsa_der(&public),
@@ -46,7 +63,8 @@ pub(super) fn read(
     Ok((signing, verifying))
 }
 
-/// Reads PKCS #8, PKCS #1 or SEC 1. Returns the bits of the public key, too.
+/// Parses a private key in PKCS #8, PKCS #1 or SEC 1 format. Returns the signing key and the raw
+/// bytes of the matching public key.
 fn private_key(algorithm: Algorithm, pem: &[u8]) -> Option<(EncodingKey, Vec<u8>)> {
     let key = PrivateKeyDer::from_pem_slice(pem).ok()?;
     let der = key.secret_der();
@@ -59,7 +77,8 @@ fn private_key(algorithm: Algorithm, pem: &[u8]) -> Option<(EncodingKey, Vec<u8>
         }
         _ => {
             let pkcs1 = match key {
-                // The key follows the version and the algorithm.
+                // PKCS #8 wraps the PKCS #1 key as its third field, after the version and the
+                // algorithm.
                 PrivateKeyDer::Pkcs8(_) => Vec::<AnyRef<'_>>::from_der(der).ok()?.get(2)?.value(),
                 _ => der,
             };
@@ -72,7 +91,8 @@ fn private_key(algorithm: Algorithm, pem: &[u8]) -> Option<(EncodingKey, Vec<u8>
     Some((EncodingKey::from_ec_der(pkcs8.as_ref()), pair.public_key().as_ref().into()))
 }
 
-/// Returns the bits of the key in a certificate, in a `SubjectPublicKeyInfo`, or in PKCS #1.
+/// Extracts the raw public key from a certificate, a `SubjectPublicKeyInfo` or a PKCS #1 public
+/// key. Returns `None` if the key is not valid for `algorithm`.
 fn public_key(algorithm: Algorithm, pem: &[u8]) -> Option<Vec<u8>> {
     let block = pem::parse(pem).ok()?;
     let der = match Certificate::from_der(block.contents()) {
@@ -81,15 +101,20 @@ fn public_key(algorithm: Algorithm, pem: &[u8]) -> Option<Vec<u8>> {
     };
     let info = SubjectPublicKeyInfoRef::from_der(&der);
     let bits = info.map_or(&der[..], |info| info.subject_public_key.raw_bytes());
-    // A key of another kind or size would refuse each token, and nothing would say why.
+    // Validate the key now. With a key of the wrong type or size, every token would be rejected
+    // later without an explanation.
     let kind: &dyn VerificationAlgorithm = match algorithm {
         Algorithm::ES256 => &signature::ECDSA_P256_SHA256_FIXED,
         Algorithm::ES384 => &signature::ECDSA_P384_SHA384_FIXED,
         Algorithm::EdDSA => &signature::ED25519,
         _ => {
             let length = RsaParameters::public_modulus_len(bits).ok()?;
-            (2048..=8192).contains(&length).then_some(&signature::RSA_PKCS1_2048_8192_SHA256)?
+            if !(2048..=8192).contains(&length) {
+                return None;
+            }
+            &signature::RSA_PKCS1_2048_8192_SHA256
         }
     };
-    ParsedPublicKey::new(kind, bits).ok().map(|_| bits.into())
+    ParsedPublicKey::new(kind, bits).ok()?;
+    Some(bits.into())
 }

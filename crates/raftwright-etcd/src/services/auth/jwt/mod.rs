@@ -1,7 +1,10 @@
-//! JSON Web Tokens, with the claims of etcd. Whoever has the private key can create them, also outside of the cluster.
+//! JSON Web Tokens (JWTs) with the same claims as in etcd.
 //!
-//! A token names a user, and the revision of the users at its creation. It ends when that user changes later. A use
-//! does not extend it.
+//! Anyone who holds the private key can issue tokens, including services outside the cluster.
+//!
+//! A token contains a user name and the auth revision (the version of the users and roles) at which
+//! it was issued. It becomes invalid if that user is changed at a later revision. Unlike the
+//! server's own tokens, a JWT is not extended when it is used.
 
 mod keys;
 
@@ -21,7 +24,7 @@ use crate::status::{Code, Status};
 #[debug("JwtKeys({algorithm:?})")]
 pub struct JwtKeys {
     algorithm: Algorithm,
-    /// `None` if the server only verifies.
+    /// `None` if the server only verifies tokens and cannot issue them.
     signing: Option<EncodingKey>,
     verifying: DecodingKey,
     validation: Validation,
@@ -31,18 +34,21 @@ pub struct JwtKeys {
 #[derive(Deserialize)]
 struct Claims {
     username: String,
-    /// Issuers in other languages may write any number as a fraction.
+    /// A float, because JWT libraries in other languages may encode any number as one.
     revision: f64,
 }
 
 impl JwtKeys {
-    /// Takes the name of an algorithm, such as `RS256`, and the contents of the files with the keys. New tokens are
-    /// valid for `ttl`. Without a private key, no login with a password works.
+    /// Loads the keys for a signing algorithm such as `RS256`. New tokens are valid for `ttl`.
     ///
-    /// The keys are PEM, and the public one may be a certificate. For `HS256` and its like, the private key is any secret.
+    /// `private` and `public` are the contents of the key files, in PEM format. The public key may
+    /// be a certificate. For the HMAC algorithms, such as `HS256`, the private key is an arbitrary
+    /// secret. Without a private key the server cannot issue tokens, so password authentication
+    /// fails.
     ///
     /// # Errors
-    /// The algorithm is unknown, there is no key, or the keys do not fit it or each other.
+    /// Fails if the algorithm is unknown, no key is given, a key is not valid for the algorithm, or
+    /// the two keys do not match.
     pub fn new(
         algorithm: &str,
         private: Option<&[u8]>,
@@ -50,12 +56,12 @@ impl JwtKeys {
         ttl: Duration,
     ) -> Result<Self, String> {
         let algorithm = algorithm.parse().map_err(|_| {
-            "sign-method must be one of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, \
-             HS256, HS384 and HS512"
+            "sign-method must be one of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, \
+             EdDSA, HS256, HS384 and HS512"
         })?;
         let (signing, verifying) = keys::read(algorithm, private, public)?;
-        // Only the configured algorithm counts, whichever a token names. As in etcd, all registered claims are
-        // optional, and only the times are checked.
+        // Accept only the configured algorithm, regardless of what a token's header says. As in
+        // etcd, all registered claims are optional, and only the time claims are checked.
         let mut validation = Validation::new(algorithm);
         validation.required_spec_claims.clear();
         validation.leeway = 0;
@@ -64,21 +70,24 @@ impl JwtKeys {
         Ok(Self { algorithm, signing, verifying, validation, ttl })
     }
 
-    /// Returns a token for a user who has proved the password. This takes milliseconds with RSA.
+    /// Issues a token for a user whose password has been verified. Signing with RSA takes
+    /// milliseconds.
     pub(super) fn create_token(&self, users: &Users, name: &str) -> Result<String, Status> {
         let Some(key) = &self.signing else {
             let text = "auth: token signing attempted with verify-only key";
-            return Err(Status::with_text(Code::Unknown, text.into())
-                .because("--auth-token has no priv-key; get a token from the holder of that key"));
+            let why = "this server cannot issue tokens because --auth-token has no priv-key; get a \
+                       token from the service that holds the private key";
+            return Err(Status::with_text(Code::Unknown, text.into()).because(why));
         };
-        let end = (Duration::from_millis(date_ms()) + self.ttl).as_secs();
-        let claims = json!({ "username": name, "revision": users.revision().0, "exp": end });
+        let expiry = (Duration::from_millis(date_ms()) + self.ttl).as_secs();
+        let claims = json!({ "username": name, "revision": users.revision().0, "exp": expiry });
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, key).map_err(|error| {
-            Status::refusal(Code::Internal, format_args!("the token cannot be signed: {error}"))
+            Status::refusal(Code::Internal, format_args!("cannot sign the token: {error}"))
         })
     }
 
-    /// Returns the user of a token, if it is valid now.
+    /// Verifies a token and returns its user. Returns `None` if the token is invalid or has
+    /// expired.
     pub(super) fn user_of(&self, users: &Users, token: &str) -> Option<UserId> {
         let verified = jsonwebtoken::decode(token, &self.verifying, &self.validation).ok()?;
         let Claims { username, revision } = verified.claims;
