@@ -1,8 +1,23 @@
-//! The checks that a source continues the history of its standby.
+//! Checks that the source (the cluster being replicated) still has the history that the standby
+//! copied from it.
 //!
-//! An etcd that was wiped or restored can have the same cluster id, and any revision. It must not overwrite its standby,
-//! which may be the only copy. Revisions carry no hash of their past, so the proof is that all keys are equal at the
-//! standby's revision: then each later change fits the copy.
+//! An etcd cluster that was wiped or restored from a backup can come back with the same cluster ID
+//! and with any revision. The standby must not follow such a source, because the standby may now
+//! hold the only copy of the data.
+//!
+//! etcd's revisions carry no hash of the history before them. The standby therefore compares all
+//! keys with the source, as of the standby's own revision. If they are equal, every later change
+//! applies to the copy just as it did to the source.
+//!
+//! # Example
+//!
+//! 1. The standby is at revision 100 when it loses its connection.
+//! 2. The source is restored from a backup of revision 80. Clients then write to it until it
+//!    reaches revision 120.
+//! 3. The standby reconnects. The cluster ID is unchanged and the revision has not decreased, so
+//!    [`poll_source`] succeeds.
+//! 4. [`compare_keys`] reads both sides at revision 100 and finds a key that differs. The standby
+//!    stops replicating and keeps its data.
 
 use bytes::Bytes;
 use raftwright_store::standby::{Phase, Standby};
@@ -10,10 +25,10 @@ use raftwright_store::{Answer, Keys, Query, Range, Record};
 
 use crate::{CURRENT_REVISION, Cluster, Error, Source, decode, read_following};
 
-/// Bytes of a key that an error shows.
+/// How many bytes of a key are included in an error message.
 const SHOWN_BYTES: usize = 200;
 
-/// Checks that the source has all that the standby has.
+/// Checks the source's cluster ID, revision, keys and users version against the standby.
 pub(crate) async fn check_continuity(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -22,20 +37,26 @@ pub(crate) async fn check_continuity(
     poll_source(source, &state).await?;
     let ignore_progress = |_, _| {};
     compare_keys(cluster, source, CURRENT_REVISION, ignore_progress).await?;
-    users_version(source, &state).await.map(drop)
+    users_version(source, &state).await?;
+    Ok(())
 }
 
-/// Returns the text of an [`Error::Gap`]. The leader stores it in the standby's `problem`, where [`check_no_gap`] looks
-/// for it. So the text is part of the stored format, and must not change.
+/// Returns the message of an [`Error::Gap`].
+///
+/// Do not change this text. The leader stores it in the standby's `problem` field, where
+/// [`check_no_gap`] looks for it, so it is part of the stored format.
 pub(crate) fn gap_text(revision: u64) -> String {
     format!(
-        "the standby has stopped following: the source has compacted revision {revision}, so nothing proves that it \
-        continues this copy; the standby was too far behind, or the source was restored from a backup, or wiped"
+        "the standby has stopped following: the source has compacted revision {revision}, so \
+        nothing proves that it continues this copy; the standby was too far behind, or the source \
+        was restored from a backup, or wiped"
     )
 }
 
-/// Fails if the leader has recorded an [`Error::Gap`]. That is no divergence: the source may be sound, and must not be given
-/// up for it.
+/// Fails if the leader has recorded an [`Error::Gap`].
+///
+/// A gap is not recorded as a divergence, because the source may be perfectly healthy and must not
+/// be abandoned because of the gap.
 pub(crate) fn check_no_gap(state: &Standby) -> Result<(), Error> {
     if state.problem.starts_with(&gap_text(state.revision)) {
         return Err(Error::Gap(state.revision));
@@ -43,7 +64,11 @@ pub(crate) fn check_no_gap(state: &Standby) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the revision of the source, unless its id or its revision contradicts a state from before.
+/// Returns the source's current revision. Fails if the source has a different cluster ID or a lower
+/// revision than the standby recorded in `before`.
+///
+/// `before` must have been read before this call. A newer state could contain a higher revision
+/// than the source returns here.
 pub(crate) async fn poll_source(source: &impl Source, before: &Standby) -> Result<u64, Error> {
     let (id, revision) = source.revision().await?;
     if before.phase == Phase::Importing {
@@ -61,8 +86,11 @@ pub(crate) async fn poll_source(source: &impl Source, before: &Standby) -> Resul
     Ok(revision)
 }
 
-/// Returns the version of the source's users, unless it is below that of a state from before. Changes of users make no
-/// revisions, so a backup can have the newest keys, and yet need no login.
+/// Returns the version of the source's users and roles. Fails if it is lower than the version in
+/// `before`, an earlier state of the standby.
+///
+/// Comparing the keys is not enough, because changes to users do not create revisions. A restored
+/// backup could have the latest keys and still date from before authentication was enabled.
 pub(crate) async fn users_version(
     source: &impl Source,
     before: &Standby,
@@ -75,8 +103,12 @@ pub(crate) async fn users_version(
     }
 }
 
-/// Compares all keys at a revision, page by page, and returns their number. With [`CURRENT_REVISION`], each page is
-/// compared at the revision that the standby has then. `report` gets the numbers of the compared keys, and of all.
+/// Compares all keys of the standby and the source as of `revision`, one page at a time. Returns
+/// the number of keys.
+///
+/// If `revision` is [`CURRENT_REVISION`], each page is compared at the revision that the standby
+/// has when the page is read. After each page, `report` receives the number of keys compared so far
+/// and the total.
 pub(crate) async fn compare_keys<C: Cluster>(
     cluster: &C,
     source: &impl Source,
@@ -86,7 +118,8 @@ pub(crate) async fn compare_keys<C: Cluster>(
     let mut from = Bytes::from_static(&[0]);
     let mut count = 0;
     loop {
-        // At an older revision, the store scans all the rest for each page. So those pages are as large as possible.
+        // At a past revision, the store scans the whole remaining range for each page. Set no limit
+        // in that case, so that there are as few pages as possible.
         let limit = if revision == CURRENT_REVISION { C::PAGE_KEYS } else { 0 };
         let range = Range { revision, limit, ..Range::of(Keys::From(from.clone())) };
         let answer = decode(&cluster.read(Query::Range(range).encode()).await?)?;
@@ -95,11 +128,15 @@ pub(crate) async fn compare_keys<C: Cluster>(
         };
         let revision = if revision == CURRENT_REVISION { newest } else { revision };
 
-        // etcd counts all keys of a range, so this one ends with the page.
+        // End the source's range just after the last key of this page. etcd counts all keys in a
+        // range, so an open-ended range would be expensive.
         let last = found.records.last().filter(|_| found.more);
         let end = last.map(|last| Bytes::from([last.key(), &[0]].concat()));
-        let keys = end.clone().map_or(Keys::From(from.clone()), |end| Keys::Between(from, end));
-        // One more key shows if the source has any that the standby lacks.
+        let keys = match &end {
+            Some(end) => Keys::Between(from, end.clone()),
+            None => Keys::From(from),
+        };
+        // Request one extra key, to detect keys that exist only in the source.
         let theirs = source.range(keys, revision, found.records.len() as u64 + 1).await?;
         if let Some(key) = first_difference(&found.records, &theirs) {
             let key = key.get(..SHOWN_BYTES).unwrap_or(key).escape_ascii().to_string();
@@ -113,6 +150,7 @@ pub(crate) async fn compare_keys<C: Cluster>(
     }
 }
 
+/// Returns the smallest key at which two sorted lists of records differ.
 fn first_difference<'a>(one: &'a [Record], other: &'a [Record]) -> Option<&'a [u8]> {
     let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
     one.get(same).into_iter().chain(other.get(same)).map(Record::key).min()

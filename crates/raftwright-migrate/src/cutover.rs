@@ -1,7 +1,33 @@
-//! The cutover: fence the source, copy the rest, have it stopped, and promote the standby.
+//! The cutover, which switches from the source (the old cluster) to the standby that replicates it.
 //!
-//! The standby commits each phase before anything is done to the source. So a command that is killed leaves a state from
-//! which the next one goes on, or aborts.
+//! No acknowledged write may be lost, the two clusters must never both accept writes, and writes
+//! should pause only briefly. The cutover first *fences* the source by raising etcd's `CORRUPT`
+//! alarm, which makes the source reject writes. It then copies the remaining changes, waits until
+//! the source has stopped, and promotes the standby.
+//!
+//! The standby commits each phase before anything is done to the source. If the command is killed,
+//! the next one can therefore resume or abort the cutover. Each attempt has its own *epoch*, a
+//! number that is also the ID of its fence. The standby rejects steps from any other epoch, so a
+//! delayed command cannot interfere with a later attempt.
+//!
+//! # Example
+//!
+//! ```text
+//!    action of the command            standby              source
+//! 1  compare all keys, wait for       Following, epoch 7   accepts writes
+//!    a small replication lag
+//! 2  commit Step::Fence               Fencing, epoch 8     accepts writes
+//! 3  set fence 8                      Fencing, epoch 8     fenced at revision 120
+//! 4  wait for revision 120, copy      Fencing, epoch 8     fenced
+//!    the leases
+//! 5  commit Step::Stop                Stopping, epoch 8    fenced
+//! 6  run the stop command, probe      Stopping, epoch 8    stopped
+//!    the source's addresses
+//! 7  commit Step::Promote             Promoted             stopped
+//! ```
+//!
+//! Writes pause from step 3 to step 7. If steps 3 and 4 fail or exceed [`Operator::max_pause_ms`],
+//! the command lifts fence 8 and aborts. The standby then returns to `Following` in a new epoch.
 
 use std::pin::pin;
 
@@ -14,110 +40,124 @@ use crate::continuity::{check_no_gap, compare_keys, poll_source, users_version};
 use crate::follow::{check_intact, copy_leases};
 use crate::{Cluster, Error, POLL_MS, Source, apply_step, decode, read_following, read_state};
 
-/// Default of [`Operator::max_pause_ms`].
+/// The default for [`Operator::max_pause_ms`].
 pub const MAX_PAUSE_MS: u64 = 5000;
 
-/// The lag at the fence may be the maximum pause divided by this. The rest is for a rising load, and for the leases.
-const LAG_SHARE: u64 = 5;
+/// The source is fenced only when the replication lag is at most 1/5 of the maximum pause. The rest
+/// of the pause is a reserve for load spikes and for copying the leases.
+const LAG_DIVISOR: u64 = 5;
 
-/// Time for which a standby may have a problem, not poll its source, or get no closer to it, before a cutover gives up.
+/// How long a cutover waits for a standby that makes no progress: one that reports a problem, does
+/// not poll the source, or does not reduce its lag.
 const STALL_TIMEOUT_MS: u64 = 15_000;
 
-/// Time for which the source may go on after the command that stops it. After SIGTERM, etcd has taken up to 14 s.
+/// How long the source may keep running after the stop command has succeeded. etcd has been
+/// observed to take up to 14 s to exit after SIGTERM.
 const STOP_MS: u64 = 30_000;
 
-/// Time for which that command may run while the source does.
+/// How long the stop command may run while the source is still up.
 const STOP_COMMAND_MS: u64 = 60_000;
 
-/// Time without a poll of the source after which it can be declared lost.
+/// How long the source must leave the standby's polls unanswered before it can be declared lost.
+/// This is also the grace period for the source to exit after the stop command has failed.
 const SILENCE_MS: u64 = 8 * POLL_MS;
 
-/// Number of known leases whose time is read again while writes pause.
+/// For how many known leases the TTL is read again after the source is fenced. The limit keeps the
+/// write pause short.
 const RECHECKED_LEASES: usize = 1000;
 
-/// The machine on which a cutover runs, and its user.
+/// The environment of the cutover command: its settings, its output, and the network as seen from
+/// its machine.
 pub trait Operator {
-    /// Shows progress.
+    /// Reports progress to the user.
     fn report(&self, progress: Progress);
 
-    /// Tries to connect to an address.
+    /// Tests whether an address accepts TCP connections.
     async fn probe(&self, address: &str) -> Probe;
 
-    /// Returns the time from the fence within which the standby must have all of the source.
+    /// Returns how long the standby may take to catch up once the source is fenced, in
+    /// milliseconds. The cutover is aborted if it takes longer.
     fn max_pause_ms(&self) -> u64;
 
-    /// Checks that each server of the standby would treat clients as the source does.
+    /// Checks that each server of the standby would treat clients as the source does, for example
+    /// regarding TLS and authentication.
     async fn check_servers(&self) -> Result<(), Error>;
 
-    /// Tries to get any answer of the source with this cluster id, even an error. Says who has got one, and where.
+    /// Tries to get any response, even an error, from the cluster whose ID is `source`. Returns a
+    /// description of which address responded to whom, or `None` if there was no response.
     async fn find_answer(&self, source: u64) -> Result<Option<String>, Error>;
 
-    /// Starts the command that stops the source, at the first call. Returns its state without waiting.
+    /// Returns the state of the command that stops the source, without blocking. The first call
+    /// starts the command.
     fn stop_source(&self) -> StopCommand;
 }
 
-/// State of the command that stops the source. Only the addresses of the source show that it has stopped.
+/// The state of the user's command that stops the source.
+///
+/// A successful command does not prove that the source has stopped. The cutover relies only on
+/// probing the source's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopCommand {
-    /// There is none. The user was asked to stop the source.
+    /// No command was given, and the user was asked to stop the source by hand.
     Manual,
-    /// It has not ended.
+    /// The command is still running.
     Running,
-    /// It has ended with success.
+    /// The command exited successfully.
     Succeeded,
-    /// It has ended in this way, or could not be started.
+    /// The command failed or could not be started. The string describes the failure.
     Failed(String),
 }
 
-/// Result of an attempt to connect.
+/// The result of an attempt to connect to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Some program listens.
+    /// A process is listening at the address.
     Accepts,
-    /// The machine says that none does.
+    /// The connection was refused, which proves that no process is listening.
     Refuses,
-    /// Anything else, such as a timeout. It proves nothing.
+    /// The attempt failed in another way, such as a timeout. A process may or may not be listening.
     Unknown(String),
 }
 
-/// Progress of a cutover.
+/// A progress event of a cutover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The standby has not finished its first import.
+    /// The standby has not finished its initial import yet.
     Importing,
-    /// So many keys of so many are compared.
+    /// The number of keys compared so far, and the total number of keys.
     Compared(u64, u64),
-    /// The standby is so many milliseconds behind, which is too much for the fence.
+    /// The replication lag in milliseconds, which is still too high to fence the source.
     Lagging(u64),
-    /// Writes are about to pause.
+    /// The source is about to be fenced, which pauses writes.
     Fencing,
-    /// The standby has all of the fenced source, up to this revision.
+    /// The standby has copied everything from the fenced source, up to this revision.
     Copied(u64),
-    /// The fence is lifted after a failure, or that of an interrupted attempt.
+    /// A fence was lifted, either after a failure or because an interrupted attempt had left it.
     Lifted,
-    /// A failure has aborted the cutover, and the source accepts writes again.
+    /// The cutover failed and was aborted. The source accepts writes again.
     Aborted,
-    /// The abort after a failure has failed, too.
+    /// The cutover failed, and so did the abort. The source may still be fenced.
     NotAborted,
 }
 
-/// What the checks before a cutover have found.
+/// The result of the checks before a cutover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Revision at which all keys are equal.
+    /// The revision at which all keys were compared and found equal.
     pub revision: u64,
-    /// Number of those keys.
+    /// The number of keys at that revision.
     pub keys: u64,
-    /// Number of leases.
+    /// The number of leases in the source.
     pub leases: u64,
-    /// Addresses that must be ours, or refuse connections, before the promotion.
+    /// The addresses of the source. Before the promotion, each must either refuse connections or be
+    /// bound by a server of the standby.
     pub addresses: Vec<String>,
 }
 
-/// Checks everything that a cutover needs, and compares all keys. Changes nothing at the source.
+/// Checks all preconditions of a cutover and compares all keys. Does not modify the source.
 ///
 /// # Errors
-/// The first obstacle.
+/// Returns the first check that fails.
 pub async fn check(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -143,10 +183,12 @@ pub async fn check(
     Ok(Plan { revision, keys, leases, addresses })
 }
 
-/// Takes over from the source, or goes on with a cutover. Returns the state after the promotion.
+/// Runs a cutover, or resumes an interrupted one. Returns the standby's state after the promotion.
 ///
 /// # Errors
-/// The obstacle. If it has come up before the source was to be stopped, an abort was attempted.
+/// If the cutover fails before [`Phase::Stopping`], this function tries to abort it, and reports
+/// the outcome to `operator`. In that phase, it aborts only if the fence was lifted or the source's
+/// users changed.
 pub async fn cutover<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -155,7 +197,8 @@ pub async fn cutover<S: Source>(
     let state = read_state(cluster).await?;
     let source = match state.phase {
         Phase::Promoted => return Ok(state),
-        // If a member has stopped, an attempt to reach it could prolong the pause.
+        // A member of the source has already stopped. Do not try to connect, because that could
+        // prolong the write pause.
         Phase::Stopping if open_addresses(operator, &state).await.len() < state.addresses.len() => {
             None
         }
@@ -167,7 +210,8 @@ pub async fn cutover<S: Source>(
         (Phase::Importing | Phase::Following, Some(source)) => {
             prepare(cluster, source, operator).await?
         }
-        // The checks of the interrupted attempt may be old, and writes must not pause for new ones.
+        // An earlier attempt was interrupted. Its checks may be outdated, and writes must not stay
+        // paused while they are repeated, so abort that attempt and start over.
         (Phase::Fencing, Some(source)) => {
             abort_before_stop(cluster, &connect, state.epoch).await?;
             operator.report(Progress::Lifted);
@@ -195,10 +239,12 @@ pub async fn cutover<S: Source>(
     result
 }
 
-/// Ends a cutover, if there is one, and then lifts all fences of this standby. Returns their number.
+/// Aborts the cutover in progress, if any, and then lifts all fences that this standby has set.
+/// Returns the number of fences lifted.
 ///
 /// # Errors
-/// The standby is promoted, another command came first, or one of the clusters does not answer. The abort can be repeated.
+/// Fails if the standby is already promoted, if another command changed its state first, or if
+/// either cluster does not respond. It is safe to retry.
 pub async fn abort<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -206,8 +252,12 @@ pub async fn abort<S: Source>(
     abort_epoch(cluster, connect, read_state(cluster).await?.epoch).await
 }
 
-/// Aborts an attempt, unless it has reached [`Phase::Stopping`]: its [`Step::Stop`] may still be on its way, and then any
-/// command may kill the source. [`Step::Fence`] ends the epoch, and is refused in that phase.
+/// Aborts the attempt with this epoch, unless it has reached [`Phase::Stopping`].
+///
+/// The attempt's [`Step::Stop`] may still be in flight. Once that step is committed, any command
+/// may kill the source, so an automatic abort is no longer safe. A plain [`Step::Abort`] would be
+/// accepted in either phase. This function therefore first commits [`Step::Fence`], which fails if
+/// the `Stop` arrived first, and otherwise starts a new epoch in which the `Stop` is rejected.
 async fn abort_before_stop<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -217,8 +267,10 @@ async fn abort_before_stop<S: Source>(
     abort_epoch(cluster, connect, unused).await
 }
 
-/// Aborts the attempt with this epoch, and lifts its fences. The epoch keeps a late abort from
-/// ending a later attempt, whose source may have stopped already.
+/// Aborts the attempt with this epoch and lifts its fences.
+///
+/// The epoch prevents a delayed abort from canceling a later attempt, in which the source may
+/// already have been stopped.
 async fn abort_epoch<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -227,7 +279,7 @@ async fn abort_epoch<S: Source>(
     match apply_step(cluster, Step::Abort { epoch }).await {
         Err(Error::StaleStep) => match read_state(cluster).await? {
             Standby { phase: Phase::Promoted, .. } => Err(Error::Promoted),
-            // The standby has seen the same obstacle, and was faster.
+            // The standby's leader noticed the same problem and has already aborted the attempt.
             state @ Standby { phase: Phase::Following, .. } => {
                 lift_fences(cluster, &connect().await?, &state).await
             }
@@ -237,10 +289,11 @@ async fn abort_epoch<S: Source>(
     }
 }
 
-/// Returns the state of a standby that has data, and gets no answer from its source.
+/// Checks that the source is lost and that the standby can be promoted without it. Returns the
+/// standby's state.
 ///
 /// # Errors
-/// It has no data, or the source answers.
+/// Fails if the standby has no data yet or is already promoted, or if the source still responds.
 pub async fn check_lost(
     cluster: &impl Cluster,
     operator: &impl Operator,
@@ -254,29 +307,31 @@ pub async fn check_lost(
             _ => cluster.sleep(POLL_MS).await,
         }
 
-        // Commit a no-op: missing polls show a lost source only if the standby is able to commit.
+        // Commit a no-op. The absence of recorded polls indicates a lost source only if the standby
+        // is able to commit.
         let seen_before_ms = state.seen_ms;
         state = apply_step(cluster, Step::NoOp).await?;
         if state.seen_ms != seen_before_ms {
             polls += 1;
         }
-        // One poll from before the loss may have been on its way into the log.
+        // Tolerate one poll, because it may have been in flight when the source was lost.
         if polls > 1 {
-            return Err(Error::NotLost("it still answers the standby".into()));
+            return Err(Error::NotLost("it still responds to the standby".into()));
         }
     }
 
-    // A source that refuses the standby's login or certificate may well serve its own clients.
+    // Polls also fail if the source merely rejects the standby's password or certificate. Such a
+    // source may still be serving its own clients.
     match operator.find_answer(state.source).await? {
         Some(answer) => Err(Error::NotLost(answer)),
         None => Ok(state),
     }
 }
 
-/// Promotes a standby whose source is lost for good. Returns the state with which it ended.
+/// Promotes a standby whose source is permanently lost. Returns the standby's final state.
 ///
 /// # Errors
-/// The same as for [`check_lost`].
+/// Fails in the same cases as [`check_lost`].
 pub async fn promote_without_source(
     cluster: &impl Cluster,
     operator: &impl Operator,
@@ -285,7 +340,8 @@ pub async fn promote_without_source(
     apply_step(cluster, Step::PromoteAlone).await
 }
 
-/// Does all that is possible before writes pause, and begins the cutover. Returns its epoch.
+/// Does all the work that does not require a write pause, and then commits [`Phase::Fencing`].
+/// Returns the epoch of the new attempt.
 async fn prepare(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -293,7 +349,8 @@ async fn prepare(
 ) -> Result<u64, Error> {
     let epoch = read_following(cluster).await?.epoch;
     check(cluster, source, operator).await?;
-    // The standby's own users may have been changed, and etcd 3.4 does not tell if its users have.
+    // Force a new copy of the users. They may have been edited on the standby, and etcd 3.4 does
+    // not report whether they have changed on the source.
     apply_step(cluster, Step::InvalidateUsers).await?;
     await_users(cluster, source).await?;
     copy_leases(cluster, source, epoch, usize::MAX).await?;
@@ -301,6 +358,8 @@ async fn prepare(
     Ok(apply_step(cluster, Step::Fence { epoch }).await?.epoch)
 }
 
+/// Fences the source, copies the remaining changes within the maximum pause, and commits
+/// [`Phase::Stopping`].
 async fn fence_and_copy(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -312,15 +371,15 @@ async fn fence_and_copy(
         return Err(Error::StaleStep);
     }
 
-    // The commit of the phase may have taken long.
+    // Measure the lag again, because committing the `Fencing` phase may have taken a long time.
     await_small_lag(cluster, source, operator).await?;
     operator.report(Progress::Fencing);
     let limit_ms = operator.max_pause_ms();
     let copied = within(cluster, limit_ms, copy_fenced(cluster, source, operator, &state)).await;
     let copied = copied.unwrap_or(Err(Error::PauseTooLong(limit_ms)));
 
-    // Only this command sends the next step of its epoch, and now it never will. So the pause can end at once, even if
-    // the standby is unable to commit the abort.
+    // Only this command can send `Step::Stop` for this epoch, and after a failure it never will. It
+    // is therefore safe to lift the fence at once, even if the standby cannot commit the abort.
     if copied.is_err() && source.set_fence(epoch, false).await.is_ok() {
         operator.report(Progress::Lifted);
     }
@@ -332,7 +391,8 @@ async fn fence_and_copy(
     }
 }
 
-/// Sets the fence, and waits until the standby has all of the source. Returns the source's revision and addresses.
+/// Sets the fence and waits until the standby has copied everything from the source. Returns the
+/// source's final revision and its addresses.
 async fn copy_fenced(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -340,19 +400,20 @@ async fn copy_fenced(
     state: &Standby,
 ) -> Result<(u64, Vec<String>), Error> {
     let epoch = state.epoch;
-    // Each attempt sets a fence of its own, once. So one that is there at the end was there all the time.
+    // Each attempt sets its own fence exactly once. If the fence is still set at the end, it was
+    // therefore set the whole time.
     source.set_fence(epoch, true).await?;
     let revision = catch_up(cluster, source).await?;
     copy_leases(cluster, source, epoch, RECHECKED_LEASES).await?;
     let addresses = live_addresses(source, operator).await?;
-    // Of two standbys that take over at once, at least one sees the fence of the other.
+    // If two standbys cut over at the same time, at least one of them sees the other's fence here.
     check_fences_are_own(source, state).await?;
     check_intact(source, state).await?;
     Ok((revision, addresses))
 }
 
-/// Aborts a cutover that has failed. In [`Phase::Stopping`], it does so only if the fence was
-/// lifted or the users have changed. Returns `true` if the cutover is aborted.
+/// Aborts a cutover that failed with `error`. In [`Phase::Stopping`], aborts only if the fence was
+/// lifted or the users changed. Returns `true` if the cutover is aborted.
 async fn abort_after_failure<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -363,18 +424,22 @@ async fn abort_after_failure<S: Source>(
     let source_has_changed = matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
         Phase::Fencing if state.epoch == epoch => {
-            abort_before_stop(cluster, connect, epoch).await.map(|_| true)
+            abort_before_stop(cluster, connect, epoch).await?;
         }
         Phase::Stopping if source_has_changed && state.epoch == epoch => {
-            abort_epoch(cluster, connect, epoch).await.map(|_| true)
+            abort_epoch(cluster, connect, epoch).await?;
         }
-        // This fence may have been set after another command's abort.
-        Phase::Following => lift_fences(cluster, &connect().await?, &state).await.map(|_| true),
-        _ => Ok(false),
+        // The attempt is already aborted, but this command may have set its fence after that abort.
+        Phase::Following => {
+            lift_fences(cluster, &connect().await?, &state).await?;
+        }
+        _ => return Ok(false),
     }
+    Ok(true)
 }
 
-/// Lifts the fences of the epochs that have ended. A cutover that begins meanwhile keeps its own.
+/// Lifts this standby's fences from epochs before `state.epoch`, and returns their number. A
+/// cutover that starts concurrently has a later epoch, so its fence stays.
 async fn lift_fences(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -392,6 +457,8 @@ async fn lift_fences(
     }
 }
 
+/// Runs the stop command, waits until the source serves at none of its addresses, and promotes the
+/// standby.
 async fn stop_and_promote(
     cluster: &impl Cluster,
     source: Option<&impl Source>,
@@ -417,8 +484,9 @@ async fn stop_and_promote(
             };
         };
 
-        // An operator who sees the alarm may disarm it. A source that is stopping gives no answer, and the promotion
-        // must not wait for one.
+        // Before stopping the source, check that it is still fenced, because an operator who sees
+        // the alarm may disarm it. Use a short timeout once the stop has been requested: a source
+        // that is shutting down does not respond, and the promotion must not wait for it.
         let limit_ms = if last_stop.is_some() { POLL_MS } else { STALL_TIMEOUT_MS };
         if open.len() == state.addresses.len()
             && let Some(source) = source
@@ -428,6 +496,8 @@ async fn stop_and_promote(
             return Err(error);
         }
 
+        // Each state of the stop command has its own timeout, counted from when that state began. A
+        // manual stop has no timeout.
         let stop = operator.stop_source();
         if last_stop.as_ref() != Some(&stop) {
             last_stop = Some(stop.clone());
@@ -449,19 +519,21 @@ async fn stop_and_promote(
     }
 }
 
-/// Returns the addresses at which the source may still serve, each with the reason.
+/// Returns the addresses at which the source may still be serving, each with a description of the
+/// probe result. Skips the addresses that a server of the standby has bound.
 async fn open_addresses(operator: &impl Operator, state: &Standby) -> Vec<(String, String)> {
     let others = || state.addresses.iter().filter(|old| !old.is_held).map(|old| &old.address);
     let probes = join_all(others().map(|address| operator.probe(address))).await;
     let open = |(address, probe): (&String, Probe)| match probe {
         Probe::Refuses => None,
-        Probe::Accepts => Some((address.clone(), "accepts connections".into())),
-        Probe::Unknown(why) => Some((address.clone(), format!("gives no answer ({why})"))),
+        Probe::Accepts => Some((address.clone(), "still accepts connections".into())),
+        Probe::Unknown(why) => Some((address.clone(), format!("does not respond ({why})"))),
     };
     others().zip(probes).filter_map(open).collect()
 }
 
-/// Returns the reason why the standby refuses to go on with a cutover.
+/// Finds out why the standby rejected [`Step::Stop`] or [`Step::Promote`], and returns the matching
+/// error.
 async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Error> {
     let state = read_following(cluster).await?;
     let leases = decode(&cluster.read(Query::Leases.encode()).await?)?;
@@ -474,12 +546,16 @@ async fn explain_refusal(cluster: &impl Cluster, epoch: u64) -> Result<Error, Er
     if let Answer::Leases(all) = leases
         && let Some(LeaseTtl { id, .. }) = all.iter().find(|lease| lease.ttl_ms == 0)
     {
-        return Ok(Error::Unfit(format!("it has keys of the lease {id:x}, but no such lease")));
+        let why = format!("it has keys attached to lease {id:x}, but that lease does not exist");
+        return Ok(Error::Unfit(why));
     }
     Ok(Error::StaleStep)
 }
 
-/// Returns the addresses of the source. Each must accept connections now, or its refusal later would prove nothing.
+/// Returns the addresses of the source, after checking that each one accepts connections.
+///
+/// Later, a refused connection is taken as proof that the source has stopped. That is valid only
+/// for an address that accepted connections before.
 async fn live_addresses(
     source: &impl Source,
     operator: &impl Operator,
@@ -489,14 +565,14 @@ async fn live_addresses(
     for (address, probe) in addresses.iter().cloned().zip(probes) {
         match probe {
             Probe::Accepts => {}
-            Probe::Refuses => return Err(Error::Unreachable(address, "refused".into())),
+            Probe::Refuses => return Err(Error::Unreachable(address, "connection refused".into())),
             Probe::Unknown(why) => return Err(Error::Unreachable(address, why)),
         }
     }
     Ok(addresses)
 }
 
-/// Returns the fences of the source, if all are of this standby.
+/// Returns the source's fences. Fails if any of them was not set by this standby.
 async fn check_fences_are_own(source: &impl Source, state: &Standby) -> Result<Vec<u64>, Error> {
     let fences = source.fences().await?;
     match fences.iter().find(|id| !(state.first_epoch..=state.epoch).contains(id)) {
@@ -505,7 +581,8 @@ async fn check_fences_are_own(source: &impl Source, state: &Standby) -> Result<V
     }
 }
 
-/// Waits until the standby has the revision that the source has now, and returns it.
+/// Reads the source's current revision and waits until the standby has reached it. Returns that
+/// revision.
 async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, Error> {
     let before = read_following(cluster).await?;
     let revision = poll_source(source, &before).await?;
@@ -513,16 +590,19 @@ async fn catch_up(cluster: &impl Cluster, source: &impl Source) -> Result<u64, E
     Ok(revision)
 }
 
-/// Waits until the standby catches up in a small part of the maximum pause. It then lacks only the writes of that time.
-/// The lag in its state would not do: that is as old as its last poll, and by the clock of another machine.
+/// Waits until the standby can catch up with the source in a small fraction of the maximum pause.
+/// The standby then lacks only the writes made during that short time.
+///
+/// The lag is measured here, by timing [`catch_up`]. The lag in the standby's state is not
+/// suitable, because it dates from the last poll and was measured with another machine's clock.
 async fn await_small_lag(
     cluster: &impl Cluster,
     source: &impl Source,
     operator: &impl Operator,
 ) -> Result<(), Error> {
-    let allowed_ms = operator.max_pause_ms() / LAG_SHARE;
-    let mut least_ms = u64::MAX;
-    let mut gained_ms = cluster.date_ms();
+    let allowed_ms = operator.max_pause_ms() / LAG_DIVISOR;
+    let mut best_lag_ms = u64::MAX;
+    let mut improved_ms = cluster.date_ms();
     loop {
         let begun = cluster.date_ms();
         catch_up(cluster, source).await?;
@@ -531,21 +611,26 @@ async fn await_small_lag(
             return Ok(());
         }
 
-        // Only a gain of a tenth counts as progress, so the wait ends if the lag merely varies.
-        if lag_ms < least_ms - least_ms / 10 {
+        // Only an improvement of more than 10% counts as progress, so that the wait times out if
+        // the lag merely fluctuates.
+        if lag_ms < best_lag_ms - best_lag_ms / 10 {
             operator.report(Progress::Lagging(lag_ms));
-            least_ms = lag_ms;
-            gained_ms = cluster.date_ms();
-        } else if cluster.date_ms().abs_diff(gained_ms) > STALL_TIMEOUT_MS {
-            // The load may have ended during this long round.
-            let last = within(cluster, allowed_ms, catch_up(cluster, source)).await;
-            return last.unwrap_or(Err(Error::Lagging { lag_ms, allowed_ms })).map(drop);
+            best_lag_ms = lag_ms;
+            improved_ms = cluster.date_ms();
+        } else if cluster.date_ms().abs_diff(improved_ms) > STALL_TIMEOUT_MS {
+            // Try once more before giving up, because the load may have stopped during this long
+            // round.
+            let Some(result) = within(cluster, allowed_ms, catch_up(cluster, source)).await else {
+                return Err(Error::Lagging { lag_ms, allowed_ms });
+            };
+            result?;
+            return Ok(());
         }
-        cluster.sleep(pause_ms(cluster, gained_ms)).await;
+        cluster.sleep(pause_ms(cluster, improved_ms)).await;
     }
 }
 
-/// Waits until the standby has the users that the source has now.
+/// Waits until the standby has the source's current users and roles. Fails if they keep changing.
 async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     let backoff = Backoff::up_to(STALL_TIMEOUT_MS);
     loop {
@@ -553,7 +638,7 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
         if users_version(source, &state).await?.is_none_or(|version| state.users == Some(version)) {
             return Ok(());
         }
-        // Each round costs a snapshot.
+        // Back off, because each new copy of the users downloads a whole snapshot.
         let pause_ms = backoff.record_failure();
         if pause_ms == STALL_TIMEOUT_MS {
             return Err(Error::UsersChanged);
@@ -565,7 +650,8 @@ async fn await_users(cluster: &impl Cluster, source: &impl Source) -> Result<(),
     }
 }
 
-/// Waits for a state, as long as the standby follows its source.
+/// Polls the standby until its state satisfies `is_reached`. Fails if the epoch changes, or if
+/// replication stops or stalls.
 async fn wait_for_state(
     cluster: &impl Cluster,
     is_reached: impl Fn(&Standby) -> bool,
@@ -585,7 +671,8 @@ async fn wait_for_state(
         }
         check_no_gap(&state)?;
 
-        // If it lacks revisions, or writes may pause, it is not enough that the standby polls the source.
+        // If the standby is behind or the source may be fenced, only copied data counts as
+        // progress. Otherwise it is enough that the leader keeps polling the source.
         let must_copy = state.phase == Phase::Fencing || state.lag_revisions() > 0;
         let progress = if must_copy { state.revision + state.piece } else { state.seen_ms };
         let has_progressed = last_progress != Some(progress);
@@ -593,14 +680,15 @@ async fn wait_for_state(
         if has_progressed && state.trouble().is_none() {
             progressed_ms = cluster.date_ms();
         } else if cluster.date_ms().abs_diff(progressed_ms) > STALL_TIMEOUT_MS {
-            let why = state.trouble().unwrap_or("its leader gets nothing from the source");
+            let why = state.trouble().unwrap_or("its leader receives no data from the source");
             return Err(Error::Stalled(why.into()));
         }
         cluster.sleep(pause_ms(cluster, begun)).await;
     }
 }
 
-/// Returns the result of some work, or cancels it after some milliseconds.
+/// Runs `work` with a timeout of `ms` milliseconds. Cancels the work and returns `None` if the
+/// timeout expires.
 async fn within<T>(cluster: &impl Cluster, ms: u64, work: impl Future<Output = T>) -> Option<T> {
     match select(pin!(cluster.sleep(ms)), pin!(work)).await {
         Either::Left(_) => None,
@@ -608,7 +696,8 @@ async fn within<T>(cluster: &impl Cluster, ms: u64, work: impl Future<Output = T
     }
 }
 
-/// Returns the pause between two polls. It adds at most a tenth to a wait.
+/// Returns how long to sleep between two polls: a tenth of the time waited since `begun`, within
+/// limits. Polling therefore prolongs a wait by only about 10%.
 fn pause_ms(cluster: &impl Cluster, begun: u64) -> u64 {
     (cluster.date_ms().abs_diff(begun) / 10).clamp(2, POLL_MS)
 }

@@ -1,7 +1,28 @@
-//! The work of a standby's leader: it copies revisions, leases, compactions and users. It only reads the source.
+//! Replicates the source (the cluster being migrated) into a standby. This code runs on the
+//! standby's leader, and never modifies the source.
 //!
-//! Each connection begins with an import, or with the proof that the source continues the copy. Any call that fails
-//! after that ends the connection: behind a proxy, the next one might reach another source.
+//! The leader copies revisions, leases, history compactions, users and roles. Only revisions can be
+//! watched, so the rest is polled.
+//!
+//! The source could be wiped or restored at any time, and the standby must not overwrite its data
+//! in that case. Each connection therefore starts with either a full import or a continuity check
+//! (`continuity.rs`). After that, a failed request closes the connection instead of being retried,
+//! because behind a proxy the retry might reach a different cluster.
+//!
+//! # Example
+//!
+//! A standby at revision 100 reconnects to a source that has reached revision 130:
+//!
+//! 1. The leader starts a new upload (`upload.rs`), which invalidates any delayed writes from
+//!    earlier connections.
+//! 2. It opens a watch for the changes after revision 100.
+//! 3. It checks that all keys at revision 100 are equal in the source and the standby. A standby
+//!    that has no data yet imports a snapshot instead.
+//! 4. It runs five tasks concurrently. One commits revisions 101, 102 and so on from the watch. The
+//!    others measure the lag, copy leases and compactions, copy users, and periodically compare all
+//!    keys.
+//! 5. When any task fails, the leader records the problem in the standby's state, backs off, and
+//!    reconnects.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,46 +41,52 @@ use crate::{
     read_following,
 };
 
-/// Number of polls with progress that make up for one failure.
+/// How many polls must show progress to undo the backoff from one failure.
 const GOOD_POLLS: u64 = 4;
 
-/// Longest pause before the next connection.
+/// Maximum backoff before reconnecting.
 const CONNECT_PAUSE_MS: u64 = 4000;
 
-/// Longest pause before the next attempt of something that reads all data of the source.
+/// Maximum backoff before retrying an operation that reads all data from the source.
 const COPY_PAUSE_MS: u64 = 60_000;
 
-/// Interval at which leases and compactions are copied. It grows by a millisecond for every ten leases.
+/// How often leases and compactions are copied. The interval grows by 1 ms for every 10 leases.
 const LEASES_MS: u64 = 1000;
 
-/// Interval at which the version of the users is read. In etcd, that costs a log entry.
+/// How often the version of the source's users is read. Each such read appends an entry to etcd's
+/// log.
 const USERS_MS: u64 = 5000;
 
-/// Interval at which users without a version are copied.
+/// How often the users are copied if the source does not report a version for them (etcd 3.4).
 const UNVERSIONED_USERS_MS: u64 = 3_600_000;
 
-/// The pause after a comparison is so many times as long as the comparison.
+/// After a comparison of all keys, the leader waits this many times as long as the comparison took.
 const COMPARE_PAUSE_FACTOR: u64 = 100;
 
-/// What a leader remembers from one connection to the next.
+/// The leader's retry state, which outlives the individual connections to the source.
 struct Follower<'a, C> {
     cluster: &'a C,
     connect_backoff: Backoff,
-    /// For the import or the comparison with which a connection begins.
+    /// Backoff for the import or continuity check at the start of a connection.
     start_backoff: Backoff,
     users: RecurringTask,
     comparison: RecurringTask,
 }
 
-/// Recurring work with a backoff of its own. Revisions are still copied while it waits to retry.
+/// A periodic task with its own backoff, so that revisions are still copied while the task waits to
+/// retry.
 struct RecurringTask {
+    /// Describes the task in error messages.
     name: &'static str,
     backoff: Backoff,
+    /// The problem to report in the standby's state, once the task has failed repeatedly.
     problem: RefCell<Option<String>>,
 }
 
-/// Follows a source until the standby is promoted. `connect` opens a connection to the next member of the source that
-/// answers. `log` gets each new problem, and the reason for the end.
+/// Replicates the source until the standby is promoted.
+///
+/// `connect` must open a connection to the next member of the source that responds. `log` is called
+/// once for each new problem, and with [`Error::Promoted`] just before this function returns.
 pub async fn follow<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -76,7 +103,7 @@ pub async fn follow<S: Source>(
     loop {
         let new_problem = match read_following(cluster).await {
             Err(Error::Promoted) => return log(&Error::Promoted),
-            Err(error @ Error::Diverged(_)) => Some(error).filter(|it| logged.as_ref() != Some(it)),
+            Err(error @ Error::Diverged(_)) if logged.as_ref() != Some(&error) => Some(error),
             Err(_) => None,
             Ok(before) => {
                 let Err(error) = follower.follow_member(&connect).await;
@@ -92,7 +119,10 @@ pub async fn follow<S: Source>(
 }
 
 impl<C: Cluster> Follower<'_, C> {
-    /// Records why a connection has ended. Returns the reason, if it is new.
+    /// Records in the standby's state why a connection failed. Returns the error if it was
+    /// recorded, or `None` if it is already known or not worth reporting.
+    ///
+    /// `before` is the standby's state from before the connection was opened.
     async fn record_problem(&self, error: Error, before: &Standby) -> Result<Option<Error>, Error> {
         let state = read_following(self.cluster).await?;
         let error = match error {
@@ -103,19 +133,22 @@ impl<C: Cluster> Follower<'_, C> {
 
         let is_repeated = self.start_backoff.is_repeated() || self.connect_backoff.is_repeated();
         let step = match &error {
-            // The new import was requested after this connection began, so this is not its failure.
+            // The reimport was requested after this connection was opened, so this error must not
+            // count as its failure.
             _ if matches!(state.reimport, Reimport::Requested { .. })
                 && state.epoch != before.epoch =>
             {
                 return Ok(None);
             }
             _ if state.reimport != Reimport::No => {
-                Step::Problem(format!("the new import has failed: {error}"))
+                Step::Problem(format!("the reimport failed: {error}"))
             }
             // In this phase the source is being stopped, so its errors are expected.
             Error::Source(_) if state.phase == Phase::Stopping => return Ok(None),
             Error::Cluster(_) | Error::StaleStep if !is_repeated => return Ok(None),
-            Error::StaleStep => Step::Problem("the leader is interrupted again and again".into()),
+            Error::StaleStep => {
+                Step::Problem("replication from the source keeps being interrupted".into())
+            }
             Error::Diverged(why) => Step::Diverged(why.clone()),
             Error::Gap(_) | Error::OtherSource { .. } => {
                 Step::Problem(format!("{error}. {DIVERGENCE_ADVICE}"))
@@ -123,7 +156,7 @@ impl<C: Cluster> Follower<'_, C> {
             _ => Step::Problem(error.to_string()),
         };
 
-        // A known problem needs no second entry, unless that has to end a new import.
+        // Do not commit the same problem twice, unless the step is needed to cancel a reimport.
         if state.reimport == Reimport::No && step == Step::Problem(state.problem) {
             return Ok(None);
         }
@@ -131,6 +164,7 @@ impl<C: Cluster> Follower<'_, C> {
         Ok(Some(error))
     }
 
+    /// Connects to one member of the source and replicates from it until an error occurs.
     async fn follow_member<S: Source>(
         &self,
         connect: impl AsyncFn() -> Result<S, Error>,
@@ -139,20 +173,23 @@ impl<C: Cluster> Follower<'_, C> {
         self.await_start(source).await?;
         self.connect_backoff.reset();
         let Err(error) = self.copy(source).await;
-        match error {
-            Error::Unfit(_) => self.start_backoff.record_severe_failure(),
-            _ => _ = self.start_backoff.record_failure(),
+        if matches!(error, Error::Unfit(_)) {
+            self.start_backoff.record_severe_failure();
+        } else {
+            self.start_backoff.record_failure();
         }
         Err(error)
     }
 
-    /// Waits until the backoff after a failure is over. A requested import or a cutover ends the
-    /// wait at once.
+    /// Waits until `start_backoff` has elapsed, and keeps polling the source meanwhile. A reimport
+    /// request or a cutover ends the wait at once.
     async fn await_start(&self, source: &impl Source) -> Result<(), Error> {
         loop {
             let state = read_following(self.cluster).await?;
             match state.reimport {
-                Reimport::No => _ = poll_source(source, &state).await?,
+                Reimport::No => {
+                    poll_source(source, &state).await?;
+                }
                 Reimport::Requested { .. } => self.start_backoff.reset(),
                 Reimport::Running => return Err(Error::Cluster("the leader has changed".into())),
             }
@@ -164,6 +201,7 @@ impl<C: Cluster> Follower<'_, C> {
         }
     }
 
+    /// Imports or verifies the source, and then runs the replication tasks until one of them fails.
     async fn copy(&self, source: &impl Source) -> Result<Infallible, Error> {
         let cluster = self.cluster;
         let begun = cluster.date_ms();
@@ -191,27 +229,31 @@ impl<C: Cluster> Follower<'_, C> {
         Ok(all.await?.0)
     }
 
+    /// Replaces the standby's data with a snapshot of the source. Returns the standby's new state.
     async fn import(
         &self,
         source: &impl Source,
         upload: &mut Upload<'_, C>,
         before: &Standby,
     ) -> Result<Standby, Error> {
+        // Clear the problem left by an earlier attempt, unless the attempts keep failing.
         let is_first = before.phase == Phase::Importing;
         if is_first && !before.problem.is_empty() && !self.start_backoff.is_repeated() {
             apply_step(self.cluster, Step::Problem(String::new())).await?;
         }
 
         let (id, _) = source.revision().await?;
-        // The version is read first, so a change of the users during the download leads to another copy.
+        // Read the version before the snapshot. If the users change during the download, the
+        // recorded version is then outdated and triggers another copy.
         let version = source.users_version().await?;
         let mut snapshot = source.snapshot().await?;
 
-        // The first import copies the users before the keys, so that the keys are never
-        // unprotected. A later import copies them afterwards, so that the old users protect the old
-        // keys.
+        // The initial import copies the users before the keys, so that the keys are never
+        // unprotected. A reimport copies the users afterwards, so that the old keys stay protected
+        // by the old users.
         if is_first {
-            // This is refused if another leader has imported meanwhile.
+            // Check that this upload is still current. The step is rejected if another leader has
+            // imported in the meantime.
             upload.send(|after, bytes| Step::Stage { after, bytes }).await?;
             copy_users(self.cluster, &snapshot, version).await?;
         }
@@ -235,7 +277,11 @@ impl<C: Cluster> Follower<'_, C> {
         Ok(state)
     }
 
-    /// Records the source's revision at each poll. Only progress ends a problem; answers alone do not.
+    /// Polls the source's revision and commits it to the standby's state, from which the
+    /// replication lag is computed.
+    ///
+    /// Also clears a recorded problem, but only once replication makes progress. Responses from the
+    /// source are not enough for that.
     async fn measure_lag(&self, source: &impl Source) -> Result<Infallible, Error> {
         let mut before = read_following(self.cluster).await?;
         let mut good_polls = 0;
@@ -244,7 +290,7 @@ impl<C: Cluster> Follower<'_, C> {
             let revision = poll_source(source, &before).await?;
             let state = apply_step(self.cluster, Step::Seen { revision, date_ms }).await?;
             if state.reimport != Reimport::No {
-                // An import needs a new connection.
+                // A reimport was requested, and it needs a new connection.
                 return Err(Error::StaleStep);
             }
 
@@ -265,7 +311,8 @@ impl<C: Cluster> Follower<'_, C> {
         }
     }
 
-    /// Copies the users when they change. While the source waits to be stopped, a change aborts the cutover instead.
+    /// Copies the users and roles whenever they change. In [`Phase::Stopping`], instead aborts the
+    /// cutover if the users change or the fence is lifted.
     async fn watch_users_and_fence(&self, source: &impl Source) -> Result<Infallible, Error> {
         let cluster = self.cluster;
         let mut checked_ms = cluster.date_ms();
@@ -288,8 +335,10 @@ impl<C: Cluster> Follower<'_, C> {
                 Some(_) if now.abs_diff(checked_ms) < USERS_MS => false,
                 Some(copied) => {
                     checked_ms = now;
-                    let is_old = now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS;
-                    users_version(source, &state).await?.map_or(is_old, |version| version != copied)
+                    match users_version(source, &state).await? {
+                        Some(version) => version != copied,
+                        None => now.abs_diff(copied_ms) >= UNVERSIONED_USERS_MS,
+                    }
                 }
             };
             if is_due {
@@ -299,8 +348,10 @@ impl<C: Cluster> Follower<'_, C> {
         }
     }
 
-    /// Compares all keys with the source at intervals. This detects damage, or a source that was
-    /// replaced behind a proxy. `begun` is the date at which the last import or comparison began.
+    /// Periodically compares all keys with the source. This detects corruption, or a source that
+    /// was replaced behind a proxy.
+    ///
+    /// `begun` is the wall-clock time at which the last import or comparison started.
     async fn compare_regularly(
         &self,
         source: &impl Source,
@@ -341,13 +392,16 @@ impl RecurringTask {
         self.problem.take();
     }
 
-    /// Does the work, and returns `true` if it has succeeded. An error ends the connection.
+    /// Runs `work` once, and updates the backoff and the problem. Returns `Ok(true)` on success,
+    /// `Ok(false)` if the work can be retried on the same connection, and an error if the
+    /// connection must be closed.
     async fn attempt(&self, work: impl Future<Output = Result<(), Error>>) -> Result<bool, Error> {
-        // The failure is counted first, because another task may end the connection, and this one with it.
+        // Count the attempt as a failure in advance. If another task closes the connection, this
+        // future is dropped and gets no chance to do so later.
         if self.backoff.is_repeated() {
             self.problem
                 .borrow_mut()
-                .get_or_insert_with(|| format!("{} is interrupted again and again", self.name));
+                .get_or_insert_with(|| format!("{} keeps being interrupted", self.name));
         }
         self.backoff.record_failure();
         let Err(error) = work.await else {
@@ -358,7 +412,7 @@ impl RecurringTask {
             self.backoff.record_severe_failure();
         }
         if self.backoff.is_repeated() {
-            self.problem.replace(Some(format!("{} has failed: {error}", self.name)));
+            self.problem.replace(Some(format!("{} failed: {error}", self.name)));
         }
         match error {
             Error::Unfit(_) | Error::Compacted | Error::StaleStep => Ok(false),
@@ -367,7 +421,8 @@ impl RecurringTask {
     }
 }
 
-/// Does some work, and meanwhile a task that ends only by failing.
+/// Runs `work` to completion while running the endless `task` concurrently. If `task` fails,
+/// cancels `work` and returns that error.
 async fn run_alongside<T>(
     work: impl Future<Output = Result<T, Error>>,
     task: impl Future<Output = Result<Infallible, Error>>,
@@ -378,11 +433,15 @@ async fn run_alongside<T>(
     }
 }
 
-/// Records that a source answers, so that it does not seem lost. It is not checked yet, so its revision means nothing.
+/// Records that the source has responded, so that it is not considered lost. The recorded revision
+/// is 0, because the source has not passed the continuity check yet and its revision cannot be
+/// trusted.
 async fn record_answer(cluster: &impl Cluster) -> Result<(), Error> {
-    apply_step(cluster, Step::Seen { revision: 0, date_ms: cluster.date_ms() }).await.map(drop)
+    apply_step(cluster, Step::Seen { revision: 0, date_ms: cluster.date_ms() }).await?;
+    Ok(())
 }
 
+/// Polls the source and records each response, until a request fails.
 async fn record_liveness(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -411,7 +470,8 @@ async fn record_liveness_with_retries(
     }
 }
 
-/// Checks that nobody has disarmed the fence of a cutover, or has changed what it does not protect.
+/// Checks that the cutover's fence is still set and that the source's users have not changed. The
+/// fence blocks writes to keys and leases, but not to users.
 pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
     if state.source_has_passed_fence() || !source.fences().await?.contains(&state.epoch) {
         return Err(Error::FenceLifted);
@@ -422,7 +482,7 @@ pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Resul
     }
 }
 
-/// Aborts a cutover that fails [`check_intact`].
+/// Aborts the cutover if [`check_intact`] finds that the fence was lifted or the users changed.
 async fn abort_unless_intact(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -437,7 +497,8 @@ async fn abort_unless_intact(
     }
 }
 
-/// Copies the revisions after one, until the source lacks the next.
+/// Commits the revisions after `start` as they arrive from the watch. Fails with
+/// [`Error::Compacted`] if a revision is missing.
 async fn copy_revisions(
     mut watch: impl Records,
     mut upload: Upload<'_, impl Cluster>,
@@ -461,17 +522,19 @@ async fn copy_revisions(
     Err(Error::Compacted)
 }
 
-/// Downloads a snapshot for its users: etcd has no other way to read the hashes of passwords.
+/// Copies the source's users and roles. This downloads a whole snapshot, because etcd offers no
+/// other way to read password hashes.
 async fn refresh_users(cluster: &impl Cluster, source: &impl Source) -> Result<(), Error> {
     let version = source.users_version().await?;
     let snapshot = source.snapshot().await?;
-    // A proxy may have switched to another source, whose users could open the copy to everybody. So
-    // verify the source before copying them.
+    // Verify the source before copying its users. A proxy may have switched to a different cluster,
+    // whose users could give anybody access to the standby's data.
     check_continuity(cluster, source).await?;
     copy_users(cluster, &snapshot, version).await
 }
 
-/// Gives the standby the users of a snapshot, which have this version or a newer one.
+/// Replaces the standby's users and roles with those in `snapshot`. `version` must have been read
+/// before the snapshot was taken, so that the snapshot is at least that recent.
 async fn copy_users(
     cluster: &impl Cluster,
     snapshot: &impl Snapshot,
@@ -480,9 +543,11 @@ async fn copy_users(
     // Mark the users as invalid, so that no cutover begins while they are copied.
     apply_step(cluster, Step::InvalidateUsers).await?;
     snapshot.copy_users().await?;
-    apply_step(cluster, Step::Users(version.unwrap_or(0))).await.map(drop)
+    apply_step(cluster, Step::Users(version.unwrap_or(0))).await?;
+    Ok(())
 }
 
+/// Periodically copies the source's leases and its compacted revision.
 async fn copy_leases_and_compactions(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -491,11 +556,12 @@ async fn copy_leases_and_compactions(
     loop {
         let state = read_following(cluster).await?;
         let mut leases = 0;
-        // During a cutover, its command copies the leases: only it knows when the source is
-        // fenced, and so when the list is final.
+        // During a cutover, the cutover command copies the leases instead. Only that command knows
+        // when the source is fenced, and therefore when the list of leases is final.
         if state.phase == Phase::Following {
             leases = match copy_leases(cluster, source, state.epoch, 0).await {
-                // A cutover has just begun, and must not wait for a new connection.
+                // A cutover has just started. Keep the connection, so that the cutover does not
+                // have to wait for a new one.
                 Err(Error::StaleStep) => 0,
                 result => result?,
             };
@@ -510,8 +576,12 @@ async fn copy_leases_and_compactions(
     }
 }
 
-/// Gives the standby the leases of the source, which makes no events for them. Returns their number. The id of a known
-/// lease may have been granted again with another time, so that of the `rechecked` shortest ones is read, too.
+/// Makes the standby's leases match the source's, and returns the number of leases in the source.
+/// Leases have to be polled because they generate no watch events.
+///
+/// The TTL is read for each new lease. It is also read again for the `rechecked` known leases with
+/// the shortest TTLs, because a lease may have expired and its ID may have been granted again with
+/// a different TTL.
 pub(crate) async fn copy_leases(
     cluster: &impl Cluster,
     source: &impl Source,
@@ -524,11 +594,13 @@ pub(crate) async fn copy_leases(
     let own: BTreeMap<u64, u64> = own.iter().map(|lease| (lease.id, lease.ttl_ms)).collect();
     let known_ttl_ms = |id: &u64| own.get(id).copied().unwrap_or(0);
 
-    // A member lists leases from its local state. This linearizable read brings it up to date.
+    // A member lists leases from its local state, which may be stale. This linearizable read brings
+    // the member up to date first.
     source.revision().await?;
     let listed = BTreeSet::from_iter(source.leases().await?);
 
-    // Unknown leases have the time 0, so they come first, and the shortest ones next.
+    // Sort by known TTL. New leases count as 0 and come first, followed by the known leases with
+    // the shortest TTLs.
     let mut ids_to_read = Vec::from_iter(listed.iter().copied());
     ids_to_read.sort_by_key(known_ttl_ms);
     let unknown = ids_to_read.partition_point(|id| known_ttl_ms(id) == 0);
@@ -541,6 +613,7 @@ pub(crate) async fn copy_leases(
             changes.push(LeaseTtl { id, ttl_ms });
         }
     }
+    // A TTL of 0 removes the lease from the standby.
     let gone = own.keys().filter(|id| !listed.contains(id));
     changes.extend(gone.map(|id| LeaseTtl { id: *id, ttl_ms: 0 }));
 

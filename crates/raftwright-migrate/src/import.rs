@@ -1,148 +1,191 @@
-//! The members of a stopped etcd agree on the database with which their new cluster begins.
+//! The protocol by which the members of a stopped etcd cluster agree on the database to import.
 //!
-//! Each member asks all others for their [`Status`], again and again, and [`next_step`] says what to do. It is a
-//! two-phase commit without a coordinator, and each [`Stage`] is on disk before it is reported:
+//! Each member has its own etcd database, and some may be more recent than others. All members must
+//! start the new cluster from the most recent one, and the new cluster must never serve while etcd
+//! still can. Raft cannot make this decision, because the members need their initial state before
+//! they have a log.
 //!
-//! 1. From the [`Offer`]s of all members, each computes the same [`Plan`], and *prepares*: it imports the winner's
-//!    database beside etcd's files. etcd can still start.
-//! 2. When all have prepared, each *moves* etcd's files away. etcd cannot start there any more.
-//! 3. When all have moved, each serves.
+//! The protocol is a two-phase commit without a coordinator. Each member repeatedly polls the
+//! [`Status`] of all the others and passes the responses to [`next_step`]. A member makes each
+//! [`Stage`] durable before reporting it.
 //!
-//! So etcd and the new cluster never both serve. If etcd runs again on a member that has not moved, that member's offer
-//! changes for good. The old plan can then never be completed, and those who have moved put etcd's files back.
+//! 1. Each member publishes an [`Offer`], which describes its etcd files. From all the offers,
+//!    every member computes the same [`Plan`]. It then *prepares*: it imports the chosen database
+//!    into a directory next to etcd's. etcd could still be restarted.
+//! 2. Once all members have prepared, each one *moves* etcd's files away. etcd can no longer start
+//!    on that member.
+//! 3. Once all members have moved, each one starts serving.
+//!
+//! # Example
+//!
+//! ```text
+//! member   consistent_index   last_change
+//! A        41                 42
+//! B        42                 42
+//! C        40                 40
+//! ```
+//!
+//! B's database is the most recent, and no WAL contains a change beyond index 42. A and C therefore
+//! download B's database, and all three prepare.
+//!
+//! Suppose that A then moves, but the operator restarts etcd on B and C, and etcd accepts more
+//! writes. That permanently changes the offers of B and C, so the old plan can never complete. When
+//! B and C rejoin the import, A sees their new offers and moves etcd's files back. All three then
+//! agree on a new plan.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What one member has found in etcd's data directory.
+/// A member's description of its etcd data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Id of etcd's cluster.
+    /// The etcd cluster ID.
     pub cluster: u64,
-    /// Id of the member in it.
+    /// The etcd member ID.
     pub member: u64,
-    /// Address that the member has in the new cluster.
+    /// The member's address in the new cluster.
     pub address: String,
-    /// Modification time of the database, in nanoseconds since 1970. It tells two restores of one snapshot apart.
+    /// Modification time of the database, in nanoseconds since the Unix epoch. It distinguishes two
+    /// restores of the same snapshot.
     pub written_at: u64,
-    /// Index of the last entry that the database has applied.
+    /// Index of the last log entry that etcd applied to the database.
     pub consistent_index: u64,
-    /// Index of the last change in the WAL, committed or not; `u64::MAX` if the WAL cannot be read to its end.
+    /// Index of the last WAL entry that may change data or membership, whether or not it is
+    /// committed. `u64::MAX` if the WAL cannot be read to its end.
     pub last_change: u64,
     /// Index of the last entry in the WAL.
     pub last_index: u64,
     /// Hash of the data in the database.
     pub content: u128,
-    /// A restore has written the directory, and its cluster has not run since.
+    /// Whether the directory was created by a snapshot restore and etcd has not run on it since.
     pub is_restored: bool,
-    /// The database has the alarm `CORRUPT`.
+    /// Whether the `CORRUPT` alarm is active in the database.
     pub has_corrupt_alarm: bool,
-    /// The members that the database lists, by their ids.
+    /// The cluster members according to the database, by member ID.
     pub members: BTreeMap<u64, Listed>,
 }
 
-/// A member of etcd, as a database lists it.
+/// An entry in etcd's member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// Addresses of its peer URLs.
+    /// The addresses from the member's peer URLs.
     pub addresses: Vec<String>,
-    /// It has no vote.
+    /// Whether the member is a learner (a non-voting member).
     pub is_learner: bool,
 }
 
-/// The offers of all members, on which they agree.
+/// The decision on which all members must agree: which database to import, and who takes part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The offer whose database all import.
+    /// The offer whose database every member imports.
     pub winner: Offer,
-    /// All offers, in the order of the members' ids.
+    /// The offers of all members, sorted by member ID.
     pub offers: Vec<Offer>,
-    /// Revisions continue, because no write can be missing. Otherwise they jump.
+    /// Whether revision numbers continue where etcd stopped. This is true only if no write can be
+    /// missing. Otherwise the revision jumps ahead, as after a restore.
     pub keeps_revisions: bool,
 }
 
-/// How far a member has come.
+/// A member's progress through the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// It has only read etcd's files.
+    /// The member has only read etcd's files.
     Offered,
-    /// It has the complete files of the new cluster, beside etcd's.
+    /// The member has written all files for the new cluster, next to etcd's files.
     Prepared(Plan),
-    /// The new files have taken the place of etcd's.
+    /// The member has swapped etcd's files for the new ones.
     Moved(Plan),
 }
 
-/// What a member tells the others.
+/// The status that a member reports to the other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// What it has.
+    /// The description of the member's etcd files.
     pub offer: Offer,
-    /// How far it has come.
+    /// The member's progress.
     pub stage: Stage,
 }
 
-/// What a member does next.
+/// The next action for a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Ask again, because these members have not answered, or have not come far enough.
+    /// Poll again, because these members have not responded or have not reached the required stage.
     Wait(BTreeMap<u64, Listed>),
     /// Enter [`Stage::Prepared`].
     Prepare(Box<Plan>),
     /// Enter [`Stage::Moved`].
     Move,
-    /// Put etcd's files back, and begin again.
+    /// Move etcd's files back and start over.
     MoveBack,
     /// Start as a member of the new cluster.
     Serve,
 }
 
-/// Reason why the members cannot import their directories. Each text names members by their addresses.
+/// The reason why the members' directories cannot be imported safely. The strings in the variants
+/// are member addresses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the texts say it")]
+#[allow(missing_docs, reason = "the error messages describe the variants")]
 pub enum Conflict {
     #[error(
-        "etcd's WAL at {0} has changes that no member's database has yet, or ends in a torn write"
+        "etcd's WAL on {0} contains changes that are not in any member's database, or it ends in a \
+         torn write"
     )]
     LaterChange(String),
-    #[error("{restored} was restored from a snapshot, but {other} has older or newer data of etcd")]
+    #[error("{restored} was restored from a snapshot, but {other} has older or newer etcd data")]
     PartlyRestored { restored: String, other: String },
     #[error(
-        "{0} has applied entries that a majority of the members never had, so it may have missed a restore"
+        "{0} has applied log entries that no majority of the members has, so it may have missed a \
+         restore"
     )]
     OtherHistory(String),
     #[error("{0} and {1} were restored from different snapshots")]
     DifferentSnapshots(String, String),
     #[error(
-        "etcd's database at {0} has the alarm CORRUPT: its members differ, or a standby has taken over"
+        "etcd's database on {0} has an active CORRUPT alarm: either the data of etcd's members \
+         differs, or a cutover to a standby has fenced this cluster"
     )]
     Corrupt(String),
-    #[error("the member {0:x} of etcd is a learner, and would get a vote")]
+    #[error("etcd member {0:x} is a learner, and the import would make it a voter")]
     Learner(u64),
-    #[error("the newest database does not list this member")]
+    #[error("this member is not in the member list of the newest database")]
     Removed,
 }
 
-/// Decides what the member with the status `own` does next. `answers` are those of one round, which began after `own`
-/// came about. `is_served` says that one of the servers runs as a member of the cluster that `own` has prepared.
+/// Decides the next action for the member whose status is `own`.
+///
+/// `answers` are the statuses from one polling round, which must have started after the member
+/// reached the status `own`. `peer_is_serving` is true if some server is already running as a
+/// member of the cluster that this member has prepared.
 ///
 /// # Errors
-/// The directories cannot be imported as they are. etcd's files are in their place.
-pub fn next_step(own: &Status, answers: &[Status], is_served: bool) -> Result<Step, Conflict> {
-    let of_cluster = answers.iter().filter(|other| other.offer.cluster == own.offer.cluster);
+/// Returns a [`Conflict`] if the directories cannot be imported as they are. In that case, this
+/// member's etcd files are still in their original location.
+pub fn next_step(
+    own: &Status,
+    answers: &[Status],
+    peer_is_serving: bool,
+) -> Result<Step, Conflict> {
+    let same_cluster = answers.iter().filter(|other| other.offer.cluster == own.offer.cluster);
     let all: BTreeMap<u64, &Status> =
-        of_cluster.chain([own]).map(|status| (status.offer.member, status)).collect();
+        same_cluster.chain([own]).map(|status| (status.offer.member, status)).collect();
     if let Stage::Moved(plan) = &own.stage {
-        return Ok(step_after_move(plan, &all, is_served));
+        return Ok(step_after_move(plan, &all, peer_is_serving));
     }
 
-    // The only member of a cluster cannot lag. Those who say otherwise are from before `--force-new-cluster`.
+    // The only member of a cluster cannot be behind. If other servers claim to be members, their
+    // data dates from before a `--force-new-cluster`, so ignore their offers.
     let is_alone = own.offer.members.keys().eq([&own.offer.member]);
-    let offers = all.values().map(|status| &status.offer);
-    let offers = offers.filter(|offer| !is_alone || offer.member == own.offer.member);
-    // A database that lacks its own member is from before that was added, or from after its removal.
-    let listed = offers.filter(|offer| offer.members.contains_key(&offer.member));
+    let candidates = all
+        .values()
+        .map(|status| &status.offer)
+        .filter(|offer| !is_alone || offer.member == own.offer.member);
+    // A database that does not list its own member dates from before the member was added or after
+    // it was removed, so it cannot win.
+    let listed = candidates.filter(|offer| offer.members.contains_key(&offer.member));
+    // The most recent database wins, and the lowest member ID breaks ties. The winner's member list
+    // determines who must take part.
     let winner = listed.max_by_key(|offer| (offer.consistent_index, Reverse(offer.member)));
     let Some(winner) = winner else { return Ok(Step::Wait(own.offer.members.clone())) };
     if let Some(wait) = wait_for(winner, &all, |_| true) {
@@ -163,11 +206,14 @@ pub fn next_step(own: &Status, answers: &[Status], is_served: bool) -> Result<St
     Ok(wait_for(winner, &all, is_prepared).unwrap_or(Step::Move))
 }
 
-fn step_after_move(plan: &Plan, all: &BTreeMap<u64, &Status>, is_served: bool) -> Step {
-    // A member that serves has seen that all have moved, and no longer tells its status.
-    if is_served {
+/// Decides the next action for a member that has already moved etcd's files.
+fn step_after_move(plan: &Plan, all: &BTreeMap<u64, &Status>, peer_is_serving: bool) -> Step {
+    // A serving member no longer reports a status, but it only started serving after it saw that
+    // all members had moved.
+    if peer_is_serving {
         return Step::Serve;
     }
+    // A changed offer means that etcd has run again on that member, so the plan can never complete.
     let has_changed = |offer: &Offer| all.get(&offer.member).is_some_and(|now| now.offer != *offer);
     if plan.offers.iter().any(has_changed) {
         return Step::MoveBack;
@@ -176,7 +222,8 @@ fn step_after_move(plan: &Plan, all: &BTreeMap<u64, &Status>, is_served: bool) -
     wait_for(&plan.winner, all, has_moved).unwrap_or(Step::Serve)
 }
 
-/// Returns the step that waits for the winner's members that are not ready, if there are any.
+/// Returns a [`Step::Wait`] for the members in the winner's member list that are not ready, or
+/// `None` if all of them are ready.
 fn wait_for(
     winner: &Offer,
     all: &BTreeMap<u64, &Status>,
@@ -184,22 +231,24 @@ fn wait_for(
 ) -> Option<Step> {
     let mut missing = winner.members.clone();
     missing.retain(|id, _| !all.get(id).is_some_and(|status| is_ready(&status.stage)));
-    (!missing.is_empty()).then_some(Step::Wait(missing))
+    if missing.is_empty() { None } else { Some(Step::Wait(missing)) }
 }
 
 impl Plan {
-    /// Returns the plan of a member that becomes a cluster of one, because the others are lost.
+    /// Returns a plan for a new single-member cluster, for use when the other members are lost.
     ///
     /// # Errors
-    /// Its directory cannot be imported as it is.
+    /// Returns a [`Conflict`] if the member's directory cannot be imported as it is.
     pub fn alone(own: &Offer) -> Result<Self, Conflict> {
-        // The others may have had more writes.
+        // If there were other members, they may have had writes that this one lacks.
         let keeps_revisions = !own.is_restored && own.members.keys().eq([&own.member]);
         let winner = Offer { members: [(own.member, Listed::default())].into(), ..own.clone() };
         let plan = Self { winner, offers: vec![own.clone()], keeps_revisions };
-        plan.check().map(|()| plan)
+        plan.check()?;
+        Ok(plan)
     }
 
+    /// Checks that importing the winner's database is safe.
     fn check(&self) -> Result<(), Conflict> {
         let winner = &self.winner;
         if let Some((id, _)) = winner.members.iter().find(|(_, member)| member.is_learner) {
@@ -207,7 +256,9 @@ impl Plan {
         }
         for offer in &self.offers {
             let address = offer.address.clone();
-            // A restore may give the same ids as the old cluster had, whose higher index would then undo it.
+            // Either all members or none must have been restored. A restore can reuse the old
+            // cluster's IDs, so a member that was not restored could win with its higher index and
+            // undo the restore.
             match (offer.is_restored, winner.is_restored) {
                 (true, false) => {
                     let other = winner.address.clone();
@@ -223,16 +274,22 @@ impl Plan {
                 _ => {}
             }
         }
-        // Even an entry beyond the commit index of a WAL may have been acknowledged.
+
+        // No WAL may contain a change that the winner lacks. Even an entry beyond that WAL's commit
+        // index may have been acknowledged to a client.
         let is_ahead = |offer: &&Offer| offer.last_change > winner.consistent_index;
         if let Some(offer) = self.offers.iter().find(is_ahead) {
             return Err(Conflict::LaterChange(offer.address.clone()));
         }
-        // Each applied entry was committed. A restore sets the indexes back, so a member that missed it fails here.
+
+        // Each entry that the winner applied was committed, so a majority of the WALs must reach
+        // its index. A restore resets the indexes, so a winner that missed a restore fails this
+        // check.
         let witnesses = self.offers.iter().filter(|it| it.last_index >= winner.consistent_index);
         if 2 * witnesses.count() <= self.offers.len() {
             return Err(Conflict::OtherHistory(winner.address.clone()));
         }
+
         match self.offers.iter().find(|offer| offer.has_corrupt_alarm && !offer.is_restored) {
             Some(offer) => Err(Conflict::Corrupt(offer.address.clone())),
             None => Ok(()),

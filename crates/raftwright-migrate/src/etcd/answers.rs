@@ -1,5 +1,9 @@
-//! Finds out if a source is alive. Any answer in TLS or gRPC proves that, whatever it says. An accepted connection does
-//! not: the system accepts those of a frozen process, and so does a standby that holds the address.
+//! Checks whether the source (the cluster being migrated) is still alive. A standby may be promoted
+//! without its source only if it is not.
+//!
+//! Any TLS or gRPC response proves that the source is alive, even an error. An accepted TCP
+//! connection does not, because the kernel also accepts connections for a frozen process, and for a
+//! standby that has bound the source's address.
 
 use std::io;
 
@@ -10,29 +14,30 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::connection::{Connection, TIMEOUT, within};
-use super::handshake::{TlsObservation, shake_hands};
+use super::handshake::{TlsObservation, observe_handshake};
 use super::{Connector, SourceConfig};
 use crate::{Error, Source};
 
-/// What a client of HTTP/2 sends first: the preface, and a frame without settings.
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// The first bytes that an HTTP/2 client sends: the connection preface and an empty `SETTINGS`
+/// frame.
+const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Type of the frame with which a server of HTTP/2 begins.
+/// The type of the `SETTINGS` frame, which is the first frame that an HTTP/2 server sends.
 const SETTINGS: u8 = 4;
 
-/// An answer at a URL of the source.
+/// The response from one URL of the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceAnswer {
-    /// `HOST:PORT`.
+    /// The address that responded, as `HOST:PORT`.
     pub address: String,
-    /// Id of the cluster that has answered a read.
+    /// The ID of the responding cluster, if a test read succeeded.
     pub cluster: Option<u64>,
-    /// Reason why that read has failed.
+    /// The error message, if the test read failed.
     pub error: Option<String>,
 }
 
 impl Connector {
-    /// Tries all URLs at once, and returns the answers.
+    /// Probes all URLs of the source concurrently. Returns one entry for each URL that responded.
     pub async fn answers(&self) -> Vec<SourceAnswer> {
         let all = join_all(self.config.urls.iter().map(|url| self.answer_at(url))).await;
         all.into_iter().flatten().collect()
@@ -41,17 +46,17 @@ impl Connector {
     async fn answer_at(&self, url: &ClientUrl) -> Option<SourceAnswer> {
         find_scheme(url).await?;
         let read = async { Connection::open(&self.config, url, None).await?.revision().await };
-        let read = read.await;
-        let cluster = read.as_ref().ok().map(|(id, _)| *id);
-        let error = read.err().map(|error| match error {
-            Error::Source(why) => why,
-            other => other.to_string(),
-        });
+        let (cluster, error) = match read.await {
+            Ok((id, _)) => (Some(id), None),
+            Err(Error::Source(why)) => (None, Some(why)),
+            Err(other) => (None, Some(other.to_string())),
+        };
         Some(SourceAnswer { address: url.authority(), cluster, error })
     }
 }
 
-/// Returns the URL with a scheme in which a server answers at its address. Its own is tried first.
+/// Finds out whether the server at the URL's address speaks TLS or plain HTTP/2, starting with the
+/// URL's own scheme. Returns the URL with the scheme that works, or `None` if neither does.
 pub(super) async fn find_scheme(url: &ClientUrl) -> Option<ClientUrl> {
     let find = async {
         for is_tls in [url.is_tls, !url.is_tls] {
@@ -65,21 +70,33 @@ pub(super) async fn find_scheme(url: &ClientUrl) -> Option<ClientUrl> {
     within(url, TIMEOUT, find).await.ok().flatten()
 }
 
+/// Returns `true` if the server responds in TLS, either with a certificate or by rejecting the
+/// handshake.
 async fn speaks_tls(url: &ClientUrl) -> Result<bool, Failure> {
-    let mut shown = TlsObservation::default();
-    // The files for the source may be what is wrong.
+    let mut observed = TlsObservation::default();
+    // Use an empty configuration, because the configured certificate files may be the very reason
+    // why the source seems unreachable.
     let config = SourceConfig::default();
-    let failure = shake_hands(&config, url.host(), dial(url).await?, &mut shown).await.err();
-    let of_tls =
-        failure.as_ref().and_then(|it| it.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
-    let is_refusal =
-        of_tls.is_some_and(|error| !matches!(error, &rustls::Error::InvalidMessage(_)));
-    Ok(shown.issuer.is_some() || is_refusal)
+    let failure =
+        observe_handshake(&config, url.host(), dial(url).await?, &mut observed).await.err();
+    // `InvalidMessage` means that the response was not TLS at all.
+    let is_refusal = match failure.as_ref().and_then(tls_error) {
+        None | Some(rustls::Error::InvalidMessage(_)) => false,
+        Some(_) => true,
+    };
+    Ok(observed.issuer.is_some() || is_refusal)
 }
 
+/// Returns the TLS error that caused a failed handshake, if there is one.
+fn tls_error(failure: &Failure) -> Option<&rustls::Error> {
+    failure.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()
+}
+
+/// Returns `true` if the server responds to an unencrypted HTTP/2 preface with a `SETTINGS` frame.
 async fn speaks_http2(url: &ClientUrl) -> Result<bool, Failure> {
     let mut stream = dial(url).await?;
-    stream.write_all(GREETING).await?;
+    stream.write_all(CLIENT_PREFACE).await?;
+    // A frame header consists of the length (3 bytes), type, flags and stream ID (4 bytes).
     let mut head = [0; 9];
     stream.read_exact(&mut head).await?;
     Ok(matches!(head, [_, _, _, SETTINGS, _, 0, 0, 0, 0]))

@@ -1,4 +1,5 @@
-//! The calls of etcd's API that a standby makes at its source.
+//! Implements [`Source`] with etcd's gRPC API. These are the requests that a standby sends to the
+//! cluster that it replicates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,15 +21,17 @@ use super::snapshot;
 use super::watch::{Changes, Watch};
 use crate::{CURRENT_REVISION, Error, Records, Snapshot, Source};
 
-/// Time limit for a response that takes much work.
+/// Timeout for expensive requests, such as large range reads, watches and snapshots.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Number of leases that are asked for at once.
+/// How many `LeaseTimeToLive` requests are in flight at the same time.
 const PARALLEL_CALLS: usize = 64;
 
-/// The lowest key, and as an end the one above all keys.
-pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
+/// The key `\0`. etcd treats it as the smallest key at the start of a range, and as "no upper
+/// bound" at the end of a range.
+pub(super) const ZERO_KEY: Bytes = Bytes::from_static(&[0]);
 
+/// Part of etcd's error message for a read at a compacted revision.
 const COMPACTED: &str = "required revision has been compacted";
 
 /// The URLs of one member of the source.
@@ -37,6 +40,7 @@ pub(super) struct MemberUrls {
     pub(super) clients: Vec<ClientUrl>,
 }
 
+/// Converts an etcd key-value pair into a record of the store.
 pub(super) fn record_of(kv: &KeyValue) -> Result<Record, Error> {
     let meta = RecordMeta {
         create_revision: kv.create_revision.cast_unsigned(),
@@ -44,64 +48,85 @@ pub(super) fn record_of(kv: &KeyValue) -> Result<Record, Error> {
         version: kv.version.cast_unsigned(),
         lease: kv.lease.cast_unsigned(),
     };
-    let record = Record::checked(&kv.key, &kv.value, meta);
-    record
+    Record::checked(&kv.key, &kv.value, meta)
         .ok_or_else(|| Error::Unfit(format!("a key at revision {} is malformed", kv.mod_revision)))
 }
 
 impl Connection {
-    /// Counts one key at a revision, which is the cheapest read.
+    /// Sends the cheapest possible read at a revision: a count-only request for a single key.
     async fn read_at(&self, revision: u64) -> Result<RangeResponse, Error> {
         let revision = revision.cast_signed();
-        let request = RangeRequest { key: ZERO, revision, count_only: true, ..Default::default() };
+        let request =
+            RangeRequest { key: ZERO_KEY, revision, count_only: true, ..Default::default() };
         self.call(Method::Range, &request).await
     }
 
-    /// Returns what the operator should know before a cutover. `own_urls` are the client URLs of the standby.
+    /// Returns warnings that the operator should see before a cutover. `own_urls` are the client
+    /// URLs of the standby.
     pub(super) async fn warnings(&self, own_urls: &[ClientUrl]) -> Result<Vec<String>, Error> {
         let StatusResponse { version, messages, .. } = self.call(Method::Status, &()).await?;
         let mut warnings = Vec::new();
         if messages > 0 {
             warnings.push(format!(
-                "the source has {messages} messages of raft log append, which a standby does not copy"
+                "the source has {messages} messages in its message log (raft log append), which a \
+                 standby does not copy"
             ));
         }
         if version.starts_with("3.4.") || version.starts_with("3.5.") {
             warnings.push(format!(
-                "while etcd {version} is fenced, it lets every client change its users and roles"
+                "while etcd {version} is fenced, it allows any client to change its users and roles"
             ));
         }
         for MemberUrls { peers, clients } in self.members().await? {
             for url in clients {
                 let address = url.authority();
-                if !peers.iter().any(|peer| peer.host() == url.host() || peer.address.is_loopback())
-                {
-                    warnings.push(format!("{address} is not the host of its member; if it is a proxy, name it in --proxy"));
+                let is_on_member_host = peers
+                    .iter()
+                    .any(|peer| peer.host() == url.host() || peer.address.is_loopback());
+                if !is_on_member_host {
+                    warnings.push(format!(
+                        "the client address {address} is not on the host of its member's peer \
+                         URLs; if it is a proxy, pass it to --proxy"
+                    ));
                 } else if !own_urls.iter().any(|own| own.address.is_same_address(&url.address)) {
-                    warnings.push(format!("no server of the standby has the client URL {url}; its clients will need another, unless it is a proxy: then name it in --proxy"));
+                    warnings.push(format!(
+                        "no server of the standby advertises the client URL {url}, so its clients \
+                         will need a different URL; if it is a proxy, pass it to --proxy"
+                    ));
                 }
             }
         }
         Ok(warnings)
     }
 
-    /// Returns the peer URLs and the client URLs of each member that mean the same on all machines.
+    /// Returns the peer URLs and client URLs of each member.
+    ///
+    /// Omits the client URLs of known proxies. Also omits loopback and wildcard client URLs, which
+    /// mean something different on each machine, unless all the member's peer URLs are local too.
     pub(super) async fn members(&self) -> Result<Vec<MemberUrls>, Error> {
         let list: MemberListResponse = self.call(Method::MemberList, &()).await?;
-        let tcp = |urls: &[String]| Vec::from_iter(urls.iter().filter_map(|url| url.parse().ok()));
+        // Unix socket URLs do not parse, and are skipped.
+        let parse_urls = |urls: &[String]| -> Vec<ClientUrl> {
+            urls.iter().filter_map(|url| url.parse().ok()).collect()
+        };
         let is_local =
             |url: &ClientUrl| url.address.is_loopback() || matches!(url.host(), "0.0.0.0" | "::");
-        let urls = list.members.iter().map(|member| {
-            let peers = tcp(&member.peer_ur_ls);
-            let mut clients = tcp(&member.client_ur_ls);
+
+        let mut members = Vec::new();
+        for member in &list.members {
+            let peers = parse_urls(&member.peer_ur_ls);
+            if peers.is_empty() {
+                return Err(Error::Unfit(format!(
+                    "its member {:x} has no TCP peer URL",
+                    member.id
+                )));
+            }
+            let mut clients = parse_urls(&member.client_ur_ls);
             clients.retain(|url| !is_local(url) || peers.iter().all(is_local));
             clients.retain(|url| !self.proxies.contains(&url.authority()));
-            match peers.is_empty() {
-                true => Err(Error::Unfit(format!("its member {:x} has no peer port", member.id))),
-                false => Ok(MemberUrls { peers, clients }),
-            }
-        });
-        urls.collect()
+            members.push(MemberUrls { peers, clients });
+        }
+        Ok(members)
     }
 
     async fn alarm(&self, action: AlarmAction, member_id: u64) -> Result<AlarmResponse, Error> {
@@ -127,10 +152,11 @@ impl Source for Connection {
 
     async fn compacted_above(&self, revision: u64) -> Result<Option<u64>, Error> {
         match self.read_at(revision).await {
+            Ok(_) => return Ok(None),
             Err(error) if error_contains(&error, COMPACTED) => {}
-            result => return result.map(|_| None),
+            Err(error) => return Err(error),
         }
-        // Only a watch is told the revision of the compaction.
+        // A read only fails, but a watch also reports the compacted revision.
         Watch::open(self, revision).await?.first_compacted().await
     }
 
@@ -138,7 +164,7 @@ impl Source for Connection {
         let (key, range_end) = match keys {
             Keys::One(key) => (key, Bytes::new()),
             Keys::Between(first, end) => (first, end),
-            Keys::From(first) => (first, ZERO),
+            Keys::From(first) => (first, ZERO_KEY),
         };
         let revision = revision.cast_signed();
         let limit = limit.cast_signed();
@@ -167,7 +193,8 @@ impl Source for Connection {
     async fn users_version(&self) -> Result<Option<u64>, Error> {
         match self.call::<AuthStatusResponse>(Method::AuthStatus, &()).await {
             Err(error) if error_contains(&error, "unknown method") => Ok(None),
-            // `auth enable` does not raise etcd's revision.
+            // Include the `enabled` flag in the version, because `auth enable` does not increase
+            // etcd's auth revision.
             status => status.map(|it| Some(it.auth_revision << 1 | u64::from(it.enabled))),
         }
     }
@@ -179,17 +206,18 @@ impl Source for Connection {
 
     async fn set_fence(&self, id: u64, is_on: bool) -> Result<(), Error> {
         let action = if is_on { AlarmAction::Activate } else { AlarmAction::Deactivate };
-        self.alarm(action, id).await.map(drop)
+        self.alarm(action, id).await?;
+        Ok(())
     }
 
-    /// etcd closes its client ports at the beginning of a stop, and goes on serving the open connections. Only the end
-    /// of its peer port shows that it has stopped.
+    /// Includes the peer addresses because only a closed peer port proves that etcd has stopped.
+    /// etcd closes its client ports at the start of a shutdown, but keeps serving the connections
+    /// that are already open.
     async fn addresses(&self) -> Result<Vec<String>, Error> {
-        let urls = self
-            .members()
-            .await?
-            .into_iter()
-            .flat_map(|member| member.peers.into_iter().chain(member.clients));
-        Ok(BTreeSet::from_iter(urls.map(|url| url.authority())).into_iter().collect())
+        let mut addresses = BTreeSet::new();
+        for MemberUrls { peers, clients } in self.members().await? {
+            addresses.extend(peers.iter().chain(&clients).map(ClientUrl::authority));
+        }
+        Ok(addresses.into_iter().collect())
     }
 }

@@ -1,4 +1,5 @@
-//! A gRPC connection to one member of a source.
+//! A gRPC connection to one member of the source (the cluster being migrated). It adds
+//! authentication and timeouts to the plain gRPC channel.
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -22,34 +23,41 @@ use tokio_rustls::TlsConnector;
 use super::SourceConfig;
 use crate::Error;
 
-/// Time limit for a connection, and for a short call.
+/// Timeout for connecting and for cheap requests.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Texts of the errors after which a new login helps.
+/// Parts of etcd's error messages for a missing or outdated token. Authenticating again fixes these
+/// errors.
 const LOGIN_ERRORS: [&str; 3] = ["invalid auth token", "user name is empty", "auth store is old"];
 
-/// Beginning of the text of a timeout.
-pub(super) const NO_ANSWER: &str = "no answer within";
+/// The start of the error message for a timeout.
+pub(super) const NO_ANSWER: &str = "no response within";
 
-/// Text of the error of a call that needs a login, on a connection without one.
-pub(super) const NEEDS_LOGIN: &str = "it needs a login";
+/// Part of the error message for a request that requires authentication when no password is
+/// configured.
+pub(super) const NEEDS_LOGIN: &str = "the source requires authentication";
 
+/// A connection to one member of the source. `calls.rs` implements [`crate::Source`] for it.
 pub(super) struct Connection {
     url: ClientUrl,
     channel: Channel,
     login: Option<AuthPasswordRequest>,
+    /// The current authentication token, or an empty string if there is none.
     token: RefCell<String>,
+    /// See [`SourceConfig::proxies`].
     pub(super) proxies: Vec<String>,
+    /// The local node and the directory for snapshot downloads, if this process is a server of the
+    /// standby.
     pub(super) member: Option<(Node<Store>, PathBuf)>,
 }
 
-/// The responses of a call.
+/// The responses of a streaming call.
 pub(super) struct Responses {
     url: ClientUrl,
     messages: Messages,
 }
 
-/// Returns `true` if an error of the source has this text of etcd.
+/// Returns `true` if `error` is an [`Error::Source`] whose message contains `text`.
 pub(super) fn error_contains(error: &Error, text: &str) -> bool {
     matches!(error, Error::Source(why) if why.contains(text))
 }
@@ -59,15 +67,20 @@ fn failed(url: &ClientUrl, why: impl Display) -> Error {
 }
 
 impl SourceConfig {
-    /// Checks that the files can be used.
+    /// Checks that the configured certificate, key and password files can be loaded.
     ///
     /// # Errors
-    /// The reason, with the name of the file.
+    /// Returns a message that includes the path of the file.
     pub fn check(&self) -> Result<(), String> {
-        let tls = self.urls.iter().any(|url| url.is_tls).then(|| self.tls()).transpose();
-        tls.and_then(|_| self.login()).map(drop).map_err(|why| why.to_string())
+        if self.urls.iter().any(|url| url.is_tls) {
+            self.tls().map_err(|why| why.to_string())?;
+        }
+        self.login().map_err(|why| why.to_string())?;
+        Ok(())
     }
 
+    /// Reads the password file and builds the authentication request. Returns `None` if no user is
+    /// configured.
     fn login(&self) -> Result<Option<AuthPasswordRequest>, Failure> {
         let Some((name, file)) = self.login.clone() else { return Ok(None) };
         let password = fs::read_to_string(&file).map_err(in_file(&file))?;
@@ -75,9 +88,10 @@ impl SourceConfig {
         Ok(Some(AuthPasswordRequest { name, password, ..Default::default() }))
     }
 
-    /// Returns the issuers of the source's certificates.
+    /// Reads the CA certificates that verify the source.
     pub(super) fn issuers(&self) -> Result<Vec<CertificateDer<'static>>, Failure> {
-        let ca = self.ca.as_deref().ok_or("https needs the issuer's certificate in --source-ca")?;
+        let ca =
+            self.ca.as_deref().ok_or("an https URL requires a CA certificate in --source-ca")?;
         certificates(ca)
     }
 
@@ -87,20 +101,22 @@ impl SourceConfig {
 }
 
 impl Connection {
+    /// Connects to a URL, and authenticates if a user is configured.
     pub(super) async fn open(
         config: &SourceConfig,
         url: &ClientUrl,
         member: Option<(Node<Store>, PathBuf)>,
     ) -> Result<Self, Error> {
         let open = async {
-            let begun = Self::with_channel(Channel::open(url, || config.tls()).await?, url);
-            Ok(Self { login: config.login()?, proxies: config.proxies.clone(), member, ..begun })
+            let base = Self::with_channel(Channel::open(url, || config.tls()).await?, url);
+            Ok(Self { login: config.login()?, proxies: config.proxies.clone(), member, ..base })
         };
         let connection = within(url, TIMEOUT, open).await?;
-        connection.log_in().await.map(|()| connection)
+        connection.log_in().await?;
+        Ok(connection)
     }
 
-    /// Begins a connection without a login on a stream.
+    /// Starts a connection on an existing stream, without authenticating.
     pub(super) async fn on(stream: impl Stream, url: &ClientUrl) -> Result<Self, Failure> {
         Ok(Self::with_channel(Channel::on(stream, url).await?, url))
     }
@@ -117,7 +133,8 @@ impl Connection {
     }
 
     fn metadata(&self) -> Metadata {
-        // A member that is cut off would otherwise keep a watch open without events.
+        // Require a leader. Otherwise a partitioned member would keep a watch open without ever
+        // sending events.
         Metadata {
             user_agent: "raft-standby",
             token: self.token.borrow().clone(),
@@ -125,19 +142,19 @@ impl Connection {
         }
     }
 
+    /// Obtains a new token. Does nothing if no user is configured.
     async fn log_in(&self) -> Result<(), Error> {
         let Some(login) = &self.login else { return Ok(()) };
         self.token.take();
         match self.call_once(Method::Authenticate, login, TIMEOUT).await {
+            Ok(AuthenticateResponse { token, .. }) => *self.token.borrow_mut() = token,
             Err(error) if error_contains(&error, "authentication is not enabled") => {}
-            response => {
-                *self.token.borrow_mut() = response.map(|it: AuthenticateResponse| it.token)?
-            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Makes a short call.
+    /// Makes a unary call with the default timeout.
     pub(super) async fn call<R: Message + Default>(
         &self,
         method: Method,
@@ -146,7 +163,8 @@ impl Connection {
         self.call_within(method, request, TIMEOUT).await
     }
 
-    /// Makes a call. A token may end at any time, so it logs in again if necessary.
+    /// Makes a unary call with the timeout `limit`. A token can expire at any time, so if the token
+    /// is rejected, authenticates again and retries once.
     pub(super) async fn call_within<R: Message + Default>(
         &self,
         method: Method,
@@ -156,7 +174,8 @@ impl Connection {
         match self.call_once(method, request, limit).await {
             Err(error) if LOGIN_ERRORS.iter().any(|text| error_contains(&error, text)) => {
                 if self.login.is_none() {
-                    let how = "give --source-user and --source-password-file, or their variables";
+                    let how = "pass --source-user and --source-password-file, or set their \
+                               environment variables";
                     return Err(failed(&self.url, format!("{NEEDS_LOGIN}: {how}")));
                 }
                 self.log_in().await?;
@@ -176,7 +195,7 @@ impl Connection {
         within(&self.url, limit, call).await
     }
 
-    /// Begins a call with many responses. `limit` is for its headers.
+    /// Starts a streaming call. The timeout `limit` applies only to receiving the response headers.
     pub(super) async fn stream(
         &self,
         method: Method,
@@ -188,17 +207,23 @@ impl Connection {
     }
 }
 
+/// Runs `work` with the timeout `limit`. Any failure becomes an [`Error::Source`] that includes the
+/// URL.
 pub(super) async fn within<T>(
     url: &ClientUrl,
     limit: Duration,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Error> {
-    let late = |_| Err(format!("{NO_ANSWER} {} s", limit.as_secs()).into());
-    timeout(limit, work).await.unwrap_or_else(late).map_err(|why| failed(url, why))
+    match timeout(limit, work).await {
+        Ok(result) => result.map_err(|why| failed(url, why)),
+        Err(_) => Err(failed(url, format!("{NO_ANSWER} {} s", limit.as_secs()))),
+    }
 }
 
 impl Responses {
-    /// Returns the next response, or `None` at the end. Nothing is lost if this is cancelled.
+    /// Returns the next response, or `None` at the end of the stream.
+    ///
+    /// This method is cancel safe: if the future is dropped, no data is lost.
     pub(super) async fn next<R: Message + Default>(
         &mut self,
         limit: Duration,

@@ -1,6 +1,8 @@
-//! A TLS handshake that records what the server shows and asks for.
+//! A diagnostic TLS handshake that records which certificate a server presents and which client
+//! certificates it requests.
 //!
-//! It goes on with any server, so its connection must carry no password and no token.
+//! The handshake accepts any server certificate. Never send a password or a token over the
+//! resulting connection.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,35 +22,41 @@ use tokio_rustls::client::TlsStream;
 use super::SourceConfig;
 use super::connection::{TIMEOUT, within};
 
-/// What a server has shown in a handshake. Names of issuers are in the format DER.
+/// What was observed about a server during a handshake. Issuer names are DER-encoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TlsObservation {
-    /// Issuer of its certificate; `None` if it has sent none.
+    /// The issuer of the server's certificate, or `None` if the server sent no certificate.
     pub(super) issuer: Option<Vec<u8>>,
-    /// Reason why a client with the source's CA refuses that certificate.
+    /// Why a client that trusts the source's CA would reject the server's certificate, or `None` if
+    /// it would accept the certificate.
     pub(super) distrust: Option<String>,
-    /// Issuers of which it wants a client certificate; `None` if it asks for none.
+    /// The issuers from which the server accepts client certificates, or `None` if it does not
+    /// request a client certificate.
     pub(super) client_issuers: Option<BTreeSet<Vec<u8>>>,
 }
 
 #[derive(Debug)]
+/// Hooks into the callbacks of rustls to fill in a [`TlsObservation`].
 struct Recorder {
+    /// Verifies certificates against the source's CA, if that is configured.
     verifier: Option<TrustedServers>,
+    /// Supplies the configured client certificate.
     own: Arc<dyn ResolvesClientCert>,
-    shown: Mutex<TlsObservation>,
+    observed: Mutex<TlsObservation>,
 }
 
-/// Does a handshake with the certificate for the source, if there is one. Fills `shown` even if that fails.
-pub(super) async fn shake_hands<S: Stream>(
+/// Performs a TLS handshake, and presents the client certificate from `config` if there is one.
+/// Fills in `observed` even if the handshake fails.
+pub(super) async fn observe_handshake<S: Stream>(
     config: &SourceConfig,
     host: &str,
     stream: S,
-    shown: &mut TlsObservation,
+    observed: &mut TlsObservation,
 ) -> Result<TlsStream<S>, Failure> {
     let mut tls = client_config(Vec::new(), config.certificate.as_ref())?;
     let verifier = config.issuers().ok().map(TrustedServers::new);
     let own = tls.client_auth_cert_resolver;
-    let recorder = Arc::new(Recorder { verifier, own, shown: Mutex::default() });
+    let recorder = Arc::new(Recorder { verifier, own, observed: Mutex::default() });
     tls.client_auth_cert_resolver = Arc::<Recorder>::clone(&recorder);
     let inspector = Arc::clone(&recorder);
     accept_any_server(
@@ -57,23 +65,24 @@ pub(super) async fn shake_hands<S: Stream>(
     );
     let name = ServerName::try_from(host.to_owned())?;
     let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
-    shown.clone_from(&recorder.shown());
+    observed.clone_from(&recorder.observed());
     Ok(stream?)
 }
 
-/// Returns `true` if the source asks for a client certificate at a URL, and there is none.
+/// Returns `true` if the server at `url` requests a client certificate but none is configured.
 pub(super) async fn lacks_certificate(config: &SourceConfig, url: &ClientUrl) -> bool {
-    let mut shown = TlsObservation::default();
+    let mut observed = TlsObservation::default();
     if url.is_tls && config.certificate.is_none() {
-        let shake = async { shake_hands(config, url.host(), dial(url).await?, &mut shown).await };
-        let _may_be_refused = within(url, TIMEOUT, shake).await;
+        let handshake =
+            async { observe_handshake(config, url.host(), dial(url).await?, &mut observed).await };
+        let _may_be_refused = within(url, TIMEOUT, handshake).await;
     }
-    shown.client_issuers.is_some()
+    observed.client_issuers.is_some()
 }
 
 impl ResolvesClientCert for Recorder {
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.shown().client_issuers = Some(issuers.iter().map(|it| it.to_vec()).collect());
+        self.observed().client_issuers = Some(issuers.iter().map(|it| it.to_vec()).collect());
         self.own.resolve(issuers, schemes)
     }
 
@@ -83,8 +92,8 @@ impl ResolvesClientCert for Recorder {
 }
 
 impl Recorder {
-    fn shown(&self) -> MutexGuard<'_, TlsObservation> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observed(&self) -> MutexGuard<'_, TlsObservation> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record_certificate(
@@ -93,15 +102,15 @@ impl Recorder {
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
     ) {
-        let mut shown = self.shown();
-        shown.issuer = Some(issuer_of(certificate).unwrap_or_default().to_vec());
-        shown.distrust = match &self.verifier {
+        let mut observed = self.observed();
+        observed.issuer = Some(issuer_of(certificate).unwrap_or_default().to_vec());
+        observed.distrust = match &self.verifier {
             Some(verifier) => {
                 let verdict =
                     verifier.verify_server_cert(certificate, chain, name, &[], UnixTime::now());
                 verdict.err().map(|why| why.to_string())
             }
-            None => Some("there is no --source-ca".into()),
+            None => Some("--source-ca is not set".into()),
         };
     }
 }

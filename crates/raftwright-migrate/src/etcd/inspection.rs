@@ -1,9 +1,22 @@
-//! What a member of a standby finds out before a promotion: whether the source answers it, and whether it would receive
+//! The *inspection* that each server of a standby runs before it is promoted. It checks whether the
+//! source (the cluster being replaced) responds to this server, and whether this server would treat
 //! clients as the source does.
 //!
-//! Comparing settings is not enough: those of the source are unknown, and files may have changed.
-//! So the same test client connects to the source and to this server. The source may still hold
-//! this server's ports, so the client reaches this server through a Unix socket pair.
+//! Comparing configurations would not work: the source's settings are unknown, and certificate
+//! files may have changed since they were loaded. Instead, the same test client connects to the
+//! source and to this server, and the results are compared (`reception.rs`). The source may still
+//! occupy this server's ports, so the test client reaches this server through a Unix socket pair.
+//!
+//! # Example
+//!
+//! etcd serves `https://10.0.0.1:2379`. This server is configured with the same URL and is waiting
+//! for the port.
+//!
+//! 1. The test client connects to etcd over TCP. etcd requests a client certificate.
+//! 2. The test client connects to this server's listener through a socket pair. The listener does
+//!    not request a client certificate.
+//! 3. The inspection reports that the listener is more open than the source's, and the cutover
+//!    command refuses to continue.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -27,63 +40,69 @@ use super::connection::{TIMEOUT, within};
 use super::reception::{Difference, Reception};
 use super::{Connector, SourceAnswer, SourceConfig};
 
-/// Maximum number of requests that wait. Further ones get no answer.
+/// Maximum number of queued inspection requests. Further requests are dropped without a response.
 const WAITING_MAX: usize = 8;
 
-/// A host at which only a listener for all addresses answers.
-const ANY_HOST: &str = "127.255.255.254";
+/// An unusual loopback address. A server responds there only if it listens on a wildcard address
+/// such as `0.0.0.0`.
+const WILDCARD_TEST_HOST: &str = "127.255.255.254";
 
+/// A callback that receives the result of an inspection as JSON.
 type Done = Box<dyn FnOnce(Value) + Send>;
 
-/// Result of an inspection.
+/// The result of an inspection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inspection {
-    /// What this member gets at the URLs of its source.
+    /// The responses that this server received from the source's URLs.
     pub answers: Vec<SourceAnswer>,
-    /// What clients would find different here, or why that is unknown. These are texts, so that a command of any
-    /// version can show them.
+    /// The differences that clients would notice between this server and the source, or the reason
+    /// why the comparison failed. They are plain strings so that any version of the CLI can print
+    /// them.
     pub differences: Result<Vec<String>, String>,
 }
 
-/// A TCP address at which this server has etcd's API, or will have it.
+/// A TCP listener on which this server serves etcd's API, or will serve it after the cutover.
 #[derive(Clone, derive_more::Debug)]
 pub struct ClientListener {
-    /// Its host may stand for all addresses.
+    /// The URL to listen on. Its host may be a wildcard address.
     pub url: ClientUrl,
-    /// The source has the port, on this machine.
+    /// Whether the listener is waiting for its port because the source still occupies it on this
+    /// machine.
     pub waits: bool,
-    /// Only chosen users of this machine get in without a password.
+    /// Whether access without a password is limited to selected users of this machine.
     pub is_private: bool,
-    /// Serves a socket that does not block, as if it had connected there.
+    /// Serves a non-blocking socket as if it were a connection accepted by this listener.
     #[debug(skip)]
     pub serve: Arc<dyn Fn(UnixStream) + Send + Sync>,
 }
 
-/// The thread that makes inspections. It ends when this value is dropped.
+/// A handle to the thread that runs inspections. The thread exits when the handle is dropped.
 #[derive(Debug)]
 pub struct Inspector(SyncSender<Done>);
 
+/// The server that is being inspected.
 struct Member {
     node: Node<Store>,
     connector: Connector,
     listeners: Vec<ClientListener>,
+    /// The client URLs that this server advertises.
     advertised: Vec<ClientUrl>,
 }
 
-/// A URL at which the source serves clients.
+/// A URL at which the source serves clients, and how the test client was treated there.
 struct OldUrl {
     url: ClientUrl,
     reception: Reception,
-    /// Its clients will come to this server.
+    /// Whether the clients of this URL will connect to this server after the cutover.
     is_inherited: bool,
 }
 
 impl Inspector {
-    /// Starts the thread for a server with these listeners, which advertises these client URLs. The thread ends when the
-    /// inspector is dropped.
+    /// Starts the inspection thread for a server with the given listeners and advertised client
+    /// URLs. The thread exits when the inspector is dropped.
     ///
     /// # Errors
-    /// The system has no thread left.
+    /// Fails if the thread cannot be created.
     pub fn start(
         node: &Node<Store>,
         config: SourceConfig,
@@ -103,16 +122,19 @@ impl Inspector {
                         _ = member.node.ended() => None,
                     }
                 };
-                let inspection = runtime.ok().and_then(|runtime| runtime.block_on(inspect));
+                let inspection = match runtime {
+                    Ok(runtime) => runtime.block_on(inspect),
+                    Err(_) => None,
+                };
                 done(serde_json::to_value(inspection).unwrap_or_default());
             }
         };
         Ok((Self(request_sender), spawn_thread("inspector", run)?))
     }
 
-    /// Queues an inspection, and passes its result to `done`.
+    /// Queues an inspection. `done` is later called with the result.
     pub fn ask(&self, done: Done) {
-        // If too many wait, the asker times out.
+        // If the queue is full, drop the request and let the caller time out.
         let _queued = self.0.try_send(done);
     }
 }
@@ -120,18 +142,19 @@ impl Inspector {
 impl Member {
     async fn inspect(&self) -> Inspection {
         let answers = self.connector.answers().await;
-        let differences = match answers.iter().any(|answer| answer.error.is_none()) {
-            true => self.compare().await.map_err(|why| why.to_string()),
-            false => {
-                let why = answers.iter().find_map(|answer| answer.error.as_deref());
-                Err(format!("it cannot use the source: {}", why.unwrap_or("no URL answers")))
-            }
+        let differences = if answers.iter().any(|answer| answer.error.is_none()) {
+            self.compare().await.map_err(|why| why.to_string())
+        } else {
+            let why = answers.iter().find_map(|answer| answer.error.as_deref());
+            Err(format!("it cannot use the source: {}", why.unwrap_or("no URL responds")))
         };
         Inspection { answers, differences }
     }
 
+    /// Describes each difference between this server and the source that clients would notice.
     async fn compare(&self) -> Result<Vec<String>, Failure> {
-        // The users may just have been copied.
+        // Wait until this node is up to date, because the leader may have copied the users just
+        // now.
         self.node.ready().await?;
         let old_urls = self.visit_source().await?;
 
@@ -144,26 +167,35 @@ impl Member {
                 found.push(format!("the source serves {url}, where this server would not listen"));
             }
         }
+
+        // Report addresses that this server advertises with a different scheme than the source.
         for own in &self.advertised {
-            let same = || old_urls.iter().map(|old| &old.url).filter(|url| is_same_place(url, own));
-            if let Some(url) = same().next().filter(|_| same().all(|url| url.is_tls != own.is_tls))
+            let at_same_address: Vec<_> = old_urls
+                .iter()
+                .map(|old| &old.url)
+                .filter(|url| has_same_address(url, own))
+                .collect();
+            if let Some(url) = at_same_address.first()
+                && at_same_address.iter().all(|url| url.is_tls != own.is_tls)
             {
-                found.push(format!("it advertises {own} in the place of {url}"));
+                found.push(format!("it advertises {own} instead of {url}"));
             }
         }
         Ok(found)
     }
 
-    /// Returns all URLs of the source that answer. Those that it does not advertise are found only on this machine.
+    /// Runs the test client against each URL of the source, and returns the URLs that serve gRPC.
+    /// URLs that are neither advertised nor configured can be discovered only if they are on this
+    /// machine.
     async fn visit_source(&self) -> Result<Vec<OldUrl>, Failure> {
         let config = &self.connector.config;
         let members = self.connector.open().await?.members().await?;
         let listed = Vec::from_iter(members.into_iter().flat_map(|member| member.clients));
         let mut guessed = self.guess_source_urls()?;
-        guessed.retain(|url| !listed.iter().any(|known| is_same_place(known, url)));
+        guessed.retain(|url| !listed.iter().any(|known| has_same_address(known, url)));
         let mut urls = listed;
         for url in config.urls.iter().chain(&guessed) {
-            if !urls.iter().any(|known| is_same_place(known, url)) {
+            if !urls.iter().any(|known| has_same_address(known, url)) {
                 urls.push(url.clone());
             }
         }
@@ -171,23 +203,24 @@ impl Member {
         let visit = async |url| {
             let url = find_scheme(url).await?;
             let stream = within(&url, TIMEOUT, dial(&url)).await.ok()?;
-            let is_local = url.address.is_loopback() && url.host() != ANY_HOST;
+            let is_local = url.address.is_loopback() && url.host() != WILDCARD_TEST_HOST;
             let reception = Reception::observe(config, &url, stream, is_local).await;
             let is_inherited =
-                self.advertised.iter().chain(&guessed).any(|own| is_same_place(own, &url));
+                self.advertised.iter().chain(&guessed).any(|own| has_same_address(own, &url));
             reception.has_grpc().then_some(OldUrl { url, reception, is_inherited })
         };
         Ok(join_all(urls.iter().map(visit)).await.into_iter().flatten().collect())
     }
 
-    /// Returns the URLs at which the source may serve the ports for which this server waits.
+    /// Guesses at which URLs the source is serving on the ports that this server is waiting for.
     fn guess_source_urls(&self) -> Result<Vec<ClientUrl>, Failure> {
         let mut guessed = Vec::new();
         for ClientListener { url, .. } in self.listeners.iter().filter(|it| it.waits) {
             let at = |host| format!("https://{host}:{}", url.address.port()).parse::<ClientUrl>();
-            // A server of this project also speaks HTTP/2 at an address for https, only to refuse each call.
+            // Try `https` first. On an `https` address, a Raftwright source also responds to plain
+            // HTTP/2, but only to reject each call.
             guessed.push(if is_wildcard(url) {
-                at(ANY_HOST)?
+                at(WILDCARD_TEST_HOST)?
             } else {
                 ClientUrl { is_tls: true, ..url.clone() }
             });
@@ -196,8 +229,13 @@ impl Member {
         Ok(guessed)
     }
 
-    /// A listener must equal each URL whose place it takes. One at a new place must equal some URL of the source if it
-    /// is advertised, and must otherwise be no more open than one.
+    /// Compares one listener with the source, and describes each difference. The rule depends on
+    /// the listener:
+    ///
+    /// - If it takes over URLs of the source, it must match each of them.
+    /// - If it is at a new address and is advertised, it must match at least one URL of the source.
+    /// - If it is at a new address and is not advertised, it must be no more open than at least one
+    ///   URL of the source.
     async fn compare_listener(
         &self,
         listener: &ClientListener,
@@ -210,37 +248,46 @@ impl Member {
                 compared.push((old, new.differences(&old.reception)));
             }
         }
-        // A listener for all addresses takes the place of one for loopback, among others.
+        // A wildcard listener replaces the source's loopback listener as well as its public ones.
+        // That is no new exposure if at least one of the replaced listeners was equally exposed.
         if compared.iter().any(|(_, found)| !found.contains(&Difference::Exposed)) {
             for (_, found) in &mut compared {
                 found.retain(|it| *it != Difference::Exposed);
             }
         }
 
+        // The listener is at a new address, so compare it with the most similar URL of the source.
         if compared.is_empty() {
             let advertised = self.advertised_for(listener).await;
             let new = self.visit(listener, advertised.unwrap_or(&listener.url)).await?;
-            let counts =
-                |it: &Difference| advertised.is_some() || it.opens() && !listener.is_private;
-            let each = old_urls.iter().map(|old| {
-                (old, Vec::from_iter(new.differences(&old.reception).into_iter().filter(counts)))
+            let candidates = old_urls.iter().map(|old| {
+                let mut found = new.differences(&old.reception);
+                found.retain(|it| {
+                    advertised.is_some() || (it.widens_access() && !listener.is_private)
+                });
+                (old, found)
             });
-            let closest = each.min_by_key(|(_, found)| found.len());
-            compared.push(closest.ok_or("no URL of the source answers")?);
+            let closest = candidates.min_by_key(|(_, found)| found.len());
+            compared.push(closest.ok_or("no URL of the source responds")?);
         }
 
         compared.dedup_by(|one, other| one.1 == other.1);
-        let describe = |old: &OldUrl, difference: &Difference| {
-            let verb = if difference.opens() { "is more open than" } else { "differs from" };
-            format!("{} {verb} the source's {}: {difference}", listener.url, old.url)
-        };
-        Ok(compared
-            .iter()
-            .flat_map(|(old, found)| found.iter().map(|it| describe(old, it)))
-            .collect())
+        let mut lines = Vec::new();
+        for (old, found) in compared {
+            for difference in found {
+                let verb =
+                    if difference.widens_access() { "is more open than" } else { "differs from" };
+                lines.push(format!(
+                    "{} {verb} the source's {}: {difference}",
+                    listener.url, old.url
+                ));
+            }
+        }
+        Ok(lines)
     }
 
-    /// Returns the advertised URL that leads to a listener, perhaps through a translation of addresses.
+    /// Returns the advertised URL through which clients reach a listener, either directly or
+    /// possibly through NAT.
     async fn advertised_for(&self, listener: &ClientListener) -> Option<&ClientUrl> {
         for url in &self.advertised {
             let may_lead_there = !listener.url.address.is_loopback() && !self.listens_at(url).await;
@@ -251,13 +298,15 @@ impl Member {
         None
     }
 
+    /// Returns `true` if any listener of this server would receive the connections to a URL.
     async fn listens_at(&self, url: &ClientUrl) -> bool {
         join_all(self.listeners.iter().map(|listener| listener.receives_connections_to(url)))
             .await
             .contains(&true)
     }
 
-    /// Enters a listener as a client that knows it by the host of this URL.
+    /// Runs the test client against a listener through a socket pair. The client uses the host of
+    /// `url` as the server name.
     async fn visit(&self, listener: &ClientListener, url: &ClientUrl) -> io::Result<Reception> {
         let (near, far) = tokio::net::UnixStream::pair()?;
         (listener.serve)(far.into_std()?);
@@ -268,13 +317,13 @@ impl Member {
 }
 
 impl ClientListener {
-    /// Returns `true` if this listener would get the connections to a URL.
+    /// Returns `true` if this listener would receive the connections to a URL.
     async fn receives_connections_to(&self, url: &ClientUrl) -> bool {
         covers_url(&resolve(&self.url).await, url).await
     }
 }
 
-fn is_same_place(one: &ClientUrl, other: &ClientUrl) -> bool {
+fn has_same_address(one: &ClientUrl, other: &ClientUrl) -> bool {
     one.address.is_same_address(&other.address)
 }
 
@@ -292,14 +341,19 @@ async fn is_on_this_machine(url: &ClientUrl) -> bool {
         .await
 }
 
+/// Returns `true` if one of `listeners` would receive the connections to an address that `url`
+/// resolves to.
 async fn covers_url(listeners: &[SocketAddr], url: &ClientUrl) -> bool {
     resolve(url).await.into_iter().any(|address| listeners.iter().any(|own| covers(*own, address)))
 }
 
-/// Returns `true` if a listener gets the connections to an address.
+/// Returns `true` if a socket that listens on `listener` would receive the connections to
+/// `address`. A wildcard listener covers all addresses of this machine.
 #[must_use]
 pub fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
-    // The system sends to an address of its own from that address. To connect a UDP socket sends nothing.
+    // To test whether an address belongs to this machine, connect a UDP socket to it, which sends
+    // no packets. For a local address, the kernel picks that same address, or a loopback address,
+    // as the source address.
     let sender = || {
         let socket = UdpSocket::bind((listener.ip(), 0))?;
         socket.connect(address).and_then(|()| socket.local_addr())

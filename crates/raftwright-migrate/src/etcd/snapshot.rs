@@ -1,4 +1,8 @@
-//! A snapshot of the source: it is downloaded into a file without a name, and read from there on another thread.
+//! Downloads and reads a snapshot of the source (the cluster being migrated).
+//!
+//! The snapshot is a bbolt database, which cannot be parsed as a stream. It is therefore saved to
+//! an anonymous temporary file first. A blocking task then reads the file and sends its records
+//! through a bounded channel.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -18,29 +22,35 @@ use super::cluster_error;
 use super::connection::Connection;
 use crate::{Error, Records, Snapshot};
 
-/// Bytes of records that are passed on at once.
+/// A batch of records is sent once its keys and values reach this size.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Records, or the end of them. A channel that is just closed is no end.
+/// A message from the reader task: a batch of records, or `Ok(None)` after the last batch. If the
+/// channel closes without `Ok(None)`, the snapshot is incomplete.
 type Batch = Result<Option<Vec<Record>>, Error>;
 
+/// A downloaded snapshot whose records are being read.
 pub(super) struct Download<'a> {
     node: &'a Node<Store>,
-    /// The node's users before the download. Another leader may copy newer ones meanwhile.
+    /// The standby's users from before the download. They are replaced only if they are still
+    /// unchanged, because another leader may have copied newer users in the meantime.
     users_before: Arc<Users>,
+    /// The users and roles in the snapshot.
     users: Users,
     compacted: u64,
     records: mpsc::Receiver<Batch>,
 }
 
 fn unfit(error: io::Error) -> Error {
-    Error::Unfit(format!("its snapshot: {error}"))
+    Error::Unfit(format!("cannot store or read its snapshot: {error}"))
 }
 
 impl Records for Download<'_> {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
-        let lost = || Err(unfit(io::ErrorKind::UnexpectedEof.into()));
-        self.records.recv().await.unwrap_or_else(lost)
+        let Some(batch) = self.records.recv().await else {
+            return Err(unfit(io::ErrorKind::UnexpectedEof.into()));
+        };
+        batch
     }
 }
 
@@ -58,11 +68,11 @@ impl Snapshot for Download<'_> {
     }
 }
 
-/// Downloads a snapshot. This changes nothing in the standby.
+/// Downloads a snapshot and starts reading it. Does not modify the standby's state.
 pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
     let (node, dir) = source.member.as_ref().ok_or(Error::NoStandby)?;
     node.ready().await.map_err(cluster_error)?;
-    tracing::info!(target: "raft", "downloading a snapshot of the source, for its users or its keys");
+    tracing::info!(target: "raft", "downloading a snapshot of the source for its users or keys");
     let users_before = node.users();
 
     let mut file = tempfile::tempfile_in(dir).map_err(unfit)?;
@@ -78,13 +88,17 @@ pub(super) async fn take(source: &Connection) -> Result<Download<'_>, Error> {
         batches.blocking_send(end)
     });
     let Ok((compacted, users)) = head.await else {
-        // The reader has failed before the first record, so its only message is the error.
-        return Err(records.recv().await.and_then(Result::err).unwrap_or(Error::NoStandby));
+        // The reader failed before it reached the records, so its only message is the error.
+        return match records.recv().await {
+            Some(Err(error)) => Err(error),
+            _ => Err(Error::NoStandby),
+        };
     };
     Ok(Download { node, users_before, users, compacted, records })
 }
 
-/// Sends the compacted revision and the users of a file, and then its records.
+/// Reads a snapshot file. Sends its compacted revision and users to `opened`, and then its records
+/// to `batches`.
 fn read(
     file: File,
     opened: oneshot::Sender<(u64, Users)>,
@@ -93,9 +107,10 @@ fn read(
     let progress = &mut |_, _| {};
     let mut database = Database::open(file, progress)?;
     if !database.file.is_checked {
-        return Err(io::Error::other("it lacks its hash"));
+        return Err(io::Error::other("the file does not end with a hash"));
     }
-    // If nobody waits any more, the first batch ends this.
+    // Ignore a dropped receiver here. In that case, sending the first batch fails and stops the
+    // task.
     let _received = opened.send((database.compacted, database.users()?));
 
     let send = |batch| {
@@ -117,7 +132,8 @@ fn read(
     send(batch)
 }
 
-/// Returns the commands that make users and roles equal to the wanted ones. Logins that are not affected stay valid.
+/// Returns the commands that make the standby's users and roles (`own_view`) equal to the source's.
+/// Only differences are applied, so the tokens of unaffected users stay valid.
 fn user_sync_commands(own_view: &UsersView, source_view: &UsersView) -> Vec<AdminCommand> {
     let users =
         own_view.users.keys().filter(|name| !source_view.users.contains_key(*name)).cloned();
@@ -125,13 +141,16 @@ fn user_sync_commands(own_view: &UsersView, source_view: &UsersView) -> Vec<Admi
         own_view.roles.keys().filter(|name| !source_view.roles.contains_key(*name)).cloned();
     let mut commands: Vec<_> = users.map(|name| AdminCommand::RemoveUser { name }).collect();
     commands.extend(roles.map(|name| AdminCommand::RemoveRole { name }));
-    // A user can have the role root without an entry for it, but loses it with the entry.
+    // After any removal, set the roles of all users again. A user can have the role `root` even if
+    // that role is not defined, but removing the definition also takes the role away from its
+    // users.
     let has_removed = !commands.is_empty();
 
-    for (name, role) in
-        source_view.roles.iter().filter(|(name, role)| own_view.roles.get(*name) != Some(role))
-    {
-        commands.push(AdminCommand::SetRole { name: name.clone(), permissions: role.0.clone() });
+    for (name, role) in &source_view.roles {
+        if own_view.roles.get(name) != Some(role) {
+            commands
+                .push(AdminCommand::SetRole { name: name.clone(), permissions: role.0.clone() });
+        }
     }
     for (name, user) in &source_view.users {
         let known = own_view.users.get(name);

@@ -1,4 +1,4 @@
-//! The reasons why an import fails.
+//! The errors that can occur when a server imports an etcd data directory at startup.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,55 +7,62 @@ use raftwright::{AddressError, Failure};
 
 use crate::import::Conflict;
 
-/// Reason why an import has not finished. No data is lost in any case, and the next start continues the import.
+/// The reason why an import did not finish. None of these errors loses data, and the import resumes
+/// when the server is started again.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The data directory has the files of both etcd and this server.
-    #[error("{} has data of both this program and etcd; nothing was changed", dir.display())]
+    /// The data directory contains files from both etcd and this server.
+    #[error("{} contains data from both this server and etcd; nothing was changed", dir.display())]
     MixedData {
         /// The data directory.
         dir: PathBuf,
-        /// etcd's database in it.
+        /// The path of etcd's database.
         database: PathBuf,
-        /// The file or directory to move away, in order to keep this server's data.
+        /// The file or directory to move away in order to keep this server's data.
         of_etcd: PathBuf,
     },
-    /// The directory is etcd's, and the server is a standby or has a join token.
-    #[error("{} is a data directory of etcd; nothing was changed", dir.display())]
+    /// The directory contains etcd data, but the server needs an empty directory because it is a
+    /// standby or has a join token.
+    #[error("{} is an etcd data directory; nothing was changed", dir.display())]
     NotEmpty {
         /// The data directory.
         dir: PathBuf,
     },
-    /// Another process has the lock of etcd's database.
+    /// Another process holds the lock on etcd's database.
     #[error("{}: etcd or another import is using it; nothing was changed", database.display())]
     Locked {
-        /// etcd's database.
+        /// The path of etcd's database.
         database: PathBuf,
     },
     /// etcd's database or WAL cannot be imported.
-    #[error("{}: cannot import this file of etcd: {source}; nothing was changed", path.display())]
+    #[error("{}: cannot import this etcd file: {source}; nothing was changed", path.display())]
     File {
-        /// The database, or the directory of the WAL.
+        /// The path of the database or of the WAL directory.
         path: PathBuf,
-        /// The cause. Its kind is `InvalidData` for a corrupt file, `Unsupported` for one that is too new, `QuotaExceeded`
-        /// for one that is too large, and `InvalidInput` for a record above a limit.
+        /// The cause. Its kind is `InvalidData` if the file is corrupt, `Unsupported` if it is too
+        /// new, `QuotaExceeded` if it is too large, and `InvalidInput` if a record exceeds a limit.
         source: io::Error,
     },
-    /// Without its WAL, nobody can tell if etcd's database is complete.
-    #[error("{}: etcd's WAL is not there, so its database may lack writes; nothing was changed", wal_dir.display())]
+    /// etcd's WAL was not found. Without the WAL, there is no way to tell whether the database is
+    /// complete.
+    #[error(
+        "{}: etcd's WAL was not found, so its database may be missing writes; nothing was changed",
+        wal_dir.display()
+    )]
     MissingWal {
-        /// The place where the WAL was expected.
+        /// The directory in which the WAL was expected.
         wal_dir: PathBuf,
-        /// etcd's `member/`.
+        /// etcd's `member/` directory.
         member_dir: PathBuf,
     },
-    /// The databases of the members allow no safe import.
+    /// The members' databases cannot be imported safely.
     #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
     Conflict(#[from] Conflict),
-    /// A new cluster was forced, but the old one can still accept writes.
-    #[error("a majority of etcd's members still run; nothing was changed")]
+    /// `--force-new-cluster` was given, but the etcd cluster still has a quorum and can accept
+    /// writes.
+    #[error("a majority of etcd's members are still running; nothing was changed")]
     EtcdRuns,
-    /// Another member has offered an invalid address.
+    /// Another member reported an invalid address.
     #[error(transparent)]
     Address(#[from] AddressError),
     /// The data directory cannot be read or written.
@@ -66,10 +73,11 @@ pub enum ImportError {
         /// The cause.
         source: io::Error,
     },
-    /// The port of the members cannot be opened, the directory is locked, or the new member cannot be created.
+    /// The peer port cannot be opened, the directory is locked, or the new member cannot be
+    /// created.
     #[error(transparent)]
     Node(#[from] Failure),
-    /// [`Import::is_cancelled`](super::Import::is_cancelled) has returned `true`.
+    /// [`Import::is_cancelled`](super::Import::is_cancelled) returned `true`.
     #[error("the import was cancelled")]
     Cancelled,
 }

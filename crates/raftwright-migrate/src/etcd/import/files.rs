@@ -1,11 +1,16 @@
-//! The files of an import. Each stage is reached by one rename, so the process may be killed at any time.
+//! The on-disk stages of importing an etcd data directory.
+//!
+//! The import builds this server's files next to etcd's, and then swaps the two directories. Each
+//! stage is entered by a single rename, so the process can be killed at any time and resume later.
 //!
 //! | stage | `member/` | `member.new/` |
 //! |---|---|---|
-//! | offered | etcd's | |
-//! | prepared | etcd's | ours, with the file `IMPORT` |
-//! | moved | ours, with the file `IMPORT` | etcd's |
-//! | done | ours, with etcd's in `etcd/` | |
+//! | offered | etcd's files | |
+//! | prepared | etcd's files | new files, including `IMPORT` |
+//! | moved | new files, including `IMPORT` | etcd's files |
+//! | done | new files, with etcd's files in `etcd/` | |
+//!
+//! The file `IMPORT` contains the [`Agreement`], and marks the import as unfinished.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
@@ -19,20 +24,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::import::{Offer, Plan};
 
-/// Place of etcd's database below `member/`.
+/// Path of etcd's database, relative to `member/`.
 const DATABASE: &str = "snap/db";
+/// Name of the file that contains the [`Agreement`].
 const AGREEMENT: &str = "IMPORT";
-/// Takes the download and the new files until they are complete.
+/// Holds the downloaded database and the new files until they are complete.
 const SCRATCH_DIR: &str = "member.importing";
-/// Place of etcd's files after the import. It is below `member/`, so that whoever deletes that has an empty directory.
+/// Where etcd's files are kept after the import. This is inside `member/`, so that deleting
+/// `member/` still leaves an empty data directory.
 const KEPT_DIR: &str = "etcd";
 
-/// What a member has agreed to.
+/// The durable record of the plan that this member has prepared.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Agreement {
+    /// This member's offer at the time when it prepared.
     pub(super) own: Offer,
     pub(super) plan: Plan,
-    /// Id of the new cluster.
+    /// The ID of the new cluster.
     pub(super) cluster: u128,
 }
 
@@ -51,40 +59,45 @@ impl Files<'_> {
         self.0.join(NEW_MEMBER_DIR).join(DATABASE)
     }
 
-    /// Returns the place of etcd's files after the import.
+    /// Returns the directory that contains etcd's files after the import.
     pub(super) fn kept_dir(self) -> PathBuf {
         self.0.join(MEMBER_DIR).join(KEPT_DIR)
     }
 
+    /// Returns the agreement if the import is in the stage *prepared*.
     pub(super) fn prepared(self) -> io::Result<Option<Agreement>> {
         read_agreement(&self.0.join(NEW_MEMBER_DIR))
     }
 
+    /// Returns the agreement if the import is in the stage *moved*.
     pub(super) fn moved(self) -> io::Result<Option<Agreement>> {
         read_agreement(&self.0.join(MEMBER_DIR))
     }
 
-    /// Removes all that an earlier attempt has left, and returns an empty directory for the next.
+    /// Removes whatever an earlier attempt left behind, and returns an empty scratch directory for
+    /// a new attempt.
     pub(super) fn begin_again(self) -> io::Result<PathBuf> {
         let scratch = self.0.join(SCRATCH_DIR);
         remove_if_exists(&scratch)?;
         let new = self.0.join(NEW_MEMBER_DIR);
         if self.prepared()?.is_some() {
-            // The rename takes back the agreement in one step.
+            // Rename before deleting, so that the agreement is withdrawn atomically.
             fs::rename(new, &scratch)?;
             sync(self.0)?;
             fs::remove_dir_all(&scratch)?;
         } else if new.exists() {
-            let what = format!("{} has older data; move it away, or delete it", new.display());
+            let what =
+                format!("{} contains leftover data; move it away or delete it", new.display());
             return Err(io::Error::new(ErrorKind::AlreadyExists, what));
         }
         DirBuilder::new().mode(0o700).create(&scratch)?;
-        // If root imports, the new files belong to the owner of etcd's.
+        // If the import runs as root, the new files must belong to the owner of etcd's files.
         AsOwner::of(&self.0.join(MEMBER_DIR), Some(&scratch))?;
         Ok(scratch)
     }
 
-    /// Makes the data directory that was created in the place from [`Self::begin_again`] the prepared one.
+    /// Enters the stage *prepared*. The new files must already be in the scratch directory that
+    /// [`Self::begin_again`] returned.
     pub(super) fn prepare(self, agreement: &Agreement) -> io::Result<()> {
         let scratch = self.0.join(SCRATCH_DIR);
         let member = scratch.join(MEMBER_DIR);
@@ -97,27 +110,30 @@ impl Files<'_> {
         fs::remove_dir_all(scratch)
     }
 
-    /// Goes from the stage *prepared* to *moved*, or back.
+    /// Switches from the stage *prepared* to *moved*, or back.
     pub(super) fn swap(self) -> io::Result<()> {
         swap_member_dir(self.0)
     }
 
-    /// Records in the moved directory that `--force-new-cluster` has had its effect, so that the start does not repeat it.
+    /// Records in the new `member/` directory that `--force-new-cluster` has taken effect, so that
+    /// the rest of the startup does not apply the flag again.
     pub(super) fn record_forced(self) -> io::Result<()> {
         set_forced(&RealDisk::open(self.0.join(MEMBER_DIR))?.keeping_owner()?, true)
     }
 
-    /// Makes what was read durable. The last process may have been killed between a rename and its sync.
+    /// Fsyncs the data directory, so that the stage found on disk is durable. The previous process
+    /// may have been killed between a rename and its fsync.
     pub(super) fn sync(self) -> io::Result<()> {
         sync(self.0)
     }
 
-    /// Goes from the stage *moved* to the end. Once [`Self::kept_dir`] exists, a later start must complete this.
+    /// Switches from the stage *moved* to *done*. If the process is killed after [`Self::kept_dir`]
+    /// was created, the next startup must call this again.
     pub(super) fn finish(self) -> io::Result<()> {
         let member = self.0.join(MEMBER_DIR);
-        let of_etcd = self.0.join(NEW_MEMBER_DIR);
-        if of_etcd.exists() {
-            fs::rename(of_etcd, self.kept_dir())?;
+        let etcd_files = self.0.join(NEW_MEMBER_DIR);
+        if etcd_files.exists() {
+            fs::rename(etcd_files, self.kept_dir())?;
         }
         remove_if_exists(&self.0.join(SCRATCH_DIR))?;
         sync(self.0)?;
@@ -129,7 +145,8 @@ impl Files<'_> {
 
 fn read_agreement(dir: &Path) -> io::Result<Option<Agreement>> {
     let path = dir.join(AGREEMENT);
-    // A directory that cannot be read is reported when the node opens it.
+    // An unreadable directory also ends up here. The node reports that error when it opens the
+    // directory.
     if !path.exists() {
         return Ok(None);
     }

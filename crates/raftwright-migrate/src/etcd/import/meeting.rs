@@ -1,4 +1,8 @@
-//! The questions that the members of an import ask each other.
+//! Peer discovery during an import of etcd's data directories.
+//!
+//! The members have no Raft cluster yet, so they use a simple request-response protocol on the peer
+//! port. There are two requests: one returns a member's import [`Status`], and the other downloads
+//! its etcd database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -12,30 +16,34 @@ use raftwright::{Builder, Failure};
 
 use crate::import::{Offer, Status};
 
+/// The names of the two requests, as sent over the network.
 const STATUS: &str = "status of the import";
 const DATABASE: &str = "database of etcd";
 
-/// The answer of a server to the question for its status.
+/// The result of asking an address for its import status.
 pub(super) enum Answer {
-    /// It imports, too.
+    /// The server is also importing.
     Importing(Box<Status>),
-    /// It runs as a node, perhaps of a cluster.
+    /// The server is running as a normal node. Contains its cluster ID, if it has one.
     Node(Option<u128>),
-    /// Something listens there, and the text says why it is of no use.
+    /// Another kind of server is listening at the address. The string explains why it cannot take
+    /// part in the import.
     Other(String),
-    /// Nothing listens there, or it cannot be reached.
+    /// Nothing is listening at the address, or it is unreachable. The string is the error message.
     Silent(String),
 }
 
-/// This member among the others.
-pub(super) struct Meeting {
+/// Finds the other importing members and exchanges status with them.
+pub(super) struct PeerDiscovery {
     rendezvous: Rendezvous,
-    told: Arc<Mutex<Vec<u8>>>,
-    /// Addresses at which another member may be.
+    /// This member's status as JSON, shared with the request handler.
+    published: Arc<Mutex<Vec<u8>>>,
+    /// The addresses at which other members may be listening.
     addresses: BTreeSet<String>,
 }
 
-/// Reads a file that others read at the same time.
+/// A reader with its own offset, so that several downloads can read the same open file
+/// concurrently.
 struct SharedFile {
     file: Arc<File>,
     offset: u64,
@@ -49,20 +57,21 @@ impl Read for SharedFile {
     }
 }
 
-impl Meeting {
-    /// Begins to answer the others. Returns `None` while this member's host name does not resolve.
+impl PeerDiscovery {
+    /// Starts serving `status` and `database` to the other members. Returns `None` if this member's
+    /// host name does not resolve yet.
     pub(super) fn open(
         builder: Builder,
         status: &Status,
         database: &Arc<File>,
     ) -> Result<Option<Self>, Failure> {
-        let told = Arc::new(Mutex::new(encode(status)));
-        let to_tell = Arc::clone(&told);
+        let published = Arc::new(Mutex::new(encode(status)));
+        let shared_status = Arc::clone(&published);
         let file = Arc::clone(database);
         let answer = move |question: &str| -> io::Result<Box<dyn Read + Send>> {
             match question {
                 STATUS => {
-                    let status = to_tell.lock().unwrap_or_else(PoisonError::into_inner);
+                    let status = shared_status.lock().unwrap_or_else(PoisonError::into_inner);
                     Ok(Box::new(Cursor::new(status.clone())))
                 }
                 DATABASE => Ok(Box::new(SharedFile { file: Arc::clone(&file), offset: 0 })),
@@ -70,34 +79,46 @@ impl Meeting {
             }
         };
         let rendezvous = builder.rendezvous(answer)?;
-        Ok(rendezvous.map(|rendezvous| Self { rendezvous, told, addresses: BTreeSet::new() }))
+        Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses: BTreeSet::new() }))
     }
 
-    /// Sets the status that the others are told. It must be on disk.
-    pub(super) fn tell(&self, status: &Status) {
-        *self.told.lock().unwrap_or_else(PoisonError::into_inner) = encode(status);
+    /// Updates the status that is served to the other members. The stage in `status` must already
+    /// be durable.
+    pub(super) fn publish(&self, status: &Status) {
+        *self.published.lock().unwrap_or_else(PoisonError::into_inner) = encode(status);
     }
 
-    /// Adds addresses to ask.
-    pub(super) fn invite(&mut self, addresses: impl IntoIterator<Item = String>) {
+    /// Adds addresses to poll.
+    pub(super) fn add_addresses(&mut self, addresses: impl IntoIterator<Item = String>) {
         self.addresses.extend(addresses);
     }
 
-    /// Adds the members that an offer lists. A newer database may know more of them.
-    pub(super) fn invite_members_of(&mut self, offer: &Offer, own: &Offer) {
+    /// Adds the addresses of the members listed in `offer`, except this member's. Another member's
+    /// database may be more recent and list members that this one does not know about.
+    pub(super) fn add_members_of(&mut self, offer: &Offer, own: &Offer) {
         let others = offer.members.iter().filter(|(id, _)| **id != own.member);
-        self.invite(others.flat_map(|(_, member)| member.addresses.clone()));
+        self.add_addresses(others.flat_map(|(_, member)| member.addresses.clone()));
     }
 
-    /// Asks at all addresses at once, and returns the answer of each.
+    /// Polls all addresses concurrently, and returns the result for each address. An address is
+    /// omitted if its thread could not be started or panicked.
     pub(super) fn ask_all(&self) -> BTreeMap<String, Answer> {
         thread::scope(|scope| {
-            let ask =
-                |address| thread::Builder::new().spawn_scoped(scope, move || self.ask(address));
-            let asking: Vec<_> = self.addresses.iter().map(|address| ask(address)).collect();
-            let answers = asking.into_iter().map(|thread| thread.ok()?.join().ok());
-            let answers = self.addresses.iter().zip(answers);
-            answers.filter_map(|(address, answer)| Some((address.clone(), answer?))).collect()
+            let mut threads = Vec::new();
+            for address in &self.addresses {
+                let spawned = thread::Builder::new().spawn_scoped(scope, move || self.ask(address));
+                if let Ok(handle) = spawned {
+                    threads.push((address, handle));
+                }
+            }
+
+            let mut answers = BTreeMap::new();
+            for (address, handle) in threads {
+                if let Ok(answer) = handle.join() {
+                    answers.insert(address.clone(), answer);
+                }
+            }
+            answers
         })
     }
 
@@ -106,7 +127,7 @@ impl Meeting {
         match self.rendezvous.ask(address, STATUS, &mut status) {
             Ok(Met::Rendezvous) => match serde_json::from_slice(&status) {
                 Ok(status) => Answer::Importing(status),
-                Err(_) => Answer::Other("it runs another version of this program".into()),
+                Err(_) => Answer::Other("it runs a different version of this server".into()),
             },
             Ok(Met::Node(cluster)) => Answer::Node(cluster),
             Err(error) => match error.kind() {
@@ -114,19 +135,20 @@ impl Meeting {
                 | ErrorKind::PermissionDenied
                 | ErrorKind::UnexpectedEof
                 | ErrorKind::Unsupported => Answer::Other(format!(
-                    "it still runs etcd, or has other settings for TLS ({error})"
+                    "it still runs etcd, or it has different TLS settings ({error})"
                 )),
                 _ => Answer::Silent(error.to_string()),
             },
         }
     }
 
-    /// Copies etcd's database from the member at an address.
+    /// Downloads etcd's database from the member at `address`.
     pub(super) fn download(&self, address: &str, to: &mut dyn Write) -> io::Result<()> {
-        self.rendezvous.ask(address, DATABASE, to).map(drop)
+        self.rendezvous.ask(address, DATABASE, to)?;
+        Ok(())
     }
 }
 
 fn encode(status: &Status) -> Vec<u8> {
-    serde_json::to_vec(status).expect("a status has only numbers and texts")
+    serde_json::to_vec(status).expect("a status can always be serialized as JSON")
 }

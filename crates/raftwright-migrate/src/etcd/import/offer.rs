@@ -1,4 +1,5 @@
-//! Reads etcd's database and WAL, to tell the other members what this one has.
+//! Reads etcd's database and WAL to build this member's [`Offer`], the summary that the members
+//! compare to choose which database to import.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, ErrorKind};
@@ -13,7 +14,8 @@ use raftwright_log::layout::MEMBER_DIR;
 use super::{Import, ImportError, log_progress, open_database};
 use crate::import::{Listed, Offer};
 
-/// Opens etcd's database and takes its lock. While the file is open, neither etcd nor another import can start.
+/// Opens and locks etcd's database. As long as the file stays open, neither etcd nor another import
+/// can start on this directory.
 pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
     let file = File::open(path).map_err(|error| ImportError::of_file(path, error))?;
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
@@ -22,7 +24,8 @@ pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
     Ok(file)
 }
 
-/// Returns the address at which etcd's members dial the one with this data directory; `None` if it cannot be read.
+/// Returns the peer address of the etcd member that owns the data directory `dir`, or `None` if it
+/// cannot be read from etcd's files.
 #[must_use]
 pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
     let database = open_database(dir)?;
@@ -34,7 +37,7 @@ pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address
 }
 
 impl Import<'_> {
-    /// Reads etcd's files, which must be in their place.
+    /// Builds this member's offer. etcd's files must not have been moved yet.
     pub(super) fn read_offer(&self, database: &File) -> Result<Offer, ImportError> {
         let path = self.files().database();
         let failed = |error| ImportError::of_file(&path, error);
@@ -71,8 +74,8 @@ impl Import<'_> {
     }
 }
 
-/// Returns the address that members dial for one of etcd's peer URLs; `None` for a unix socket. A URL without a host, or with
-/// a wildcard, stands for this machine.
+/// Converts an etcd peer URL into an address to connect to. Returns `None` for a Unix socket. An
+/// empty or wildcard host becomes `localhost`.
 fn peer_address(url: &str) -> Option<Address> {
     let (address, _is_https) =
         Address::parse_url(&url.replacen("://:", "://localhost:", 1)).ok()?;
@@ -82,28 +85,37 @@ fn peer_address(url: &str) -> Option<Address> {
     }
 }
 
-/// Returns the members of etcd's cluster. A restore by etcd 3.4 leaves those of the old cluster in the database.
-fn members(wal: WalSummary, of_database: Vec<StoredMember>) -> Vec<StoredMember> {
-    if wal.is_restored() { wal.founders } else { of_database }
+/// Returns the members of the etcd cluster. After a restore they are taken from the WAL, because
+/// etcd 3.4 leaves the old cluster's members in a restored database.
+fn members(wal: WalSummary, in_database: Vec<StoredMember>) -> Vec<StoredMember> {
+    if wal.is_restored() { wal.initial_members } else { in_database }
 }
 
-/// Returns the place of etcd's WAL. A restore may have been made without the `--wal-dir` of the server.
+/// Returns the directory of etcd's WAL: `named` if it contains WAL files, and the default location
+/// otherwise. The fallback is needed because a restore may have been run without the server's
+/// `--wal-dir`.
 fn choose_wal_dir(dir: &Path, named: Option<&Path>) -> PathBuf {
-    let named = named.filter(|named| !wal_files(named).is_empty());
-    named.map_or_else(|| dir.join(MEMBER_DIR).join("wal"), Path::to_owned)
-}
-
-/// Reads etcd's WAL as far as possible. Also returns `true` if that is its end.
-fn read_wal(dir: &Path) -> io::Result<(WalSummary, bool)> {
-    let mut wal = WalSummary::default();
-    let read = |path: &PathBuf| wal.read_file(BufReader::new(File::open(path)?));
-    match wal_files(dir).iter().try_for_each(read) {
-        Err(error) if error.kind() == ErrorKind::InvalidData => Ok((wal, false)),
-        read => read.map(|()| (wal, true)),
+    match named {
+        Some(named) if !wal_files(named).is_empty() => named.to_owned(),
+        _ => dir.join(MEMBER_DIR).join("wal"),
     }
 }
 
-/// Returns the files of etcd's WAL in a directory, the oldest first.
+/// Reads etcd's WAL up to the first corrupt or truncated record. Also returns whether the whole WAL
+/// could be read.
+fn read_wal(dir: &Path) -> io::Result<(WalSummary, bool)> {
+    let mut wal = WalSummary::default();
+    for path in wal_files(dir) {
+        match wal.read_file(BufReader::new(File::open(path)?)) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::InvalidData => return Ok((wal, false)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((wal, true))
+}
+
+/// Returns the WAL files in a directory, oldest first.
 fn wal_files(dir: &Path) -> Vec<PathBuf> {
     let names = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let paths = names.unwrap_or_default().into_iter().map(|file| file.path());
