@@ -1,4 +1,4 @@
-//! Runs the etcd-compatible server inside another program, until Enter is pressed.
+//! Embeds the etcd-compatible server in an application and runs it until you press Enter.
 //!
 //! `cargo run -p raftwright-service --example embedded -- DIR`
 #![allow(clippy::print_stdout, reason = "an example talks to its user")]

@@ -1,4 +1,4 @@
-//! The configuration of a server.
+//! The settings of a server, their defaults, and their validation.
 
 use std::ffi::OsString;
 use std::num::NonZero;
@@ -18,167 +18,216 @@ use crate::ConfigError;
 use crate::http::{HttpAddress, ListenUrl, RequestFilter};
 use crate::startup::listeners;
 
-/// Default port of the members.
+/// Default port for traffic between members.
 const MEMBER_PORT: u16 = 9990;
 
-/// Default port of the clients, as in etcd.
+/// Default port for clients, as in etcd.
 const CLIENT_PORT: u16 = 2379;
 
-/// Default of [`Config::verify_interval`]. Even a state of 10 GB then takes less than a hundredth of a CPU core.
+/// Default for [`Config::verify_interval`]. At this interval, verifying even a 10 GB state uses
+/// less than 1% of one CPU core.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The configuration of a server. Begin with [`Config::new`], and set the fields that differ.
+/// The configuration of a server. Start with [`Config::new`] and override the fields that you need.
 ///
-/// Each field names the flag of `raft server` or of etcd that sets it, because errors and log lines use those names.
+/// Error messages and log lines refer to settings by their command-line flags, so each field's
+/// documentation names the corresponding flag of `raft server` or of etcd.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Data directory, which is created if it is missing. If it is that of a stopped etcd, the start imports it (`--data-dir`).
+    /// The data directory (`--data-dir`). It is created if it does not exist. If it belongs to a
+    /// stopped etcd, the server imports etcd's data at startup.
     pub data_dir: PathBuf,
-    /// Name in etcd's list of members; by default the address (`--name`).
+    /// This member's name in etcd's member list (`--name`). Defaults to `address`.
     pub name: Option<String>,
 
     // The cluster.
-    /// Address that the other members dial; by default port 9990 on loopback (`--listen`).
+    /// The address at which the other members connect to this server (`--listen`). Defaults to port
+    /// 9990 on loopback.
     pub address: Address,
-    /// Address at which to listen for members, if that is not `address`, as behind NAT (`--bind`).
+    /// The local address to listen on for members, if it differs from `address`, for example behind
+    /// NAT (`--bind`).
     pub bind: Option<Address>,
-    /// Addresses of all initial members. If the list is empty, this server is the only one. If the list lacks `address`,
-    /// the server waits until it is added. Once the directory has data, the list no longer decides anything (`--cluster`).
+    /// The addresses of all initial members (`--cluster`).
+    ///
+    /// If the list is empty, this server is the only member. If the list does not contain
+    /// `address`, the server waits until it is added to the cluster. Once the data directory
+    /// contains data, the list no longer affects membership.
     pub initial_members: Vec<Address>,
-    /// Says if an empty directory creates the cluster or joins it. Without this, a single server that other machines can
-    /// reach waits for [`Admin::init`](raftwright::Admin::init) (`--cluster-state`).
+    /// Whether a server with an empty data directory creates the cluster or joins an existing one
+    /// (`--cluster-state`). If this is `None`, a single server that other machines can reach waits
+    /// for [`Admin::init`](raftwright::Admin::init).
     pub cluster_state: Option<ClusterState>,
-    /// Joins the cluster that created this token, instead of `initial_members`. Needs `secret` or `secret_file` (`--join`).
+    /// Joins the cluster that issued this token (`--join`). Use this instead of `initial_members`.
+    /// It requires `secret` or `secret_file`.
     pub join: Option<JoinToken>,
-    /// Treats the server like a member at a new address: it joins the others only after one of them has dialled it. The
-    /// only voter of a cluster serves at once, at any address, as in etcd.
+    /// Treats the server like a member that has moved to a new address: it takes part in the
+    /// cluster only after another member has connected to it. The only voter of a cluster is exempt
+    /// and serves immediately at any address, as in etcd.
     pub is_address_unconfirmed: bool,
-    /// Makes this member the only one of a new cluster, unless the last start had this setting too. Writes that only
-    /// other members have are lost (etcd's `--force-new-cluster`).
+    /// Makes this member the only member of a new cluster (etcd's `--force-new-cluster`). Writes
+    /// that only the other members have stored are lost. The setting is ignored if the previous run
+    /// also had it.
     pub force_new_cluster: bool,
-    /// Ends the service after its removal from the cluster, as etcd does. By default it waits to be added again.
+    /// Stops the service when it is removed from the cluster, as etcd does. By default, a removed
+    /// server keeps running and waits to be added again.
     pub stops_when_removed: bool,
-    /// Time without a leader after which an election starts: 1 s by default, and at least 50 ms (`--election-timeout`).
+    /// How long a member waits without hearing from a leader before it starts an election
+    /// (`--election-timeout`). The default is 1 s and the minimum is 50 ms.
     pub election_timeout: Duration,
-    /// A leader hands over to the voter with the highest priority above its own. `None` counts as 0 (`--leader-priority`).
+    /// This member's priority for leadership (`--leader-priority`). If some voters have a higher
+    /// priority than the leader, the leader transfers leadership to the one with the highest
+    /// priority. `None` counts as 0.
     pub leader_priority: Option<u32>,
 
     // Clients.
-    /// Addresses for etcd's API, the console, metrics and health checks; by default port 2379 on loopback. An address that
-    /// other machines can reach needs `tls`, `http_allow_plaintext` or `insecure`, and its clients must log in (`--http`).
+    /// The addresses that serve etcd's API, the console, metrics and health checks (`--http`).
+    /// Defaults to port 2379 on loopback.
+    ///
+    /// An address that other machines can reach requires `tls`, `http_allow_plaintext` or
+    /// `insecure`. Unless `insecure` is set, clients of such an address must authenticate.
     pub http: Vec<HttpAddress>,
-    /// Lets clients on other machines send passwords to `http` without TLS (`--http-allow-plaintext`).
+    /// Allows clients on other machines to send passwords to the `http` addresses without TLS
+    /// (`--http-allow-plaintext`).
     pub http_allow_plaintext: bool,
-    /// Like `http`, but with etcd's rule: everybody gets in until authentication is enabled (etcd's `--listen-client-urls`).
+    /// Like `http`, but with etcd's access rule: every client has access until authentication is
+    /// enabled (etcd's `--listen-client-urls`).
     pub client_urls: Vec<ListenUrl>,
-    /// URLs in etcd's list of members, with commas between them; by default see [`Self::client_url`] (`--client-url`).
+    /// The comma-separated client URLs to publish in etcd's member list (`--client-url`). See
+    /// [`Self::client_url`] for the default.
     pub advertised_client_urls: Option<String>,
-    /// Address for only `/livez`, `/readyz`, `/health` and `/metrics`, which everybody may use (`--health`).
+    /// An address that serves only `/livez`, `/readyz`, `/health` and `/metrics`, without
+    /// authentication (`--health`).
     pub health: Option<Address>,
     /// Like `health`, optionally with TLS (etcd's `--listen-metrics-urls`).
     pub metrics_urls: Vec<ListenUrl>,
-    /// Number of threads for client connections; by default half of the cores, and at most 8 (`--http-threads`).
+    /// Number of threads that serve client connections (`--http-threads`). Defaults to half the CPU
+    /// cores, up to 8.
     pub http_threads: Option<NonZero<usize>>,
-    /// Bytes for the connections, requests and watchers of all clients: at least 16 MiB, and by default an eighth of the
-    /// process's memory, between 32 MiB and 1 GiB (`--client-memory`).
+    /// The memory budget in bytes for the connections, requests and watchers of all clients
+    /// (`--client-memory`). The minimum is 16 MiB. The default is one eighth of the memory
+    /// available to the process, but at least 32 MiB and at most 1 GiB.
     pub client_memory: Option<usize>,
-    /// Limits of requests, tokens and passwords in etcd's API.
+    /// Settings for etcd's API: request limits, tokens and password hashing.
     pub api: ApiOptions,
-    /// HTTP requests to refuse; by default none.
+    /// Which HTTP requests to reject. By default, none are filtered.
     pub filter: RequestFilter,
 
     // Security.
-    /// The secret that all members share. They need one on several machines, unless `peer_auth` replaces it. The server fills
-    /// an empty secret from `secret_file` in place, and so for all clones of this value.
+    /// The cluster secret, which all members share. It is required if the members run on several
+    /// machines, unless `peer_auth` selects another method.
+    ///
+    /// If the secret is empty, the server loads it from `secret_file`. The value is updated in
+    /// place, so all its clones see the loaded secret.
     pub secret: Secret,
-    /// File with the secret, outside of the data directory. A new cluster of one, or a server with `join`, creates it if it is
-    /// missing (`--secret-file`).
+    /// The file that contains the cluster secret (`--secret-file`). It must be outside the data
+    /// directory. If the file does not exist, a server creates it when it bootstraps a
+    /// single-member cluster or joins with a `join` token.
     pub secret_file: Option<PathBuf>,
-    /// How the members recognise each other; by default by the secret (`--peer-cert`, `--peer-plaintext`).
+    /// How the members authenticate each other (`--peer-cert`, `--peer-plaintext`). By default,
+    /// they use the cluster secret.
     pub peer_auth: PeerAuth,
-    /// Certificate of the server for clients, and the issuers of theirs (`--cert`, `--key`, `--client-ca`, `--client-crl`).
+    /// The TLS files for client connections: the server's certificate and key, and the CAs and
+    /// revocation lists for client certificates (`--cert`, `--key`, `--client-ca`, `--client-crl`).
     pub tls: Option<CertificateFiles>,
-    /// An HTTP client is the user with the common name in its certificate, as in etcd (`--common-name-users`).
+    /// Uses the common name in an HTTP client's certificate as its user name, as etcd does
+    /// (`--common-name-users`).
     pub common_name_users: bool,
-    /// Users of this machine who get in without credentials, besides root and the user of the process (`--local-users`).
+    /// The local operating system users who have access without credentials, in addition to root
+    /// and the user that runs the process (`--local-users`).
     pub local_users: LocalUsers,
-    /// Lets everybody who reaches the server use it, without encryption and without credentials (`--insecure`).
+    /// Gives access to anyone who can reach the server, without encryption or credentials
+    /// (`--insecure`).
     pub insecure: bool,
 
     // Storage.
-    /// Maximum bytes of keys and values with their history; by default a third of the smallest voter's volume (`--quota`).
+    /// The maximum size of all keys and values, including their history, in bytes (`--quota`).
+    /// Defaults to one third of the smallest volume among the voters.
     pub quota: Option<u64>,
-    /// Another default for `quota`, in bytes. Unlike `quota`, it is lowered to what this process can hold. etcd's flags set
-    /// 2 GiB.
+    /// Overrides the default for `quota`, in bytes. Unlike an explicit `quota`, this value is
+    /// lowered if the process's limit on open files cannot support it. With etcd's flags, it is 2
+    /// GiB.
     pub default_quota: Option<u64>,
-    /// Bytes of memory for data that is read from disk; by default a fifth of the process's memory (`--cache`).
+    /// The size of the in-memory cache for data on disk, in bytes (`--cache`). Defaults to one
+    /// fifth of the memory available to the process.
     pub cache: Option<u64>,
-    /// Compresses the values in new files with lz4 (`--compress`).
+    /// Compresses values with LZ4 in newly written files (`--compress`).
     pub compress: bool,
-    /// History of keys to keep; by default an hour, and the last 100,000 revisions (`--history`).
+    /// How much key history to retain (`--history`). The default is one hour and the last 100,000
+    /// revisions.
     pub history: Retention,
-    /// Maximum bytes of the message log; `None` for the store's default (`--text-log-max`).
+    /// The maximum size of the message log in bytes (`--text-log-max`). `None` selects the store's
+    /// default.
     pub text_log_max: Option<u64>,
-    /// Maximum bytes of the output of the message `print`; by default unlimited (`--print-max`).
+    /// The maximum size of the output of a `print` message, in bytes (`--print-max`). Unlimited by
+    /// default.
     pub print_max: Option<u64>,
     /// When snapshots are taken (`--snapshot-bytes`, `--snapshot-entries`).
     pub snapshots: SnapshotLimits,
-    /// Interval at which the leader compares the states of all members: an hour by default, and zero for never
-    /// (`--verify-interval`).
+    /// How often the leader compares the state hashes of all members (`--verify-interval`). The
+    /// default is one hour. Zero disables the check.
     pub verify_interval: Duration,
-    /// The continuous backup; by default there is none (`--backup`).
+    /// Settings for the continuous backup (`--backup`). It is disabled by default.
     pub backup: Option<BackupConfig>,
 
-    // The move from etcd.
-    /// The running etcd of which this cluster is a standby (`--source`).
+    // Migration from etcd.
+    /// The running etcd cluster to replicate from (`--source`). Setting this makes the cluster a
+    /// read-only standby of that source.
     pub source: Option<SourceConfig>,
-    /// For an import: the place of etcd's WAL, if that is not in the data directory (etcd's `--wal-dir`).
+    /// The directory that contains etcd's WAL, if it is outside the data directory (etcd's
+    /// `--wal-dir`). Used only when importing etcd's data.
     pub etcd_wal_dir: Option<PathBuf>,
 
     // Supervision.
-    /// Logs etcd's line `ready to serve client requests` once the server can answer a read. Some tools wait for that line.
+    /// Logs etcd's line `ready to serve client requests` once the server can serve a read. Some
+    /// tools wait for that line.
     pub logs_readiness: bool,
-    /// Socket at which systemd learns that the server is ready, its role, and its stop: the value of `NOTIFY_SOCKET`.
+    /// The socket for notifying systemd of readiness, role changes and shutdown. Set this to the
+    /// value of the `NOTIFY_SOCKET` environment variable.
     pub notify_socket: Option<OsString>,
 }
 
-/// How the members of a cluster recognise each other. All of them need the same way.
+/// How the members of a cluster authenticate each other. All members must use the same method.
 #[derive(Clone, Debug, Default)]
 pub enum PeerAuth {
-    /// They know [`Config::secret`], or run on the same machine.
+    /// A member must know [`Config::secret`] or run on the same machine.
     #[default]
     Secret,
-    /// They have certificates of the same issuers.
+    /// A member must present a certificate from a trusted CA.
     Certificates(Box<PeerTls>),
-    /// Everybody who reaches the server may act as a member, as with etcd's `http` peer URLs. This is insecure.
+    /// Anyone who can reach the server may act as a member, as with etcd's `http` peer URLs. This
+    /// is insecure.
     Plaintext,
 }
 
-/// The certificates by which members recognise each other.
+/// The TLS settings with which members authenticate each other.
 #[derive(Clone, Debug, Default)]
 pub struct PeerTls {
-    /// This member's certificate and key. `client_ca` must have the issuers of all members.
+    /// This member's certificate and key. `client_ca` must contain the CAs of all members.
     pub files: CertificateFiles,
-    /// What the certificate of each member needs besides a trusted issuer.
+    /// Further requirements on each member's certificate, in addition to a trusted CA.
     pub allowed: AllowedPeers,
-    /// Members without a certificate get in too, while a cluster moves from plaintext to TLS.
+    /// Also accepts members without a certificate. Use this while migrating a cluster from
+    /// plaintext to TLS.
     pub is_optional: bool,
 }
 
-/// Where the leader uploads each change within seconds. All members should have the same settings.
+/// Settings for the continuous backup, to which the leader uploads every change within seconds. All
+/// members should have the same settings.
 #[derive(Clone, Debug)]
 pub struct BackupConfig {
-    /// A directory, or `s3://BUCKET/PREFIX`. The credentials for S3 come from the environment variables `AWS_*`.
+    /// A directory path or `s3://BUCKET/PREFIX`. S3 credentials are read from the `AWS_*`
+    /// environment variables.
     pub location: String,
-    /// File with the key that encrypts the backup (`--backup-key`).
+    /// The file that contains the backup's encryption key (`--backup-key`).
     pub key_file: Option<PathBuf>,
-    /// Time for which each state can be restored; by default two days (`--backup-retention`).
+    /// How far back point-in-time recovery is possible (`--backup-retention`). The default is two
+    /// days.
     pub retention: Option<Duration>,
 }
 
 impl Config {
-    /// Returns the configuration of a cluster of one that only this machine can reach. It serves etcd's API at
-    /// `http://127.0.0.1:2379`, and listens for members at port 9990.
+    /// Returns the configuration for a single-member cluster that only this machine can reach. It
+    /// serves etcd's API at `http://127.0.0.1:2379` and listens for members on port 9990.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -227,14 +276,17 @@ impl Config {
         }
     }
 
-    /// Returns the URL that the server publishes in etcd's list of members: [`Self::advertised_client_urls`], or else the
-    /// address for clients that the most machines can reach. Returns `None` if there is no valid address for clients.
+    /// Returns the client URL that the server publishes in etcd's member list.
+    ///
+    /// This is [`Self::advertised_client_urls`] if set. Otherwise it is the most widely reachable
+    /// client address: a network address is preferred to loopback, and loopback to a Unix socket.
+    /// Returns `None` if there is no valid client address.
     #[must_use]
     pub fn client_url(&self) -> Option<String> {
         listeners::client_url(self)
     }
 
-    /// Checks what can be checked without reading a file.
+    /// Runs all checks that do not need to read a file.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let invalid = |field, requirement| Err(ConfigError::Invalid { field, requirement });
         if self.data_dir.as_os_str().is_empty() {
@@ -247,17 +299,17 @@ impl Config {
             return invalid("election_timeout", "must be at least 50 ms");
         }
         if self.client_memory.is_some_and(|bytes| bytes < 16 << 20) {
-            return invalid("client_memory", "must be at least 16 MiB, for the largest requests");
+            return invalid("client_memory", "must be at least 16 MiB to fit the largest requests");
         }
         if self.api.progress_interval.is_zero() {
-            return invalid("api.progress_interval", "must be above zero");
+            return invalid("api.progress_interval", "must be greater than zero");
         }
         if !BCRYPT_COSTS.contains(&self.api.bcrypt_cost) {
-            return invalid("api.bcrypt_cost", "must be one of `BCRYPT_COSTS`");
+            return invalid("api.bcrypt_cost", "must be within `BCRYPT_COSTS`");
         }
         let RequestLimits { bytes, txn_ops } = self.api.limits;
         if bytes > RequestLimits::CEILING.bytes || txn_ops > RequestLimits::CEILING.txn_ops {
-            return invalid("api.limits", "must not be above `RequestLimits::CEILING`");
+            return invalid("api.limits", "must not exceed `RequestLimits::CEILING`");
         }
         if self.source.as_ref().is_some_and(|source| source.urls.is_empty()) {
             return invalid("source", "needs at least one URL");
@@ -265,7 +317,7 @@ impl Config {
         if self.tls.is_none()
             && self.client_urls.iter().chain(&self.metrics_urls).any(|url| url.needs_tls)
         {
-            return invalid("tls", "is needed for a URL with TLS");
+            return invalid("tls", "is required because a listen URL uses TLS");
         }
         let has_crl = self.tls.as_ref().is_some_and(|files| files.client_crl.is_some());
         if (has_crl || self.common_name_users) && !self.has_client_ca() {

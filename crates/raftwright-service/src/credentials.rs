@@ -1,25 +1,29 @@
-//! What a client shows at the port of the members.
+//! The credentials that a client presents when it connects to a server's member port.
 
 use raftwright::client::{ClientCertificate, ClientOptions};
 use raftwright::{PeerTrust, Secret};
 use raftwright_protocol::fill;
 
-/// The credentials with which a client connects to the port of the members. A server has them too, because it asks other
-/// members for their status. The default has none, which suffices for the servers of the same user on the same machine.
+/// The credentials with which a client connects to a server's member port.
+///
+/// A server needs them too, because it queries the other members for their status. The default
+/// value has no credentials, which is sufficient for servers that run as the same user on the same
+/// machine.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// Secret of the cluster or of a user. Clones share their contents, so a server's clients see it change.
+    /// The cluster secret or a user's secret. Clones share their contents, so the clients inside a
+    /// server see when the secret changes.
     pub secret: Secret,
-    /// Certificate with which a user logs in, instead of a secret.
+    /// A client certificate that authenticates a user, as an alternative to a secret.
     pub certificate: Option<ClientCertificate>,
-    /// Connects to other machines without encryption and without a secret.
+    /// Allows connecting to other machines without encryption and without a secret.
     pub insecure: bool,
-    /// For the clients of a server: how the members recognise each other.
+    /// How the members authenticate each other. Used only by the clients inside a server.
     pub peers: PeerTrust,
 }
 
 impl Credentials {
-    /// Returns the default options of a client, with these credentials.
+    /// Returns the default client options combined with these credentials.
     #[must_use]
     pub fn client_options(&self) -> ClientOptions {
         let Self { secret, certificate, insecure, peers } = self.clone();

@@ -1,6 +1,7 @@
-//! The reasons why a service does not start, or has ended.
+//! The errors that prevent a service from starting or force it to stop.
 //!
-//! The texts name the flags of `raft server`. Each field of [`Config`](crate::Config) says which flag it stands for.
+//! The messages refer to settings by the flags of `raft server`. The documentation of
+//! [`Config`](crate::Config) gives the flag for each field.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,34 +11,41 @@ use raftwright_migrate::etcd::import::ImportError;
 
 use crate::http::{AccessError, BindError};
 
-/// Reason why a service could not start, or had to end.
+/// The reason why a service could not start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The configuration is invalid, or names a file that cannot be used. Nothing was changed.
+    /// The configuration is invalid or refers to a file that cannot be used. Nothing was changed.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An HTTP address cannot be opened, for example because its port is in use.
+    /// The server cannot listen on an HTTP address, for example because the port is in use.
     #[error("{source}")]
     Listen {
-        /// The setting that has the address.
+        /// The setting that contains the address.
         listener: Listener,
-        /// The address, and the cause.
+        /// The address and the underlying error.
         source: BindError,
     },
-    /// The node could not start, or has failed. [`Failure::class`] tells why: for example `Locked` if another server has the
-    /// data directory, and `Address` if the port of the members cannot be opened.
+    /// The node could not start or has failed. [`Failure::class`] gives the reason: for example,
+    /// `Locked` if another server is using the data directory, or `Address` if the member port
+    /// cannot be opened.
     #[error(transparent)]
     Node(Failure),
-    /// The data directory is etcd's, and its import has failed.
+    /// The data directory belongs to etcd, and importing it failed.
     #[error(transparent)]
     Import(ImportError),
-    /// The recovery for [`Config::force_new_cluster`](crate::Config::force_new_cluster) has failed.
+    /// The recovery for [`Config::force_new_cluster`](crate::Config::force_new_cluster) failed.
     #[error(transparent)]
     Recovery(Failure),
-    /// A new cluster was forced, but the members at these addresses can still accept writes.
-    #[error("--force-new-cluster is refused, because the former cluster still serves at {}; nothing was changed", .0.join(", "))]
+    /// A new cluster was forced, but the old cluster's members at these addresses can still accept
+    /// writes.
+    #[error(
+        "cannot force a new cluster (--force-new-cluster) because the old cluster is still serving \
+         at {}; nothing was changed",
+        .0.join(", ")
+    )]
     FormerClusterServes(Vec<String>),
-    /// The record of a forced start cannot be read or written.
+    /// The marker file that records whether the last run forced a new cluster cannot be read or
+    /// written.
     #[error("cannot use the data directory {}: {source}", dir.display())]
     DataDir {
         /// The data directory.
@@ -45,62 +53,67 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// The system has no thread or file descriptor left for the HTTP server, or [`Hooks::routes`](crate::Hooks::routes) has
-    /// failed.
-    #[error("cannot start HTTP: {0}")]
+    /// The HTTP server could not get a thread or a file descriptor, or
+    /// [`Hooks::routes`](crate::Hooks::routes) returned an error.
+    #[error("cannot start the HTTP server: {0}")]
     Http(#[source] io::Error),
-    /// The system has no thread left.
+    /// The operating system could not start another thread.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
-    /// The start was given up, because a [`StopHandle`](crate::StopHandle) was used. The next start continues it.
-    #[error("the server was stopped before it had started")]
+    /// Startup was canceled through a [`StopHandle`](crate::StopHandle). The next startup resumes
+    /// where this one stopped.
+    #[error("the server was stopped during startup")]
     Stopped,
 }
 
-/// The settings that have HTTP addresses.
+/// Identifies the setting that an HTTP address came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listener {
     /// [`Config::http`](crate::Config::http).
     Http,
     /// [`Config::health`](crate::Config::health).
     Health,
-    /// [`Config::client_urls`](crate::Config::client_urls) or [`Config::metrics_urls`](crate::Config::metrics_urls).
+    /// [`Config::client_urls`](crate::Config::client_urls) or
+    /// [`Config::metrics_urls`](crate::Config::metrics_urls).
     Url,
 }
 
-/// A mistake in a [`Config`](crate::Config), or in a file that it names.
+/// An error in a [`Config`](crate::Config) or in a file that it refers to.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A value is out of range, or does not fit another field.
+    /// A value is out of range or conflicts with another field.
     #[error("invalid configuration: `{field}` {requirement}")]
     Invalid {
         /// Name of the field.
         field: &'static str,
-        /// What it needs, such as `must be at least 50 ms`.
+        /// The requirement that the value violates, such as `must be at least 50 ms`.
         requirement: &'static str,
     },
-    /// The settings do not protect an HTTP address.
+    /// The security settings are contradictory or would leave an HTTP address unprotected.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// A setting about client certificates is given without their issuers.
-    #[error("--client-crl and --common-name-users need --client-ca")]
+    /// A setting for client certificates was given without a client CA.
+    #[error("--client-crl and --common-name-users require --client-ca")]
     NoClientCa,
-    /// The certificates for clients cannot be loaded. The text has the file and the reason.
-    #[error("cannot use the certificates for clients: {0}")]
+    /// The certificates for client connections cannot be loaded. The string gives the file and the
+    /// reason.
+    #[error("cannot load the certificates for client connections: {0}")]
     Certificates(String),
-    /// The certificates for members cannot be loaded. The text has the file and the reason.
+    /// The peer certificates cannot be loaded. The string gives the file and the reason.
     #[error("cannot use the peer certificates: {0}")]
     PeerCertificates(String),
-    /// The certificates or the password for the source cannot be loaded. The text has the file and the reason.
+    /// The certificates or the password for a standby's source cannot be loaded. The string gives
+    /// the file and the reason.
     #[error("cannot use the source: {0}")]
     Source(String),
-    /// The location of the backup is neither a directory nor a bucket.
+    /// The backup location is neither a directory nor a bucket.
     #[error(transparent)]
     BackupLocation(Failure),
-    /// The backup at this location would be lost together with the member's own files.
-    #[error("--backup {0} is among the files of this member")]
+    /// The backup location is inside the member's own directory, so the backup would be lost
+    /// together with the member's data.
+    #[error("--backup {0} is inside this member's data directory")]
     BackupInDataDir(String),
-    /// The key of the backup cannot be read.
+    /// The backup's encryption key cannot be read.
     #[error(transparent)]
     BackupKey(Failure),
 }

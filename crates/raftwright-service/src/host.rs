@@ -1,28 +1,30 @@
-//! Properties of this machine: its name, and the hosts that refer to it.
+//! Finds this machine's host name, and determines whether a given host refers to this machine.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
-/// Location of a host: this machine, another one, or unknown.
+/// Whether a host is this machine or another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostLocation {
     /// The host is this machine.
     Here,
     /// The host is another machine.
     Elsewhere,
-    /// Not known, with the reason.
+    /// The location could not be determined. The string gives the reason.
     Unknown(String),
 }
 
-/// Returns the name of this machine, as in the agent id `<hostname>_<port>`.
+/// Returns this machine's host name, as used in the agent ID `<hostname>_<port>`.
 #[must_use]
 pub fn hostname() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().replace('/', "_");
     if name.is_empty() { "localhost".into() } else { name }
 }
 
-/// Finds out whether a host name means this machine or another one. Checks its form and name first,
-/// then asks the resolver.
+/// Determines whether `host` refers to this machine.
+///
+/// IP addresses, `localhost` and this machine's own name are handled without DNS. Any other name is
+/// resolved, which may block.
 #[must_use]
 pub fn locate_host(host: &str) -> HostLocation {
     if is_loopback(host) || host.eq_ignore_ascii_case(&hostname()) {
@@ -35,18 +37,18 @@ pub fn locate_host(host: &str) -> HostLocation {
         Ok(resolved) => resolved,
         Err(error) => return HostLocation::Unknown(error.to_string()),
     };
-    let mut place = HostLocation::Unknown("the host name has no address".into());
+    let mut location = HostLocation::Unknown("the host name has no address".into());
     for address in resolved {
         match locate_ip_address(address.ip()) {
             HostLocation::Here => return HostLocation::Here,
-            other => place = other,
+            other => location = other,
         }
     }
-    place
+    location
 }
 
-/// Returns `true` for an empty host, `localhost` and loopback addresses, which mean this machine
-/// only.
+/// Returns `true` if `host` is empty, `localhost` or a loopback address. Only this machine can
+/// reach such a host.
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
     host.is_empty()
@@ -54,15 +56,15 @@ pub fn is_loopback(host: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns `true` for addresses such as `0.0.0.0`, which are valid for listening, but not for
-/// dialling.
+/// Returns `true` for wildcard addresses such as `0.0.0.0`, which a server can listen on but a
+/// client cannot connect to.
 #[must_use]
 pub fn is_wildcard(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
-/// Finds out whether an IP address belongs to this machine. Sends nothing: a socket can only be
-/// bound to an address of this machine.
+/// Determines whether an IP address belongs to this machine by trying to bind a socket to it, which
+/// succeeds only for local addresses. No packets are sent.
 fn locate_ip_address(address: IpAddr) -> HostLocation {
     match UdpSocket::bind((address, 0)) {
         Ok(_) => HostLocation::Here,

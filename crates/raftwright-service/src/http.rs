@@ -1,10 +1,12 @@
-//! HTTP server of a node or a local cluster: etcd's API, metrics, health checks and a console of the
-//! cluster. A node can also serve metrics and health checks alone, at another address. [`bind`] opens an
-//! address, and [`serve`] answers its requests.
+//! The HTTP server, which serves etcd's API, metrics, health checks and the web console for a node
+//! or a local cluster.
 //!
-//! It has its own threads, so a slow reader or a flood of requests never delays consensus. It
-//! asks its own node directly, and other members like any client: only when it receives requests, and
-//! for the console only while a page is open.
+//! [`bind`] opens an address, and [`serve`] handles its requests. A node can also serve only
+//! metrics and health checks on a separate address; see [`bind_health`].
+//!
+//! The HTTP server runs on its own threads, so a slow client or a flood of requests never delays
+//! consensus. It calls its own node directly, and queries the other members as an ordinary client.
+//! It sends such queries only to handle a request, or while a console page is open.
 
 mod access;
 mod connection;

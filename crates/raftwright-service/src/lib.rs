@@ -1,12 +1,18 @@
-//! The etcd-compatible server as a library, like etcd's package `embed`. The binary `raft` runs the same code.
+//! The etcd-compatible server as a library, comparable to etcd's `embed` package. The `raft` binary
+//! runs the same code.
 //!
-//! Fill a [`Config`], and pass it to [`Service::start`]. The service serves etcd's API, metrics, health checks and the console
-//! on threads of its own, until [`Service::stop`]. `examples/embedded.rs` is a whole program.
+//! Create a [`Config`] and pass it to [`Service::start`]. The service then serves etcd's API,
+//! metrics, health checks and the web console on its own threads until you call [`Service::stop`].
+//! See `examples/embedded.rs` for a complete application.
 //!
-//! Several services can share a process, because a service changes nothing that belongs to the process. It handles no signal,
-//! raises no resource limit, uses no standard stream, and never exits. Its log is `tracing` events with the target `raft`, which
-//! go to the subscriber of the thread that starts it. The default sizes in a [`Config`] are shares of the whole process's
-//! memory, so set [`Config::cache`] and [`Config::client_memory`] if the service is not alone.
+//! Several services can run in one process, because a service changes no process-wide state. It
+//! does not handle signals, raise resource limits, use the standard streams or exit the process. It
+//! logs through `tracing` events with the target `raft`, which are sent to the subscriber of the
+//! thread that started the service.
+//!
+//! The default memory sizes in a [`Config`] are fractions of the memory available to the whole
+//! process. If the service shares its process with anything else, set [`Config::cache`] and
+//! [`Config::client_memory`] explicitly.
 
 mod config;
 mod credentials;

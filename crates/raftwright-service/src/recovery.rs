@@ -1,5 +1,6 @@
-//! Describes the state with which a recovered or restored cluster begins. The log of a forced start and the commands of `raft`
-//! tell the operator the same facts.
+//! Describes the initial state of a recovered or restored cluster to the operator. The
+//! `raft backup` commands and the log of a server started with `--force-new-cluster` share these
+//! messages.
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use raftwright::backup::{NewCluster, Restore, Survivor};
 use raftwright_store::standby::Phase;
 use raftwright_store::{Answer, Keys, Only, Query, Range};
 
-/// Numbers of items that the state machine in a snapshot contains.
+/// A summary of what the state machine in a snapshot contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ItemCounts {
     /// Messages in the message log.
@@ -17,12 +18,13 @@ pub struct ItemCounts {
     pub keys: u64,
     /// Current revision of the key-value store.
     pub revision: u64,
-    /// Phase of a standby that is not promoted.
+    /// The phase of the standby, or `None` if the store is not a standby or has been promoted.
     pub standby: Option<Phase>,
 }
 
 impl ItemCounts {
-    /// `ask` answers queries of the store.
+    /// Collects the counts by querying the store. `ask` takes an encoded query and returns the
+    /// encoded response.
     #[must_use]
     pub fn of(ask: impl Fn(&[u8]) -> Bytes) -> Self {
         let ask = |query: Query| Answer::decode(&ask(&query.encode()));
@@ -52,35 +54,36 @@ impl fmt::Display for ItemCounts {
     }
 }
 
-/// Returns what an operator must know about a recovery: whose data it is, what is lost, and what clients will see.
+/// Returns the facts that an operator must know about a recovery, one per line: which member's data
+/// is used, what is lost, and how clients are affected.
 #[must_use]
 pub fn describe_recovery(recovery: &Restore, survivor: &Survivor) -> Vec<String> {
-    let holding = ItemCounts::of(|query| recovery.query(query));
+    let counts = ItemCounts::of(|query| recovery.query(query));
     let mut facts = survivor.warnings.clone();
-    facts.insert(1, format!("it holds {holding}; its last entry is {}", recovery.new.at));
-    facts.insert(facts.len() - 1, describe_revisions(&recovery.new, holding));
+    facts.insert(1, format!("this member has {counts}; its last entry is {}", recovery.new.at));
+    facts.insert(facts.len() - 1, describe_revisions(&recovery.new, counts));
     facts
 }
 
-/// Tells the user how a new cluster continues with this state, and what that means for clients.
+/// Describes the revision at which the new cluster continues, and what that means for clients.
 #[must_use]
-pub fn describe_revisions(new: &NewCluster, holding: ItemCounts) -> String {
-    let revision = holding.revision;
-    match new.keeps_revisions {
-        _ if holding.standby == Some(Phase::Importing) => {
-            "it is a standby without data: its first import had not finished".into()
+pub fn describe_revisions(new: &NewCluster, counts: ItemCounts) -> String {
+    let revision = counts.revision;
+    match counts.standby {
+        Some(Phase::Importing) => {
+            "the cluster is a standby with no data, because its first import did not finish".into()
         }
-        _ if holding.standby.is_some() => format!(
-            "it remains a standby at revision {revision}, and refuses writes. Start it with --source to follow \
-             again, or promote it: raft standby cutover --source-lost"
+        Some(_) => format!(
+            "the cluster remains a standby at revision {revision} and rejects writes; start it \
+             with --source to resume replication, or promote it: raft standby cutover --source-lost"
         ),
-        false => format!(
-            "revision {revision} is raised by at least a billion, and all older ones are compacted: \
-             watches end with an error, and clients read again"
+        None if new.keeps_revisions => format!(
+            "the revision stays {revision}; restart all clients that have seen a higher revision, \
+             or their watches will silently miss changes"
         ),
-        true => format!(
-            "the revision stays {revision}. Restart all clients that have seen a higher one: their \
-             watches would miss changes without an error"
+        None => format!(
+            "revision {revision} is increased by at least a billion and all older revisions are \
+             compacted, so existing watches fail with an error and clients reload their data"
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! The start of a server. [`start`] has the steps in their order, and the modules here have the longer ones.
+//! Starts a server. [`start`] lists the steps and explains their order, and the submodules
+//! implement the longer steps.
 
 mod backup;
 mod force_new_cluster;
@@ -28,42 +29,47 @@ use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
 
-/// Divisor of the memory that messages and leases may use without `--quota`. It is a third, because small ones
-/// take twice their size, and a member that receives a snapshot holds its state twice for a while.
+/// Without `--quota`, messages and leases may use one third of the process's memory. The rest is
+/// headroom: small items take twice their nominal size, and a member that receives a snapshot
+/// temporarily holds two copies of its state.
 const STATE_SHARE: u64 = 3;
 
-/// What the files that a [`Config`] names contain.
+/// The certificates, keys and backup target that were loaded for a [`Config`].
 struct Loaded {
-    /// What this server shows to the other members.
+    /// The credentials that this server presents to the other members.
     credentials: Credentials,
-    /// Its certificates for clients.
+    /// The certificates for client connections.
     certificates: Option<Arc<ServerCertificates>>,
     backup: Option<BackupTarget>,
 }
 
-/// Starts a server. Whatever a failed step leaves behind is dropped, which closes ports and ends threads.
+/// Starts a server. If a step fails, everything created so far is dropped, which closes the ports
+/// and stops the threads.
 pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let Hooks { stop, lines, routes, on_node_start } = hooks;
 
-    // Find mistakes in the configuration before anything on disk changes.
+    // Detect configuration errors before anything on disk is changed.
     config.validate()?;
     let loaded = load_files(&config)?;
     let limits = store_limits(&config);
 
-    // etcd's data must become this member's first state before the node opens the directory. This may wait for days, so
-    // the ports for clients are still closed.
+    // Convert etcd's data to this member's initial state before the node opens the directory. The
+    // import may wait days for the other members, so the client ports are not opened yet.
     import_etcd_data(&config, &loaded, &stop)?;
 
-    // Bind the HTTP ports before the node starts: a port in use must not fail a server that already takes part in elections.
+    // Bind the HTTP ports before the node starts. Otherwise a port conflict would shut down a
+    // server that is already taking part in elections.
     let listeners = listeners::listen_for_http(&config)?;
 
     force_new_cluster::recover_once(&config, &loaded.credentials)?;
 
-    // Set the quota before the node starts: a leader with a lower one would compact the history.
+    // Set the quota before the node starts, because a leader with a lower quota would compact the
+    // history.
     let storage = Storage::new(config.storage_options());
     storage.set_quota(quota::own_quota(&config));
 
-    // The node locks the data directory and listens for members. With a join token, it first fetches the secret.
+    // The node locks the data directory and listens for members. With a join token, it first
+    // fetches the cluster secret.
     let mut builder = node_builder(&config, &loaded);
     if let Some(lines) = lines {
         builder = builder.lines(lines);
@@ -74,10 +80,11 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
         on_node_start(&node);
     }
 
-    // Record the flag before any client is served, so that the next start cannot repeat a recovery after writes.
+    // Record `--force-new-cluster` before serving any client, so that the next startup cannot
+    // repeat the recovery after writes have been accepted.
     force_new_cluster::record(&config.data_dir, config.force_new_cluster)?;
 
-    // The collector for `raft top` comes before HTTP, which reports each call to it.
+    // Start the collector for `raft top` before HTTP, which reports every call to it.
     let collector = Collector::start(&node).map_err(Error::Thread)?;
     running.collector = Some(Arc::clone(&collector));
     let own = OwnServer { node: &node, address: &config.address, collector: &collector };
@@ -90,18 +97,20 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
         )
     };
 
-    // A standby comes after HTTP, because its inspections visit this server's own listeners.
+    // Start the standby threads after HTTP, because the inspection before a cutover connects to
+    // this server's own listeners.
     if let Some(source) = &config.source {
         start_standby(source, &config, own, http.as_ref(), &mut running).map_err(Error::Thread)?;
     }
 
-    // The supervisor is last, because it tells systemd and the log that the server is ready.
+    // Start the supervisor last, because it reports to systemd and to the log that the server is
+    // ready.
     let supervisor = Supervisor { config, node, storage, http, stop };
     running.threads.push(supervisor.start().map_err(Error::Thread)?);
     Ok(running)
 }
 
-/// Reads the certificates and keys that the configuration names.
+/// Loads the certificates and keys that the configuration refers to.
 fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
     let peers = match &config.peer_auth {
         PeerAuth::Secret => PeerTrust::Secret,
@@ -150,8 +159,8 @@ fn store_limits(config: &Config) -> Limits {
     if config.quota.is_none() && limits.text_bytes_max > room {
         warn!(
             target: "raft",
-            "--text-log-max is {}, but messages and leases may take {} MiB, a third of the memory of this process: beyond, \
-             writes are refused",
+            "--text-log-max is {} bytes, but messages and leases are limited to {} MiB, one third \
+             of this process's memory; writes beyond that limit are rejected",
             limits.text_bytes_max,
             room >> 20
         );
@@ -159,7 +168,8 @@ fn store_limits(config: &Config) -> Limits {
     limits
 }
 
-/// Imports the data directory if it is etcd's, together with the other members.
+/// Imports the data directory if it belongs to etcd. The import is coordinated with the other
+/// members.
 fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Result<(), Error> {
     let import = Import {
         dir: &config.data_dir,
@@ -180,7 +190,8 @@ fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Resu
     }
 }
 
-/// Returns the settings that say who this member is, and whom it trusts. An import needs only these.
+/// Returns a builder with only the settings for this member's identity and whom it trusts. An
+/// import needs nothing more.
 fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Builder {
     let mut initial_members = config.initial_members.clone();
     if initial_members.is_empty() && config.join.is_none() {
@@ -205,7 +216,7 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
     builder
 }
 
-/// Returns all settings of the node.
+/// Returns a builder with all settings of the node.
 fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
         .unconfirmed_address(config.is_address_unconfirmed)
@@ -223,7 +234,7 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
         builder = builder.backup(target.clone());
     }
 
-    // What this server tells the other members about itself.
+    // The data that this server publishes to the other members.
     if let Some(priority) = config.leader_priority {
         builder = builder.leader_priority(priority);
     }
@@ -292,7 +303,8 @@ fn serve_http(
     http::serve_on_threads(listeners, &source, &mut running.threads)
 }
 
-/// Starts the threads of a server with a source: one answers inspections, and one follows the source while this server leads.
+/// Starts the two threads of a standby. One runs the inspections that `raft standby cutover`
+/// requests. The other replicates from the source while this server is the leader.
 fn start_standby(
     source: &SourceConfig,
     config: &Config,
@@ -302,7 +314,7 @@ fn start_standby(
 ) -> io::Result<()> {
     let listeners = http.map(HttpServer::client_listeners).unwrap_or_default();
     let urls = config.client_url().unwrap_or_default();
-    // A unix socket is no URL that an inspection could visit.
+    // Unix socket URLs fail to parse and are skipped, because an inspection cannot connect to them.
     let advertised = urls.split(',').filter_map(|url| url.parse().ok()).collect();
     let (inspector, thread) = Inspector::start(own.node, source.clone(), listeners, advertised)?;
     running.threads.push(thread);

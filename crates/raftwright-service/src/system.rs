@@ -1,10 +1,11 @@
-//! What differs between operating systems.
+//! Code that differs between Linux and macOS.
 
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::SocketAddr;
 
-/// Returns the address of a unix socket as systemd names it: by a path, or by `@` and an abstract name.
+/// Parses a Unix socket address in systemd's notation: a path, or `@` followed by an abstract
+/// socket name.
 #[cfg(target_os = "linux")]
 pub(crate) fn unix_address(name: &OsStr) -> io::Result<SocketAddr> {
     use std::os::linux::net::SocketAddrExt;

@@ -1,6 +1,13 @@
-//! Who may use an HTTP address. Each address has one [`AccessPolicy`], which finds out what a connection proves about its
-//! client. etcd's API then finds the user. The console logs in there and reads its keys there. The paths below `/v1/`
-//! show all data, so they need an administrator.
+//! Access control for HTTP addresses.
+//!
+//! A request is checked in two steps:
+//!
+//! 1. The address's [`AccessPolicy`] determines what the connection proves about its client. For
+//!    example, the client may be a trusted local user or may have presented a certificate.
+//! 2. etcd's API combines that result with the request's token to determine the user.
+//!
+//! The web console logs in and reads keys through etcd's API, so the usual permissions apply to it.
+//! The paths under `/v1/` expose all data and therefore require an administrator.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -19,69 +26,72 @@ use raftwright_protocol::{Address, MembershipState};
 use crate::http::host_check::other_site;
 use crate::http::page::is_page_path;
 
-const LOGIN_NEEDED: &str = "the cluster requires logins; log in at the console, or send a token from \
-                            /v3/auth/authenticate in the header authorization";
+const LOGIN_NEEDED: &str = "authentication is enabled; log in to the console, or send a token \
+                            from /v3/auth/authenticate in the Authorization header";
 
-/// Path at which any user learns who that user is.
+/// The path that returns the identity of the caller. Any user may request it.
 pub(crate) const SESSION_PATH: &str = "/v1/session";
 
-/// An id that no user of the system has.
+/// A UID that no operating system user has.
 const NO_USER: u32 = u32::MAX;
 
-/// Options of a server that decide who may use `--http`.
+/// The server options that determine who may use an `--http` address.
 #[derive(Clone, Debug, Default)]
 pub struct AccessOptions {
     /// The server has a certificate, so clients can use TLS.
     pub has_certificate: bool,
-    /// Every client needs a certificate.
+    /// A client CA is configured, so every client must present a certificate.
     pub has_client_ca: bool,
-    /// Other machines may send passwords without TLS.
+    /// Clients on other machines may send passwords without TLS.
     pub allows_plaintext: bool,
-    /// Everybody gets in.
+    /// Anyone has access, without credentials.
     pub insecure: bool,
-    /// Users of this machine who need no password.
+    /// The local operating system users who need no password.
     pub local_users: LocalUsers,
 }
 
-/// Reason why the options do not protect an address.
+/// The reason why the access options are not acceptable for an address.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
-    /// Client certificates are required, and plain HTTP is allowed.
-    #[error("--client-ca requires certificates, and plain HTTP has none")]
+    /// The options require client certificates but also allow plain HTTP, which cannot carry them.
+    #[error("--client-ca requires client certificates, which cannot be used with plain HTTP")]
     ClientCaWithPlaintext,
-    /// Other machines reach this address, and neither TLS nor plain HTTP is chosen.
-    #[error("--http {0} can be reached from other machines, and there are no certificates for it")]
+    /// Other machines can reach this address, but the options neither enable TLS nor allow plain
+    /// HTTP.
+    #[error("--http {0} can be reached from other machines, but no TLS certificate is set")]
     Exposed(Address),
 }
 
-/// Condition for the clients of an HTTP address.
+/// What an HTTP address requires of its clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AccessPolicy {
-    /// There is none.
+    /// No requirement: every client is trusted.
     Open,
-    /// These users of this machine need no password until logins are required.
+    /// The listed local users need no password while authentication is disabled.
     LocalUsers(LocalUsers),
-    /// Nobody gets in until logins are required.
+    /// Every client needs a password, so nobody has access while authentication is disabled.
     Password { needs_tls: bool },
-    /// Everybody needs a client certificate.
+    /// Every client needs a certificate.
     Certificate,
-    /// As in etcd: until logins are required, everybody gets in who completes the handshake that the URL asks for.
+    /// etcd's rule: while authentication is disabled, every client that completes the handshake for
+    /// the URL's scheme has access.
     Scheme { needs_tls: bool },
 }
 
-/// What the beginning of a connection has shown about its client.
+/// What the setup of a connection has established about its client.
 #[derive(Debug, Default)]
 pub(crate) struct Proof {
-    /// What the TLS handshake proved; `None` without TLS.
+    /// The identity from the TLS handshake, or `None` if the connection does not use TLS.
     pub(crate) tls: Option<Client>,
-    /// Host that the client named in that handshake.
+    /// The server name (SNI) that the client sent in the TLS handshake.
     pub(crate) server_name: Option<HeaderValue>,
-    /// Reason why the client, a process on this machine, is none of the users of [`AccessPolicy::LocalUsers`].
+    /// If the client is a local process that [`AccessPolicy::LocalUsers`] does not admit, the
+    /// reason why.
     pub(crate) local_refusal: Option<String>,
 }
 
 impl AccessPolicy {
-    /// Chooses the policy for an address of `--http`; `None` stands for a unix socket.
+    /// Chooses the policy for an `--http` address. `address` is `None` for a Unix socket.
     pub(crate) fn choose(
         address: Option<&Address>,
         options: AccessOptions,
@@ -110,12 +120,13 @@ impl AccessPolicy {
         )
     }
 
-    /// Returns `true` if only chosen users of this machine get in without a password.
+    /// Returns `true` if access without a password is limited to selected local users.
     pub(crate) fn is_private(&self) -> bool {
         matches!(self, Self::LocalUsers(users) if users.check_user(NO_USER).is_err())
     }
 
-    /// Returns what a connection proves about its client, or refuses all its requests.
+    /// Returns the client's identity, or an error if the policy currently rejects all requests on
+    /// this connection.
     pub(crate) async fn identify(
         &self,
         proof: &Proof,
@@ -128,7 +139,8 @@ impl AccessPolicy {
         Ok(client)
     }
 
-    /// The same, whatever the state of the cluster. Fails only if the connection lacks TLS.
+    /// Like [`Self::identify`], but does not check whether authentication is enabled. Fails only if
+    /// the policy requires TLS and the connection does not use it.
     pub(crate) fn client(&self, proof: &Proof) -> Result<Client, Status> {
         if self.needs_tls() && proof.tls.is_none() {
             let text = match self {
@@ -137,7 +149,8 @@ impl AccessPolicy {
                 }
                 Self::Scheme { .. } => "this address needs https",
                 _ => {
-                    "other machines need https; for plain HTTP, start the server with --http-allow-plaintext"
+                    "clients on other machines need https; to allow plain HTTP, start the server \
+                     with --http-allow-plaintext"
                 }
             };
             return Err(Status::refusal(Code::Unauthenticated, text));
@@ -146,7 +159,8 @@ impl AccessPolicy {
             Self::Open => Ok(Client::Trusted),
             Self::LocalUsers(_) => Ok(match &proof.local_refusal {
                 Some(why) if !LocalUsers::are_identified() => Client::Untrusted(format!(
-                    "{why}; use a password or a unix socket, or admit every user of this machine with --local-users all"
+                    "{why}; use a password or a unix socket, or allow all local users with \
+                     --local-users all"
                 )),
                 Some(why) => {
                     Client::Untrusted(format!("{why}; see --local-users, or use a password"))
@@ -154,11 +168,12 @@ impl AccessPolicy {
                 None => Client::Trusted,
             }),
             Self::Password { .. } => {
-                Ok(Client::Untrusted("this address needs a name and a password".into()))
+                Ok(Client::Untrusted("this address requires a user name and a password".into()))
             }
             Self::Certificate => proof.tls.clone().ok_or_else(not_ready),
             Self::Scheme { .. } => Ok(match &proof.tls {
-                // Only a common name stands for a user, and other names have the prefix.
+                // As in etcd, only a common name identifies a user. Names from other certificate
+                // fields have `CERTIFICATE_PREFIX` and are ignored here.
                 Some(Client::Certificate(name)) if !name.starts_with(CERTIFICATE_PREFIX) => {
                     Client::TrustedAs(name.clone())
                 }
@@ -168,24 +183,30 @@ impl AccessPolicy {
     }
 }
 
+/// Fails unless authentication is enabled. After startup, waits briefly for this server to catch up
+/// on the users before deciding.
 async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
     let etcd = etcd.ok_or_else(not_ready)?;
     if !etcd.requires_logins() && !etcd.wait_for_users().await {
         return Err(not_ready());
     }
-    let text = "other machines need a password, and the cluster has none yet; on the machine of a server, set one with \
-                raft auth user passwd, and run: raft auth enable";
-    etcd.requires_logins().then_some(()).ok_or_else(|| Status::refusal(Code::Unauthenticated, text))
+    if !etcd.requires_logins() {
+        let text = "clients on other machines need a password, but authentication is not enabled \
+                    yet; on a server's machine, set a password with raft auth user passwd, then \
+                    run: raft auth enable";
+        return Err(Status::refusal(Code::Unauthenticated, text));
+    }
+    Ok(())
 }
 
 fn not_ready() -> Status {
     Status::refusal(
         Code::Unavailable,
-        "not applied: this server does not know the users yet; try again, or run: raft why",
+        "not applied: this server has not loaded the current users yet; retry, or run: raft why",
     )
 }
 
-/// Returns the user of a request for the console or for `/v1/`, if that user may make it.
+/// Authenticates and authorizes a request for the console or for a `/v1/` path. Returns its user.
 pub(crate) async fn find_page_user(
     own: Option<(&Etcd, &Api)>,
     policy: &AccessPolicy,
@@ -193,25 +214,33 @@ pub(crate) async fn find_page_user(
     head: &Parts,
 ) -> Result<UserId, Status> {
     let is_file = is_page_path(head.uri.path());
-    // Such a page could not read the answer, but could cause work. The handlers of changes have their own check.
-    if let Some(why) = other_site(&head.headers).filter(|_| !is_file && head.method.is_safe()) {
+    // Reject cross-site reads. The other site could not see the response, but it could still make
+    // the server do work. Handlers for requests that change state have their own check.
+    if !is_file
+        && head.method.is_safe()
+        && let Some(why) = other_site(&head.headers)
+    {
         return Err(Status::refusal(Code::PermissionDenied, why));
     }
+
     let (etcd, api) = match (client, own) {
-        // People need the page to log in.
+        // Serve the console's static files to anyone, because they contain the login form.
         (_, Some((etcd, _))) if is_file && etcd.requires_logins() => return Ok(UserId::ANONYMOUS),
         (_, Some(own)) => own,
         (Client::Untrusted(why), None) => return Err(Status::refusal(Code::PermissionDenied, why)),
-        // The page of `raft dev` has no server of its own.
+        // The console of `raft dev` runs without a server of its own, so it has no users.
         (_, None) => return Ok(UserId::ROOT),
     };
-    // The files have no data, and the page then says why it gets none.
+
+    // A trusted client gets the static files even if the users are not known yet. The files contain
+    // no data, and the page can then explain why it receives none.
     if !is_file || *client != Client::Trusted {
         let is_owner = matches!(policy, AccessPolicy::LocalUsers(_)) && *client == Client::Trusted;
         check_users_known(etcd, head.uri.path(), is_owner).await?;
     }
+
     let user = api.find_login(head, client).await.map_err(|status| match status.code() {
-        // This is etcd's code for a missing login.
+        // etcd uses this code when credentials are missing.
         Code::InvalidArgument => Status::refusal(Code::Unauthenticated, LOGIN_NEEDED),
         _ => status,
     })?;
@@ -221,37 +250,45 @@ pub(crate) async fn find_page_user(
     Ok(user)
 }
 
-/// Refuses a path if this server does not know who may see its cluster. It asks the other members with its own rights,
-/// so it could show much more than it has. `is_owner` is for the users of this machine who need no password.
+/// Rejects a request if this server's copy of the users and permissions may be out of date.
+///
+/// The server queries the other members with its own credentials. With outdated permissions, it
+/// could therefore expose much more than its own data.
+///
+/// `is_owner` is `true` for a local user who needs no password.
 async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<(), Status> {
     let knows_users = etcd.wait_for_users().await;
     let status = etcd.own_status().await;
     if !knows_users {
-        // Such a server tells at these paths only what it was started with, and that it appends nothing.
+        // Make an exception for a server that has never been in contact with a cluster. At these
+        // two paths, it reveals only its startup settings and that it cannot append messages.
         let has_met_no_cluster = status
             .is_ok_and(|it| it.membership_state == MembershipState::New && it.claims.is_empty());
-        return (is_owner && has_met_no_cluster && ["/v1/status", "/v1/log"].contains(&path))
-            .then_some(())
-            .ok_or_else(not_ready);
+        if is_owner && has_met_no_cluster && ["/v1/status", "/v1/log"].contains(&path) {
+            return Ok(());
+        }
+        return Err(not_ready());
     }
-    let learns_changes = match status {
+
+    let receives_updates = match status {
         Ok(status) => {
             status.membership_state == MembershipState::Member && !status.is_out_of_service()
         }
-        // A flood of health checks can make the status fail, which must not open the page.
+        // A flood of health checks can make the status request fail. That must not grant access.
         Err(_) => etcd.is_serving(),
     };
-    // Without a leader, people need the page to find the reason. They do not need the keys and clients of all members.
-    if !learns_changes || path == "/v1/top" && !etcd.has_latest_users().await {
-        let text = "this server was removed, has diverged or is not serving, so it does not know the users; \
-                    open the page of another one, or run: raft why";
+    // During quorum loss, operators need the console to find the cause, so it stays available.
+    // `/v1/top` is stricter, because it exposes the keys and clients of all members.
+    if !receives_updates || path == "/v1/top" && !etcd.has_latest_users().await {
+        let text = "this server was removed, has diverged or is not serving, so its permissions \
+                    may be out of date; open the console of another server, or run: raft why";
         return Err(Status::refusal(Code::Unavailable, text));
     }
     Ok(())
 }
 
-/// Ends the events for the console when their login is not that of an administrator any more, or the server stops or is
-/// removed.
+/// Wraps a streaming response, such as the console's events, so that it is closed when its user is
+/// no longer an administrator, or when the server shuts down or is removed from the cluster.
 pub(crate) fn end_when_denied(
     response: Response,
     etcd: Arc<Etcd>,

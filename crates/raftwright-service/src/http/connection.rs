@@ -1,4 +1,9 @@
-//! One HTTP connection: its beginning, what it proves about its client, and its end.
+//! Serves one HTTP connection from accept to close.
+//!
+//! The first bytes of the connection reveal whether the client uses TLS, and whether it speaks
+//! HTTP/1.1 or HTTP/2, so one port can serve all combinations. The setup also records what the
+//! connection proves about its client (a certificate or a local user), for the access checks on
+//! each request.
 
 mod http2;
 mod server_name;
@@ -35,19 +40,20 @@ use crate::http::listen::Accepted;
 
 pub use tls::Tls;
 
-/// Memory of a connection without any call: its buffers, its TLS session and its tables of headers.
+/// The memory charged for an idle connection: its buffers, its TLS session and its header tables.
 pub(crate) const CONNECTION_BYTES: usize = 64 * 1024;
 
-/// Maximum bytes of the headers of a request.
+/// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: usize = 24 * 1024;
 
-/// Bytes that one read takes from the socket, if the layer above asks for fewer.
+/// Size of the read buffer. Smaller reads by the HTTP layer are served from this buffer.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Maximum time from the connection to its first request, or to the preface of HTTP/2.
+/// How long a new connection may take to send its first request or the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of seconds for which a gRPC connection waits for a server that catches up with its leader.
+/// How many seconds a new gRPC connection waits for this server to catch up with the leader after
+/// startup.
 const CATCH_UP_SECONDS: u32 = 15;
 
 /// An open HTTP connection.
@@ -56,13 +62,14 @@ pub(crate) struct Connection {
     pub(crate) permit: ConnectionPermit,
     pub(crate) peer: IpAddr,
     pub(crate) proof: Proof,
-    /// `None` at an address without etcd's API.
+    /// `None` if the address does not serve etcd's API.
     pub(crate) api: Option<Api>,
-    /// No later request can succeed, so the connection only takes a permit.
+    /// Set when no further request on this connection can succeed. The connection should then be
+    /// closed to free its permit.
     is_unwanted: AtomicBool,
 }
 
-/// Serves a connection until it ends. `etcd` is the service for this thread.
+/// Serves a connection until it is closed. `etcd` is the service handle for the current thread.
 pub(crate) async fn serve(
     socket: Accepted,
     permit: ConnectionPermit,
@@ -76,9 +83,13 @@ pub(crate) async fn serve(
         let (stream, proof) =
             timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open)).await.ok()??;
         let is_http2 = stream.buffer().starts_with(b"PR");
-        if let Some(etcd) = etcd.filter(|_| is_http2) {
-            // Without settings, a gRPC client takes the server as down. After a GOAWAY it would be back at once.
-            is_open.then_some(())?;
+        if is_http2 && let Some(etcd) = etcd {
+            // If the server is stopping or was removed, drop the connection before sending
+            // SETTINGS, so that a gRPC client considers the server down. After a GOAWAY, the client
+            // would reconnect immediately.
+            if !is_open {
+                return None;
+            }
             wait_for_catch_up(etcd).await;
         }
         Some((stream, proof, is_http2))
@@ -89,24 +100,28 @@ pub(crate) async fn serve(
         () = wait_for_phase(etcd, |phase| phase == Phase::Stopping) => None,
     };
     let Some((stream, proof, is_http2)) = begun else { return };
-    // Many connections of a gRPC client carry no call for a long time.
-    if etcd
-        .zip(endpoint.policy.client(&proof).ok())
-        .is_some_and(|(etcd, client)| etcd.user_of(&client).is_ok())
+
+    // Upgrade the permit now if the connection itself identifies a user. gRPC clients often leave a
+    // connection idle for a long time, and an unauthenticated connection can be displaced.
+    if let Some(etcd) = etcd
+        && let Ok(client) = endpoint.policy.client(&proof)
+        && etcd.user_of(&client).is_ok()
     {
-        // If it is crowded, the first call learns that.
+        // If the connection limit has been reached, the first call reports that.
         let _authenticated = permit.authenticate();
     }
     let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(permit.account()), peer));
     let connection = Connection { endpoint, permit, peer, proof, api, is_unwanted: false.into() };
-    // A removed server still answers its operator.
+
+    // A removed server still serves new HTTP/1.1 connections, so that operators can inspect it.
     let closing = match etcd.map(Etcd::phase) {
         Some(Phase::Removed) if !is_http2 => wait_for_phase(etcd, |phase| phase == Phase::Stopping),
         _ => wait_for_phase(etcd, |phase| phase != Phase::Open),
     };
-    match is_http2 {
-        true => Box::pin(http2::serve(Box::new(stream), &connection, closing)).await,
-        false => Box::pin(serve_http1(stream, &connection, closing)).await,
+    if is_http2 {
+        Box::pin(http2::serve(Box::new(stream), &connection, closing)).await;
+    } else {
+        Box::pin(serve_http1(stream, &connection, closing)).await;
     }
 }
 
@@ -117,8 +132,11 @@ async fn wait_for_phase(etcd: Option<&Etcd>, is_reached: fn(Phase) -> bool) {
     }
 }
 
-/// Lets a new connection wait after a start, so that its client sends its calls to other members meanwhile. Without a
-/// leader it waits only for a second: an operator needs the connection for repairs.
+/// Delays a new connection until this server has caught up after startup, so that the client sends
+/// its calls to other members in the meantime.
+///
+/// If there is no leader, this waits only one second, because an operator needs the connection to
+/// repair the cluster.
 async fn wait_for_catch_up(etcd: &Etcd) {
     for _ in 0..CATCH_UP_SECONDS {
         if etcd.wait_until_current().await || !etcd.is_serving() {
@@ -127,7 +145,8 @@ async fn wait_for_catch_up(etcd: &Etcd) {
     }
 }
 
-/// Does the TLS handshake if there is one, and waits for the first bytes of HTTP.
+/// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.
+/// Returns the stream and what it proves about the client, or `None` if the setup failed.
 async fn open(
     socket: Accepted,
     endpoint: &Endpoint,
@@ -153,17 +172,19 @@ async fn open(
             (Box::new(stream), Box::new(move |users| users.check_user(user)))
         }
     };
+
     let mut stream = BufReader::with_capacity(READ_BYTES, stream);
     let mut proof = Proof::default();
     if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
         let (encrypted, proved) =
             tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
                 .await?;
-        // The session has a buffer of its own. This one only shows the first bytes.
+        // The TLS session has its own buffer. This one is only for peeking at the first two bytes.
         stream = BufReader::with_capacity(2, encrypted);
         proof = proved;
         stream.fill_buf().await.ok()?.first()?;
     }
+
     if let Some(users) = users {
         proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
     }
@@ -184,7 +205,8 @@ async fn serve_http1(
         Ok::<_, Infallible>(response)
     };
     let mut builder = http1::Builder::new();
-    // With a queue, a chunk keeps its charge until it is written.
+    // Vectored writes make hyper queue chunks instead of copying them, so each chunk keeps its
+    // memory charge until it has been written.
     builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(&answer)));
     tokio::select! {
@@ -196,7 +218,7 @@ async fn serve_http1(
 }
 
 impl Connection {
-    /// Ends the connection after the responses that are in progress.
+    /// Closes the connection once the responses in progress have been sent.
     pub(crate) fn close_soon(&self) {
         self.is_unwanted.store(true, Ordering::Relaxed);
     }

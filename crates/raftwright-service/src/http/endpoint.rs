@@ -1,6 +1,8 @@
-//! One HTTP address: checks each request, and passes it to etcd's API or to the other routes.
+//! Handles the requests to one HTTP address. Each request passes the access checks and is then
+//! dispatched to etcd's API or to the other routes.
 //!
-//! The checks are plain functions. As layers of a router, they took more time than the rest of a gRPC call.
+//! The checks are plain function calls rather than router middleware, because as middleware they
+//! took more time than all the rest of a gRPC call.
 
 use std::io;
 use std::sync::Arc;
@@ -28,18 +30,20 @@ use crate::http::listen::{Content, HttpListeners};
 use crate::http::page::is_page_path;
 use crate::http::routes::{self, App, is_health_path};
 
-/// Room that a connection needs for a piece of a page, whatever its size: metrics may be above the share of an unauthenticated client.
+/// How much free budget a connection needs in order to send a piece of a non-API response,
+/// regardless of the piece's size. Requiring the full size would not work, because the metrics page
+/// can exceed the memory share of an unauthenticated client.
 const ROOM_BYTES: usize = 1024;
 
-/// Everything that one HTTP address serves.
+/// The access rules and handlers of one HTTP address.
 pub(crate) struct Endpoint {
-    /// Host of an address for this machine only.
+    /// The host name of the address if it is a loopback address. Used against DNS rebinding.
     own_host: Option<String>,
     filter: RequestFilter,
     pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
     pub(crate) refusals: Arc<RefusalLog>,
-    /// `None` at the address of `--health`, and for the page of `raft dev`.
+    /// `None` for the `--health` address and for the console of `raft dev`.
     etcd: Option<Arc<Etcd>>,
     routes: Router,
 }
@@ -64,7 +68,7 @@ impl Endpoint {
         }
     }
 
-    /// Answers a request.
+    /// Checks a request and returns its response.
     pub(crate) async fn answer(
         &self,
         connection: &Connection,
@@ -76,7 +80,7 @@ impl Endpoint {
             Ok(Admitted::Call(api, call)) => {
                 let response = api.answer(call, &head, body).await;
                 if call.is_login() && response.extensions().get::<Status>().is_none() {
-                    // If it is crowded, the next call learns that.
+                    // If the connection limit has been reached, the next call reports that.
                     let _authenticated = connection.permit.authenticate();
                 }
                 response
@@ -89,17 +93,20 @@ impl Endpoint {
         finish(connection, &head, response)
     }
 
-    /// Refuses a request without looking at it.
+    /// Rejects a request immediately, without checking its user or reading its body.
     pub(crate) fn refuse_at_once(
         connection: &Connection,
         head: &Parts,
         status: Status,
     ) -> Response {
-        connection.api.iter().for_each(|api| api.count_refusal(head, &status));
+        if let Some(api) = &connection.api {
+            api.count_refusal(head, &status);
+        }
         finish(connection, head, error_response(head, status))
     }
 
-    /// Finds the user with whose rights a request runs. Every request passes here.
+    /// Runs the access checks and determines the user that the request runs as. Every request that
+    /// is served goes through this function.
     async fn admit<'a>(
         &self,
         connection: &'a Connection,
@@ -108,29 +115,33 @@ impl Endpoint {
         let protocol = Protocol::of(head);
         let etcd = self.etcd.as_deref();
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
-        // A reverse proxy sends any host. A browser sends `Origin` with each call, and health checks show no data.
+
+        // Check the host only for requests that may come from a browser, because a reverse proxy
+        // can send any host. Browsers send `Origin` with every API call, and health checks expose
+        // no data.
         if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
             check_host(self.own_host.as_deref(), &head.headers)?;
         }
         self.filter.check(head, protocol, connection.proof.tls.is_some())?;
         let client = self.policy.identify(&connection.proof, etcd).await?;
+
         match (&connection.api, protocol) {
             (Some(api), Protocol::Grpc | Protocol::Json) => {
                 let call = api.find_call(head, &client).await?;
                 if call.is_authenticated
-                    && let Err(crowded) = connection.permit.authenticate()
+                    && let Err(limit) = connection.permit.authenticate()
                 {
                     connection.close_soon();
                     return Err(Status::refusal(
                         Code::Unavailable,
-                        format_args!("not applied: {crowded}"),
+                        format_args!("not applied: {limit}"),
                     ));
                 }
                 Ok(Admitted::Call(api, call))
             }
             (None, Protocol::Grpc) => {
                 let text =
-                    "this address does not serve etcd's API; use the address of a server's --http";
+                    "this address does not serve etcd's API; connect to a server's --http address";
                 Err(Status::refusal(Code::Unimplemented, text))
             }
             _ if is_health => Ok(Admitted::Other(UserId::ANONYMOUS, client)),
@@ -139,7 +150,8 @@ impl Endpoint {
                     Box::pin(find_page_user(etcd.zip(api.as_ref()), &self.policy, &client, head))
                         .await?;
                 if etcd.is_some() && user != UserId::ANONYMOUS {
-                    // If it is crowded, the page works as well as it can for an unauthenticated client.
+                    // If the connection limit has been reached, serve the request anyway, within
+                    // the limits for an unauthenticated connection.
                     let _authenticated = connection.permit.authenticate();
                 }
                 Ok(Admitted::Other(user, client))
@@ -147,6 +159,8 @@ impl Endpoint {
         }
     }
 
+    /// Rejects a request that failed the access checks. Also closes the connection if it lacks
+    /// required TLS, or if the client has no way to gain access to an address that is not loopback.
     async fn refuse(
         &self,
         connection: &Connection,
@@ -161,10 +175,13 @@ impl Endpoint {
         if lacks_tls || is_shut_out && self.own_host.is_none() {
             connection.close_soon();
         }
-        connection.api.iter().for_each(|api| api.count_refusal(head, &status));
+        if let Some(api) = &connection.api {
+            api.count_refusal(head, &status);
+        }
         refuse(head, body, status).await
     }
 
+    /// Handles a request that is not for etcd's API, such as the console, metrics or health checks.
     async fn answer_other(
         &self,
         connection: &Connection,
@@ -178,13 +195,15 @@ impl Endpoint {
         if let Some(etcd) = &self.etcd {
             response = end_when_denied(response, Arc::clone(etcd), head.headers.clone(), client);
         }
+
         let account = Arc::clone(connection.permit.account());
         let version = head.version;
-        // All connections share the bytes of the page itself.
+        // The console's static files are shared by all connections, so their bytes are not charged.
         let is_shared = is_page_path(head.uri.path());
         let charged = move |piece: Result<Bytes, axum::Error>| {
             let piece = piece.map_err(io::Error::other)?;
-            // HTTP/1 has one response at a time. With HTTP/2, a connection above its share gets no further piece.
+            // HTTP/1 sends one response at a time, so it needs no limit. HTTP/2 can have many, so a
+            // response is aborted if its connection is over budget.
             let wanted = if version == Version::HTTP_2 { ROOM_BYTES } else { 0 };
             let mut charge = account.charge(wanted).map_err(io::Error::other)?;
             charge.set(ROOM_BYTES + if is_shared { 0 } else { piece.len() });
@@ -196,8 +215,10 @@ impl Endpoint {
     }
 }
 
-/// Gives an HTTP/2 request the header that [`check_host`] reads. Its own name of the server has been overwritten, but
-/// browsers use HTTP/2 only with TLS, whose handshake has that name too.
+/// Adds the `Host` header that [`check_host`] needs to an HTTP/2 request.
+///
+/// The request's own `:authority` has been overwritten by this point (see `server_name.rs`).
+/// Browsers use HTTP/2 only over TLS, so the server name from the TLS handshake is used instead.
 fn add_host(connection: &Connection, head: &mut Parts) {
     if let Some(name) = &connection.proof.server_name
         && head.version == Version::HTTP_2
@@ -207,7 +228,7 @@ fn add_host(connection: &Connection, head: &mut Parts) {
     }
 }
 
-/// Logs a refusal, and adds the headers for browsers.
+/// Logs the reason if the response is a rejection, and adds the security headers for browsers.
 fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Response {
     if let Some(reason) = response.extensions().get().and_then(Status::reason) {
         connection

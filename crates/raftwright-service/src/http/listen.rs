@@ -1,4 +1,4 @@
-//! HTTP addresses and their listening sockets.
+//! Parses HTTP addresses and opens their listening sockets.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::os::fd::{AsRawFd, RawFd};
@@ -15,39 +15,44 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 use crate::http::access::{AccessError, AccessOptions, AccessPolicy};
 
-/// Connections that may wait to be accepted.
+/// Maximum number of connections that may wait in the kernel to be accepted.
 const BACKLOG: i32 = 4096;
 
-/// A connection may be silent for days. After this time the system probes if its client is still there.
+/// TCP keepalive settings. A connection may be idle for days, so after this much idle time the
+/// kernel starts probing whether the client is still there.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time after which a client is dead if it acknowledges neither probes nor data.
+/// A client is considered dead if it acknowledges neither keepalive probes nor data for this long.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 
-/// An address for HTTP: `HOST:PORT`, `:PORT`, a URL, or `unix:PATH`.
+/// An address to serve HTTP on: `HOST:PORT`, `:PORT`, a URL, or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, derive_more::From)]
 pub enum HttpAddress {
-    /// A TCP port. Without a host, only this machine can connect.
+    /// A TCP address. If it has no host, only this machine can connect.
     #[display("{_0}")]
     #[from]
     Tcp(Address),
-    /// The path of a unix socket.
+    /// The path of a Unix socket.
     #[display("unix:{}", _0.display())]
     Unix(PathBuf),
 }
 
-/// An address for HTTP at which the scheme alone decides who gets in, as in etcd.
+/// An HTTP address with etcd's access rules, under which the URL scheme alone determines who may
+/// connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenUrl {
-    /// Where to listen.
+    /// The address to listen on.
     pub address: HttpAddress,
-    /// The scheme is `https` or `unixs`.
+    /// Whether the scheme is `https` or `unixs`.
     pub needs_tls: bool,
 }
 
-/// An address for HTTP, with its listening sockets once it is [open](Self::open). The server of a standby opens a closed
-/// one when it takes over.
+/// An HTTP address with its access policy and, once it has been [opened](Self::open), its listening
+/// sockets.
+///
+/// A standby keeps an address closed while the etcd that it replaces still uses the port, and opens
+/// the address at the cutover.
 #[derive(Debug)]
 pub struct HttpListeners {
     address: HttpAddress,
@@ -57,35 +62,37 @@ pub struct HttpListeners {
     unix: Option<UnixListener>,
 }
 
-/// A listening socket that belongs to a runtime.
+/// A listening socket that is registered with a tokio runtime.
 pub(crate) enum Listener {
     Tcp(tokio::net::TcpListener),
     Unix(tokio::net::UnixListener),
 }
 
-/// A new connection that belongs to no runtime yet.
+/// A newly accepted connection that is not registered with a runtime yet, so it can be moved to any
+/// thread.
 pub(crate) enum Accepted {
-    /// With the address of the client.
+    /// A TCP connection and the client's address.
     Tcp(std::net::TcpStream, SocketAddr),
     Unix(UnixStream),
 }
 
-/// Paths that an HTTP address serves.
+/// The set of paths that an HTTP address serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// etcd's API, the console, and the paths below.
+    /// etcd's API, the console, and the paths of [`Self::Health`].
     Everything,
-    /// `/livez`, `/readyz`, `/health` and `/metrics`, which change nothing and show no data.
+    /// Only `/livez`, `/readyz`, `/health` and `/metrics`, which are read-only and expose no stored
+    /// data.
     Health,
 }
 
-/// Reason why an address cannot be opened.
+/// The reason why an HTTP address cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The options do not protect the address.
+    /// The access options are contradictory or would leave the address unprotected.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// The system refused.
+    /// The operating system returned an error, for example because the port is in use.
     #[error("cannot listen for HTTP at {0}: {1}")]
     Listen(HttpAddress, #[source] io::Error),
 }
@@ -94,7 +101,7 @@ impl FromStr for HttpAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // A host may be called unix.
+        // `unix:2379` is a port on a host named `unix`, not a socket path.
         let path = text.strip_prefix("unix:").filter(|path| path.parse::<u16>().is_err());
         match path.map(|path| path.strip_prefix("//").unwrap_or(path)) {
             Some("") => Err("unix: needs the path of a socket, as in unix:/run/raft.sock".into()),
@@ -105,7 +112,7 @@ impl FromStr for HttpAddress {
 }
 
 impl HttpAddress {
-    /// Returns the address, unless it is a unix socket.
+    /// Returns the TCP address, or `None` for a Unix socket.
     #[must_use]
     pub const fn tcp(&self) -> Option<&Address> {
         match self {
@@ -115,7 +122,8 @@ impl HttpAddress {
     }
 }
 
-/// Listens for HTTP.
+/// Opens an address for etcd's API and the console, with the access policy that follows from
+/// `options`. Pass the result to [`serve`](crate::http::serve).
 pub fn bind(
     address: impl Into<HttpAddress>,
     options: AccessOptions,
@@ -123,14 +131,15 @@ pub fn bind(
     HttpListeners::closed(address.into(), options)?.open()
 }
 
-/// Listens for health checks and requests for metrics. Other machines may reach the address.
+/// Opens an address for health checks and metrics only. It requires no authentication, even if
+/// other machines can reach it.
 pub fn bind_health(address: &Address) -> Result<HttpListeners, BindError> {
     HttpListeners::without_sockets(address.clone().into(), Content::Health, AccessPolicy::Open)
         .open()
 }
 
 fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
-    // An earlier server has left its socket behind.
+    // Remove a stale socket file that an earlier server left behind.
     if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
         && UnixStream::connect(path)
             .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
@@ -138,7 +147,8 @@ fn listen_at_path(path: &Path) -> io::Result<UnixListener> {
         fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    listener.set_nonblocking(true).map(|()| listener)
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }
 
 fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
@@ -148,7 +158,7 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
         match TcpListener::bind((Ipv6Addr::LOCALHOST, address.port())) {
             Ok(six) => listeners.push(six),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-            // The machine has no IPv6.
+            // Any other error means that the machine has no IPv6.
             Err(_) => {}
         }
     } else {
@@ -167,7 +177,7 @@ fn listen(address: &Address) -> io::Result<Vec<TcpListener>> {
 fn bind_socket(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {
-        // `[::]` includes IPv4, whatever the default of the system is.
+        // Make `[::]` accept IPv4 as well, regardless of the system's default.
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
@@ -180,14 +190,15 @@ impl HttpListeners {
         Self { address, content, policy, tcp: Vec::new(), unix: None }
     }
 
-    /// Returns an address that is not open yet.
+    /// Chooses the access policy for `address` without opening its sockets. Call [`Self::open`] to
+    /// start listening.
     pub fn closed(address: HttpAddress, options: AccessOptions) -> Result<Self, AccessError> {
         let policy = AccessPolicy::choose(address.tcp(), options)?;
         Ok(Self::without_sockets(address, Content::Everything, policy))
     }
 
-    /// The same with etcd's rules: users of this machine count like all others, and the umask decides who can use a unix
-    /// socket.
+    /// Like [`Self::closed`], but with etcd's access rules: local users get no special treatment,
+    /// and the umask determines who can use a Unix socket.
     pub fn closed_at_url(url: &ListenUrl, content: Content) -> Self {
         Self::without_sockets(
             url.address.clone(),
@@ -196,13 +207,14 @@ impl HttpListeners {
         )
     }
 
-    /// Returns this address with its listening sockets.
+    /// Binds the address and returns a copy of `self` that has the listening sockets.
     pub fn open(&self) -> Result<Self, BindError> {
         let sockets = match &self.address {
             HttpAddress::Tcp(address) => listen(address).map(|tcp| (tcp, None)),
             HttpAddress::Unix(path) => listen_at_path(path).and_then(|unix| {
                 if !matches!(self.policy, AccessPolicy::Scheme { .. }) {
-                    // The policy checks the user, as at a port of this machine.
+                    // Let anyone connect, because the access policy checks the user, as it does for
+                    // a loopback port.
                     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
                 }
                 Ok((Vec::new(), Some(unix)))
@@ -217,13 +229,15 @@ impl HttpListeners {
         !self.tcp.is_empty() || self.unix.is_some()
     }
 
-    /// Returns the addresses of the TCP sockets.
+    /// Returns the local addresses of the TCP sockets.
     pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
         self.tcp.iter().filter_map(|listener| listener.local_addr().ok()).collect()
     }
 
-    /// Returns the host of a loopback address, or `localhost` if it has none. Returns `None` if
-    /// other machines can reach the address, or no browser can.
+    /// Returns the host of a loopback address, or `localhost` if the address has no host.
+    ///
+    /// Returns `None` if other machines can reach the address, or if it is a Unix socket, which
+    /// browsers cannot use.
     pub(crate) fn own_host(&self) -> Option<&str> {
         let address = self.address.tcp().filter(|address| address.is_loopback())?;
         Some(address.host().unwrap_or("localhost"))
@@ -239,12 +253,15 @@ impl HttpListeners {
         self.url_with(|host| host.unwrap_or("localhost")) + "/"
     }
 
-    /// Returns the URL for etcd's list of members. A wildcard is no address to connect to, so the host of the
-    /// member takes its place.
+    /// Returns the URL to publish in etcd's member list. Clients cannot connect to a wildcard
+    /// address, so a wildcard is replaced by the host of `member`.
     pub fn client_url(&self, member: &Address) -> String {
         let is_usable = |host: &&str| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
         self.url_with(|host| {
-            let own = host.and_then(|host| Some(host).filter(is_usable).or(member.host()));
+            let own = match host {
+                Some(host) if !is_usable(&host) => member.host(),
+                _ => host,
+            };
             own.filter(is_usable).unwrap_or("127.0.0.1")
         })
     }
@@ -265,12 +282,12 @@ impl HttpListeners {
         self.content
     }
 
-    /// Returns the TCP sockets, which do not block.
+    /// Returns the TCP listeners, which are in non-blocking mode.
     pub fn into_listeners(self) -> Vec<TcpListener> {
         self.tcp
     }
 
-    /// Gives the sockets to the current runtime.
+    /// Registers the sockets with the current tokio runtime.
     pub(crate) fn register(self) -> io::Result<Vec<Listener>> {
         let tcp = self.tcp.into_iter().map(|tcp| tcp.try_into().map(Listener::Tcp));
         tcp.chain(self.unix.map(|unix| unix.try_into().map(Listener::Unix))).collect()
@@ -287,7 +304,8 @@ impl Listener {
                 let probes =
                     TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
                 let socket = SockRef::from(&stream);
-                // These fail only if the connection has ended, which its first read shows.
+                // These calls fail only if the connection is already closed, which the first read
+                // will detect.
                 let _ = socket.set_tcp_nodelay(true);
                 let _ = socket.set_tcp_keepalive(&probes);
                 let _ = set_user_timeout(&stream, DEAD_AFTER);
@@ -298,7 +316,7 @@ impl Listener {
 }
 
 impl Accepted {
-    /// Returns the machine of the client.
+    /// Returns the client's IP address. A client on a Unix socket counts as localhost.
     pub(crate) fn peer(&self) -> IpAddr {
         match self {
             Self::Tcp(_, peer) => peer.ip(),

@@ -1,11 +1,13 @@
-//! `/metrics`: what the store, etcd's API and this process add to the [metrics of a node](raftwright::metrics).
+//! Renders the `/metrics` page: the [node's metrics](raftwright::metrics), plus those of the store,
+//! etcd's API and the process.
 
 use raftwright::budget::Budget;
 use raftwright_etcd::{Counts, StandbyLag, metrics_page};
 use raftwright_protocol::NodeStatus;
 use raftwright_store::StoreStatus;
 
-/// Returns the metrics of a node. Those of the store's map have etcd's names.
+/// Renders the metrics of a node. The size and quota of the key-value store use etcd's metric
+/// names.
 pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String {
     let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
     status.stats.usage.retain(|row| Some(row) != map.as_ref());
@@ -18,44 +20,45 @@ pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String 
         );
         page.gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "The same: there are no free pages.",
+            "Bytes in use. Equal to the total size, because the store has no free pages.",
             map.bytes,
         );
         page.gauge(
             "etcd_server_quota_backend_bytes",
-            "Bytes at which puts are refused.",
+            "Size of the store in bytes above which puts are rejected.",
             map.bytes_max,
         );
     }
     page.into()
 }
 
-/// Returns the metrics of a server with etcd's API.
+/// Renders the key, lease, watcher and standby metrics of a server with etcd's API.
 pub(crate) fn render_counts(counts: Counts) -> String {
     let mut page = metrics_page();
-    page.gauge("keys", "Keys in the map.", counts.keys);
-    page.gauge("leases", "Leases that have not ended.", counts.leases);
-    page.gauge("watchers", "Watchers of etcd's API at this server.", counts.watchers);
+    page.gauge("keys", "Keys in the key-value store.", counts.keys);
+    page.gauge("leases", "Active leases.", counts.leases);
+    page.gauge("watchers", "Active etcd watchers on this server.", counts.watchers);
     let StandbyLag { ms, revisions } = counts.standby_lag.unwrap_or_default();
     page.gauge("standby", "1 if the cluster is a standby.", u8::from(counts.standby_lag.is_some()));
-    let help = "Age of the last state of the source that the standby is known to have.";
+    let help = "Age of the newest source state that the standby is known to have replicated.";
     page.gauge("standby_lag_seconds", help, ms as f64 / 1000.0);
-    page.gauge("standby_lag_revisions", "Revisions that the standby is known to lack.", revisions);
-    let help = "1 if the standby has stopped following, or makes no progress.";
+    let help = "Revisions by which the standby is known to be behind its source.";
+    page.gauge("standby_lag_revisions", help, revisions);
+    let help = "1 if the standby has stopped following its source or is making no progress.";
     page.gauge("standby_problem", help, u8::from(counts.has_standby_problem));
     page.into()
 }
 
-/// Returns the memory that this process has in RAM, in bytes.
+/// Returns the resident memory of this process, in bytes.
 pub(crate) fn resident_memory() -> Option<u64> {
     memory_stats::memory_stats().map(|stats| stats.physical_mem as u64)
 }
 
-/// Returns the metric of the process's memory. It has the usual name without the prefix, which `etcdctl check
-/// datascale` reads.
+/// Renders the metric for the process's resident memory. It has the standard Prometheus name
+/// without the `raft_` prefix, because `etcdctl check datascale` reads it.
 pub(crate) fn render_memory(bytes: u64) -> String {
     let name = "process_resident_memory_bytes";
-    format!("# HELP {name} Memory of the server in RAM.\n# TYPE {name} gauge\n{name} {bytes}\n")
+    format!("# HELP {name} Resident memory in bytes.\n# TYPE {name} gauge\n{name} {bytes}\n")
 }
 
 #[cfg(test)]
@@ -84,7 +87,7 @@ mod tests {
             })
             + &raftwright_etcd::CallCounts::default().render();
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
-        assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric comes twice");
+        assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric is defined twice");
         for (file, text, least) in [
             ("monitoring.md", include_str!("../../../../docs/operate/monitoring.md"), 20),
             ("troubleshooting.md", include_str!("../../../../docs/operate/troubleshooting.md"), 3),

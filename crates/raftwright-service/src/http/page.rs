@@ -1,7 +1,8 @@
-//! The console. Its files are part of the program, so that it works without a network.
+//! Serves the static files of the web console. They are embedded in the binary, so the console
+//! works without internet access.
 //!
-//! A browser gets all styles as one file, and all scripts as another: before its login, a connection has room for
-//! only a few requests at a time.
+//! All stylesheets are bundled into one file and all scripts into another, because an
+//! unauthenticated connection has enough memory budget for only a few concurrent requests.
 
 mod cluster_state;
 mod monitor;
@@ -20,7 +21,7 @@ macro_rules! files {
     };
 }
 
-/// Path and text of each file. A script comes after those that it imports.
+/// The path and contents of each file. A script must be listed after the scripts that it imports.
 const FILES: &[(&str, &str)] = files!(
     "index.html" "icon.svg"
     "page.css" "parts.css" "figures.css" "console.css" "keys.css" "top.css"
@@ -30,7 +31,7 @@ const FILES: &[(&str, &str)] = files!(
     "main.js"
 );
 
-/// Path and content type of what a browser gets.
+/// The path and content type of each file that is served to browsers.
 const SERVED: [(&str, &str); 4] = [
     ("/", "text/html; charset=utf-8"),
     ("/icon.svg", "image/svg+xml"),
@@ -46,7 +47,8 @@ fn files_ending(end: &str) -> impl Iterator<Item = &'static str> {
     FILES.iter().filter(move |(path, _)| path.ends_with(end)).map(|(_, text)| *text)
 }
 
-/// Returns a file of the console, such as `/page.css`, for other pages in the same style.
+/// Returns the contents of a console file, such as `/page.css`, so that other pages can reuse the
+/// console's style.
 pub fn page_file(path: &str) -> Option<&'static str> {
     match path {
         "/" => page_file("/index.html"),
@@ -56,26 +58,33 @@ pub fn page_file(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Converts a JavaScript module to a block in which only its exports are visible to the later ones.
+/// Converts a JavaScript module to a block of code that can be concatenated with other modules.
+///
+/// Import lines are removed, and the body is wrapped in a function so that later modules see only
+/// its exports.
 pub fn inline_module(module: &str) -> String {
     let mut body = String::new();
     let mut exports = Vec::new();
     for line in module.lines().filter(|line| !line.starts_with("import ")) {
         let declaration = line.strip_prefix("export ");
-        let words = declaration.map(|it| it.trim_start_matches("async ").split([' ', '(']));
-        exports.extend(words.and_then(|mut words| words.nth(1)));
+        // The exported name follows a keyword such as `function` or `const`.
+        if let Some(declaration) = declaration
+            && let Some(name) = declaration.trim_start_matches("async ").split([' ', '(']).nth(1)
+        {
+            exports.push(name);
+        }
         body.extend([declaration.unwrap_or(line), "\n"]);
     }
     let exports = exports.join(", ");
     format!("const {{ {exports} }} = (() => {{\n{body}return {{ {exports} }};\n}})();\n")
 }
 
-/// Returns `true` for the paths of the page itself, which has no data.
+/// Returns `true` for the paths of the console's static files, which contain no cluster data.
 pub(crate) fn is_page_path(path: &str) -> bool {
     SERVED.iter().any(|(known, _)| *known == path)
 }
 
-/// Adds the HTTP routes of the console's files.
+/// Adds the routes for the console's static files.
 pub(crate) fn add_page_routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
     SERVED.into_iter().fold(router, |router, (path, kind)| {
         let file =

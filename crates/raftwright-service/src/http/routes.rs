@@ -1,4 +1,5 @@
-//! HTTP routes and their handlers.
+//! The HTTP routes outside etcd's API: metrics, health checks, and the console's session and event
+//! stream.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,10 +26,10 @@ use crate::http::page::ClusterMonitor;
 use crate::http::source::{HttpSource, TIMEOUT};
 use crate::http::{metrics, page};
 
-/// Delay before a page that lost its connection reconnects.
+/// How long the console waits before reconnecting after it loses its event stream.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Returns `true` for the paths that need no user.
+/// Returns `true` for the health check and metrics paths, which need no authentication.
 pub(crate) fn is_health_path(path: &str) -> bool {
     ["/livez", "/readyz", "/health", "/metrics"].contains(&path)
         || ["/livez/", "/readyz/"].iter().any(|probe| path.starts_with(probe))
@@ -62,7 +63,7 @@ impl App {
     }
 }
 
-/// Returns the routes of one HTTP address, without etcd's API.
+/// Builds the router for one HTTP address. etcd's API is dispatched separately and is not included.
 pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
     let mut router = Router::new();
     if let Some(etcd) = &app.etcd {
@@ -81,16 +82,17 @@ pub(crate) fn router(app: Arc<App>, content: Content) -> Router {
             let router = page::add_page_routes(router)
                 .route("/v1/events", get(stream_events))
                 .route(SESSION_PATH, get(get_session));
-            (router.with_state(app).merge(others), "nothing is here; the page is /")
+            (router.with_state(app).merge(others), "not found; the console is at /")
         }
-        Content::Health => {
-            (router.with_state(app), "only /livez, /readyz, /health and /metrics are here")
-        }
+        Content::Health => (
+            router.with_state(app),
+            "this address serves only /livez, /readyz, /health and /metrics",
+        ),
     };
     router.fallback(async || text_response(StatusCode::NOT_FOUND, elsewhere))
 }
 
-/// Returns an HTTP response with text, for people and for scripts that check only the status.
+/// Returns a plain-text response. The text is for people; scripts only need the status code.
 fn text_response(status: StatusCode, text: &str) -> Response {
     (status, format!("{text}\n")).into_response()
 }
@@ -102,17 +104,24 @@ async fn get_metrics(
     match etcd.own_status().await {
         Ok(status) => {
             let mut page = metrics::render_metrics(status, &app.budget);
-            page.extend(metrics::resident_memory().map(metrics::render_memory));
+            if let Some(bytes) = metrics::resident_memory() {
+                page += &metrics::render_memory(bytes);
+            }
             page += &etcd.call_counts.render();
-            page.extend(etcd.counts().await.map(metrics::render_counts));
+            if let Some(counts) = etcd.counts().await {
+                page += &metrics::render_counts(counts);
+            }
             ([(header::CONTENT_TYPE, raftwright::metrics::CONTENT_TYPE)], page).into_response()
         }
         Err(what) => text_response(StatusCode::SERVICE_UNAVAILABLE, &what),
     }
 }
 
-/// Answers `/livez`, which fails if the process should be restarted, and `/readyz`, which fails if the server should
-/// receive no client requests. The text is etcd's; the long form also has the problems of this server.
+/// Handles the `/livez` and `/readyz` probes.
+///
+/// `/livez` fails if the process should be restarted, and `/readyz` fails if the server should not
+/// receive client requests. The output has etcd's format. The verbose form additionally lists this
+/// server's problems.
 async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response {
     let parameters = || uri.query().unwrap_or_default().split('&');
     let only = uri.path().split('/').nth(2);
@@ -125,6 +134,7 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
     if only.is_some() && names.is_empty() {
         return text_response(StatusCode::NOT_FOUND, "there is no such check");
     }
+
     let status = etcd.own_status().await;
     let mut lines = Vec::new();
     let mut is_ok = true;
@@ -138,6 +148,7 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
     }
     let problems = status.iter().flat_map(|status| &status.stats.problems);
     lines.extend(problems.map(|problem| format!("problem: {problem}")));
+
     if !is_ok {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, &lines.join("\n"));
     }
@@ -148,7 +159,7 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
     text_response(StatusCode::OK, &lines.join("\n"))
 }
 
-/// Answers etcd's health check.
+/// Handles etcd's `/health` endpoint.
 async fn get_health(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response {
     let (status, json) = match etcd.health(uri.query().unwrap_or_default()).await {
         Ok(()) => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
@@ -159,7 +170,7 @@ async fn get_health(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response
     (status, [(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
-/// Tells the console which views it may show.
+/// Returns the current user's name and role, from which the console decides which views to show.
 async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<UserId>) -> Response {
     let etcd = app.etcd.as_deref();
     let json = json!({
@@ -171,8 +182,11 @@ async fn get_session(State(app): State<Arc<App>>, Extension(user): Extension<Use
     ([(header::CONTENT_TYPE, "application/json")], json.to_string()).into_response()
 }
 
-/// Sends the cluster's whole state to a console first, then changes. A client that reads too
-/// slowly gets the whole state again, because nothing is buffered for single clients.
+/// Streams the cluster's state to the console as server-sent events: first the full state, then
+/// changes.
+///
+/// Changes are not buffered per client, so a client that falls behind receives the full state
+/// again.
 async fn stream_events(State(app): State<Arc<App>>) -> Response {
     let events = stream::unfold((app, None::<Receiver<Arc<str>>>), async |(app, changes)| {
         if let Some(mut changes) = changes

@@ -1,7 +1,8 @@
-//! The threads of the HTTP server, and its end.
+//! Starts the threads of the HTTP server and shuts them down gracefully.
 //!
-//! The thread `http` accepts all connections, and serves the address for health checks. Each other connection stays on
-//! one of the threads `http-clients`, with all its calls.
+//! The `http` thread accepts all connections and serves the health check address itself. It
+//! distributes the other connections round-robin over the `http-clients` threads. A connection and
+//! all its calls stay on the same thread.
 
 use std::num::NonZero;
 use std::os::unix::net::UnixStream;
@@ -32,22 +33,23 @@ use crate::http::routes::App;
 use crate::http::source::{HttpSource, OwnServer, TIMEOUT};
 use crate::http::waiting::open_when_promoted;
 
-/// Default maximum of the threads for clients. More than these outrun the event loop.
+/// Upper limit for the default number of client threads. More threads would submit work faster than
+/// the node's event loop can process it.
 const THREADS_MAX: usize = 8;
 
-/// Maximum number of threads for blocking work, such as sorting a long range, for each thread.
+/// Maximum number of threads for blocking work, such as sorting a large range, per HTTP thread.
 const BLOCKING_THREADS_MAX: usize = 6;
 
-/// Delay after a failed accept, because the system lacks some resource.
+/// How long to wait after `accept` fails because the system is out of some resource.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum time for the calls that are in progress at a stop.
+/// How long calls in progress may continue during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time for which a thread waits at its end for blocking work, such as the hash of a password.
+/// How long an exiting thread waits for blocking work, such as a password hash.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A running HTTP server. Dropping this value does not stop it.
+/// A handle to a running HTTP server. Dropping the handle does not stop the server.
 #[derive(Clone, Debug)]
 pub struct HttpServer {
     stop: Arc<Notify>,
@@ -66,18 +68,22 @@ struct Acceptor {
     endpoint: Arc<Endpoint>,
     budget: Arc<Budget>,
     workers: Vec<Worker>,
-    /// Each open connection has a clone.
+    /// Each open connection holds a clone. During shutdown, the channel closes when the last
+    /// connection has finished.
     open: mpsc::Sender<()>,
 }
 
 impl HttpServer {
-    /// Begins to stop, and returns at once. A leader hands over, new connections are refused, clients are told to go
-    /// elsewhere, and the calls in progress get up to five seconds. Then the node is stopped.
+    /// Starts a graceful shutdown and returns immediately.
+    ///
+    /// If this member is the leader, it first transfers leadership. The server then stops accepting
+    /// connections, tells connected clients to reconnect elsewhere, and gives calls in progress up
+    /// to five seconds. Finally, it stops the node.
     pub fn stop(&self) {
         self.stop.notify_one();
     }
 
-    /// Returns the TCP addresses of etcd's API, also those that are not open yet.
+    /// Returns the TCP addresses that serve etcd's API, including those that are not open yet.
     #[must_use]
     pub fn client_listeners(&self) -> Vec<ClientListener> {
         self.listeners.clone()
@@ -88,7 +94,8 @@ fn new_runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
 }
 
-/// Runs a runtime on a new thread until `main` ends. Refusals go to the log of the calling thread.
+/// Runs `runtime` on a new thread until `main` completes. The thread logs to the same `tracing`
+/// subscriber as the calling thread.
 fn run_on_thread(
     name: &str,
     runtime: Runtime,
@@ -100,7 +107,8 @@ fn run_on_thread(
     })
 }
 
-/// Starts the threads for clients, and etcd's API on the first of them. They end with the node.
+/// Starts the client threads, which exit when the node stops. The background tasks of etcd's API
+/// run on the first of them.
 fn start_workers(
     source: &HttpSource<'_>,
     threads: &mut Vec<JoinHandle<()>>,
@@ -119,6 +127,7 @@ fn start_workers(
             }),
         )
     };
+
     let mut workers = Vec::new();
     let mut etcd = None;
     for _ in 0..count {
@@ -140,16 +149,17 @@ fn start_workers(
     Ok((workers, etcd))
 }
 
-/// Serves HTTP on these listeners, in new threads.
+/// Starts serving HTTP on `addresses`, using new threads.
 ///
 /// # Errors
 ///
-/// Fails if the system has no thread or file descriptor left.
+/// Fails if the operating system cannot provide a thread or a file descriptor.
 pub fn serve(addresses: Vec<HttpListeners>, source: &HttpSource<'_>) -> io::Result<HttpServer> {
     serve_on_threads(addresses, source, &mut Vec::new())
 }
 
-/// Like [`serve`], and adds each thread to `threads`, also if a later step fails. The threads end with the node.
+/// Like [`serve`], but adds each started thread to `threads`, even if a later step fails. The
+/// threads exit when the node stops.
 pub(crate) fn serve_on_threads(
     addresses: Vec<HttpListeners>,
     source: &HttpSource<'_>,
@@ -162,6 +172,7 @@ pub(crate) fn serve_on_threads(
     let app = Arc::new(App::new(source, etcd.clone(), Arc::clone(&budget))?);
     let runtime = new_runtime()?;
     let own = Worker { runtime: runtime.handle().clone(), etcd: None };
+
     let (open, closed) = mpsc::channel(1);
     let mut acceptors = JoinSet::new();
     let mut listeners = Vec::new();
@@ -173,25 +184,31 @@ pub(crate) fn serve_on_threads(
         let acceptor =
             Acceptor { endpoint, budget: Arc::clone(&budget), workers, open: open.clone() };
         listeners.extend(acceptor.client_listener(&address));
-        match node.clone().filter(|_| !address.is_open()) {
-            None => acceptors.spawn(acceptor.run(address.register()?)),
-            Some(node) => acceptors.spawn(async move {
+        if !address.is_open()
+            && let Some(node) = node.clone()
+        {
+            // A standby's source still uses this port, so open it only at the cutover.
+            acceptors.spawn(async move {
                 match open_when_promoted(&node, &address).await.register() {
                     Ok(listeners) => acceptor.run(listeners).await,
                     Err(error) => {
                         tracing::error!(target: "raft", "cannot serve {}: {error}", address.url())
                     }
                 }
-            }),
-        };
+            });
+        } else {
+            acceptors.spawn(acceptor.run(address.register()?));
+        }
     }
     drop(entered);
+
     let stop = Arc::<Notify>::default();
     let main = run(Arc::clone(&stop), source.stops_when_removed, node.zip(etcd), acceptors, closed);
     threads.push(run_on_thread("http", runtime, main)?);
     Ok(HttpServer { stop, listeners })
 }
 
+/// Waits for a reason to stop, then shuts the HTTP server down gracefully and stops the node.
 async fn run(
     stop: Arc<Notify>,
     stops_when_removed: bool,
@@ -203,12 +220,18 @@ async fn run(
     tokio::select! {
         () = stop.notified() => {}
         () = etcd.wait_for_phase(|phase| phase == Phase::Removed), if stops_when_removed => {
-            tracing::warn!(target: "raft", "stopping, because the member has been permanently removed from the cluster; to add it again, move its data directory aside and use etcdctl member add");
+            // Bitnami's entrypoint script looks for etcd's wording in this line.
+            tracing::warn!(
+                target: "raft",
+                "stopping, because the member has been permanently removed from the cluster; to \
+                 add it again, move its data directory aside and use etcdctl member add"
+            );
         }
         _ = node.ended() => return,
     }
+
     etcd.hand_over().await;
-    // First, so that clients which are sent away cannot come back.
+    // Close the listeners first, so that clients that are disconnected below cannot reconnect.
     acceptors.shutdown().await;
     etcd.close();
     let _drained = timeout(DRAIN_TIMEOUT, closed.recv()).await;
@@ -216,7 +239,8 @@ async fn run(
 }
 
 impl Acceptor {
-    /// Returns a way into this address that needs no port. Its connections are served like all others.
+    /// Returns a handle for connecting to this address from within the process, even while its port
+    /// is not open. Such connections are served like any others.
     fn client_listener(&self, address: &HttpListeners) -> Option<ClientListener> {
         let tcp = address.address().tcp().filter(|_| address.content() == Content::Everything)?;
         let worker = self.workers.first()?.clone();

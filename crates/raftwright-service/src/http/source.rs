@@ -1,4 +1,4 @@
-//! The server or cluster that HTTP requests are about.
+//! The inputs of the HTTP server: the server or cluster that it exposes, and its settings.
 
 use std::io;
 use std::num::NonZero;
@@ -17,50 +17,54 @@ use crate::Credentials;
 use crate::http::connection::Tls;
 use crate::http::filter::RequestFilter;
 
-/// Maximum time for a question to a server. It is short, because the questions are repeated anyway.
+/// The timeout for a status request to a server. It can be short because these requests are
+/// repeated anyway.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Server or cluster that HTTP requests are about.
+/// The server or cluster that the HTTP server exposes, together with the HTTP server's settings.
 #[derive(Default)]
 pub struct HttpSource<'a> {
-    /// The server of this process. Without one, there is only the console of the cluster.
+    /// The server that runs in this process. If this is `None`, only the cluster's console is
+    /// served.
     pub own: Option<OwnServer<'a>>,
-    /// Addresses of members that are known at the start.
+    /// The addresses of the members that are known at startup.
     pub known: &'a [Address],
-    /// Settings for clients that use TLS.
+    /// TLS settings for client connections.
     pub tls: Option<Tls>,
-    /// Number of threads for the connections of clients; by default one for every two cores, up to eight.
+    /// Number of threads that serve client connections. Defaults to half the CPU cores, up to 8.
     pub threads: Option<NonZero<usize>>,
-    /// Settings of etcd's API.
+    /// Settings for etcd's API.
     pub api: ApiOptions,
-    /// Requests that the addresses for clients refuse.
+    /// Which requests the client addresses reject.
     pub filter: RequestFilter,
-    /// The server [stops](crate::http::HttpServer::stop) when it is removed from its cluster.
+    /// Whether the server [stops](crate::http::HttpServer::stop) when it is removed from its
+    /// cluster.
     pub stops_when_removed: bool,
     /// Credentials for requests to the members.
     pub credentials: Credentials,
-    /// More routes, which only administrators may use. Their requests have the extension
-    /// [`UserId`](raftwright::UserId).
+    /// Additional routes, which only administrators may use. Each request carries its
+    /// [`UserId`](raftwright::UserId) as an extension.
     pub routes: Router,
 }
 
-/// The server that this process runs.
+/// The server that runs in this process.
 #[derive(Clone, Copy)]
 pub struct OwnServer<'a> {
-    /// Its node.
+    /// The server's node.
     pub node: &'a Node<Store>,
-    /// Its address for other members.
+    /// The address at which the other members connect to the server.
     pub address: &'a Address,
-    /// The monitor of its node.
+    /// Collects the node's statistics for `raft top`.
     pub collector: &'a Arc<Collector>,
 }
 
 impl HttpSource<'_> {
-    /// Returns the way to the server of this process, or else to any member.
+    /// Returns a handle for admin requests. It uses the server in this process if there is one, and
+    /// otherwise connects to any of the known members.
     ///
     /// # Errors
     ///
-    /// Fails if the system has no thread left.
+    /// Fails if the operating system cannot start another thread.
     pub fn admin(&self, timeout: Duration) -> io::Result<Admin> {
         Ok(match self.own {
             Some(own) => Admin::clone(&own.node.with_timeout(timeout)),

@@ -1,6 +1,15 @@
-//! An address at which the source of a standby still serves. The server binds it only while a cutover stops the source,
-//! so that the source can restart at any other time. It accepts connections from the promotion on; until then the system
-//! queues them.
+//! Takes over an HTTP address from the etcd that a standby replaces.
+//!
+//! A standby is a read-only copy of a running etcd, its source. If both run on the same machine
+//! with the same client port, the port changes hands during the cutover:
+//!
+//! 1. Normally the standby leaves the port alone, so that the source can restart at any time.
+//! 2. While the cutover is stopping the source (phase `Stopping`), the standby tries to bind the
+//!    port every 10 ms. When it succeeds, it reports that to the cluster.
+//! 3. The standby does not accept connections yet, so the kernel queues them.
+//! 4. Once the standby has been promoted, it starts accepting connections.
+//!
+//! If the cutover is aborted, the standby releases the port again.
 
 use std::time::Duration;
 
@@ -16,13 +25,14 @@ use tokio::time::sleep;
 
 use crate::http::listen::HttpListeners;
 
-/// Interval of the looks at the state, and of the attempts to bind.
+/// How often to check the standby's state and to retry binding the port.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time limit for a request to the cluster, during which a promotion is not noticed.
+/// The timeout for a request to the cluster. It is short because a promotion is not noticed while a
+/// request is pending.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the open address, once the store is no standby.
+/// Waits until the store is no longer a standby, and returns the opened address.
 pub(crate) async fn open_when_promoted(
     node: &Node<Store>,
     closed: &HttpListeners,
@@ -30,7 +40,7 @@ pub(crate) async fn open_when_promoted(
     let cluster = StandbyCluster::Node(node.with_timeout(TIMEOUT).without_request_tokens());
     let read = |store: &Store| (store.is_standby(), store.standby().map(|it| (it.phase, it.epoch)));
     let mut held = None;
-    let mut told = None;
+    let mut reported_epoch = None;
     let mut has_warned = false;
     loop {
         match node.read_inline_for_any_user(Consistency::Local, read).await {
@@ -39,13 +49,14 @@ pub(crate) async fn open_when_promoted(
                     tracing::info!(target: "raft", "this server now serves {}", open.url());
                     return open;
                 }
-                Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                    tracing::warn!(target: "raft", "{error}; the server opens it as soon as it can");
+                Err(error) if !has_warned => {
+                    has_warned = true;
+                    tracing::warn!(target: "raft", "{error}; retrying until it can be opened");
                 }
                 Err(_) => {}
             },
-            Ok((_, Some((Phase::Stopping, epoch)))) if told != Some(epoch) => {
-                told = hold(&cluster, closed, &mut held).await.ok().flatten();
+            Ok((_, Some((Phase::Stopping, epoch)))) if reported_epoch != Some(epoch) => {
+                reported_epoch = hold(&cluster, closed, &mut held).await.ok().flatten();
             }
             Ok((_, Some((Phase::Stopping, _)))) | Err(_) => {}
             Ok(_) => held = None,
@@ -54,18 +65,24 @@ pub(crate) async fn open_when_promoted(
     }
 }
 
-/// Binds the address, and tells the cluster. Returns the epoch for which both are done.
+/// Tries to bind the address, stores the sockets in `held`, and reports the address to the cluster.
+///
+/// If both steps succeed, returns the epoch, which identifies the current cutover attempt.
 async fn hold(
     cluster: &StandbyCluster,
     closed: &HttpListeners,
     held: &mut Option<HttpListeners>,
 ) -> Result<Option<u64>, Error> {
-    // After a restart, this member's own state may be that of a cutover which was aborted.
+    // Read the cluster's current state. After a restart, this member's local state may still show a
+    // cutover that has since been aborted.
     let Standby { phase: Phase::Stopping, epoch, addresses, .. } = read_state(cluster).await?
     else {
         return Ok(None);
     };
-    *held = held.take().or_else(|| closed.open().ok());
+
+    if held.is_none() {
+        *held = closed.open().ok();
+    }
     let Some(bound) = held.as_ref().map(HttpListeners::sockets) else { return Ok(None) };
     for address in addresses.into_iter().map(|old| old.address) {
         let mut found = lookup_host(address.clone()).await.into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The target of a server's continuous backup.
+//! Creates the target of a server's continuous backup from its configuration.
 
 use std::path::{self, Path};
 
@@ -7,7 +7,8 @@ use raftwright_log::layout::MEMBER_DIR;
 
 use crate::{BackupConfig, ConfigError};
 
-/// Returns the target of the backup. Nothing is asked of it yet: a server starts while its target is down.
+/// Validates the backup settings and returns the backup target. The target is not contacted yet, so
+/// a server can start while its backup target is down.
 pub(super) fn target(config: &BackupConfig, data_dir: &Path) -> Result<BackupTarget, ConfigError> {
     let BackupConfig { location, key_file, retention } = config;
     if !location.contains("://")

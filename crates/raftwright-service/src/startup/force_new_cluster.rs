@@ -1,10 +1,20 @@
-//! etcd's `--force-new-cluster`: a start that first recovers the data directory, as `raft backup recover` does.
+//! Implements etcd's `--force-new-cluster`, which recovers the data directory at startup, like
+//! `raft backup recover`.
 //!
-//! The flag often stays in a unit or a manifest, and a second recovery would drop the members that were added since. So
-//! each start records if it had the flag, and only the first of a series acts.
+//! Operators often leave the flag in a systemd unit or a manifest, and a second recovery would drop
+//! all members that were added since the first. Each run therefore records in the data directory
+//! whether it had the flag, and the flag acts only if the previous run did not have it:
 //!
-//! The record is durable before the server serves clients. A kill between the recovery and the record only repeats the
-//! recovery, of a cluster that has never run.
+//! ```text
+//! run 1, without the flag:  normal startup
+//! run 2, with the flag:     recovers; this member is now the only member
+//! run 3, with the flag:     the flag is ignored, with a warning
+//! run 4, without the flag:  normal startup; the flag would act again next time
+//! ```
+//!
+//! The record is made durable before the server serves clients. If the process is killed between
+//! the recovery and the record, the recovery is repeated. That is harmless, because the new cluster
+//! has never run.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,10 +31,11 @@ use tracing::{info, warn};
 use crate::recovery::describe_recovery;
 use crate::{Config, Credentials, Error};
 
-/// Time for the former peers to tell their status.
+/// The timeout for a status request to a former peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Recovers the data directory, if the configuration asks for that and the last start did not.
+/// Recovers the data directory if the configuration forces a new cluster and the previous run did
+/// not.
 pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
         return Ok(());
@@ -32,7 +43,8 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
     if was_forced(&config.data_dir)? {
         warn!(
             target: "raft",
-            "--force-new-cluster is ignored, because the last start had it, too; it acts again after a start without it"
+            "--force-new-cluster is ignored because the previous run also had it; to force a new \
+             cluster again, first start the server once without the flag"
         );
         return Ok(());
     }
@@ -44,7 +56,7 @@ fn was_forced(dir: &Path) -> Result<bool, Error> {
     found.map_err(|source| Error::DataDir { dir: dir.into(), source })
 }
 
-/// Records in the data directory whether this start has the flag.
+/// Records in the data directory whether this run has the flag.
 pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
     let recorded = RealDisk::open(member_dir(dir))
         .and_then(RealDisk::keeping_owner)
@@ -52,7 +64,7 @@ pub(super) fn record(dir: &Path, forced: bool) -> Result<(), Error> {
     recorded.map_err(|source| Error::DataDir { dir: dir.into(), source })
 }
 
-/// Makes the member in the data directory the only one of a new cluster.
+/// Makes the member in the data directory the only member of a new cluster.
 fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     let dir = &config.data_dir;
     let builder =
@@ -60,11 +72,12 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     let storage = Storage::new(config.storage_options());
     let store = move || Store::default().with_storage(&storage);
     let recovery = match builder.restore(Source::survivor(), store) {
-        // The server has never been a member, so it starts like a new one.
+        // The server has never been a member, so there is nothing to recover. It starts as a new
+        // server.
         Err(failure) if failure.class == FailureClass::NotFound => return Ok(()),
         read => read.map_err(Error::Recovery)?,
     };
-    let survivor = recovery.survivor.clone().expect("the source is a survivor");
+    let survivor = recovery.survivor.clone().expect("a restore from a survivor describes it");
     refuse_serving_cluster(&ask_former_peers(config, credentials, &recovery, &survivor)?, config)?;
     for fact in describe_recovery(&recovery, &survivor) {
         warn!(target: "raft", "--force-new-cluster: {fact}");
@@ -73,14 +86,18 @@ fn recover(config: &Config, credentials: &Credentials) -> Result<(), Error> {
     let confirmed = recovery.confirm(&format!("{:032x}", survivor.old_id));
     let new = confirmed.and_then(Restore::create).map_err(Error::Recovery)?;
     let kept = new.old_files.clone().expect("a survivor's files are kept");
-    // If the start fails, for example at a port in use, the next one must not keep yet another old directory.
+    // Record the flag right away. If startup fails later, for example because a port is in use, the
+    // next run must not recover again and set aside yet another old directory.
     record(dir, true)?;
     info!(target: "raft", "recovered {}: {new}; the old data is now in {}", new.at, kept.display());
     Ok(())
 }
 
-/// Returns the statuses of the former cluster's members that answer. The log may be old, so the servers in the
-/// configuration are asked, too. So is the old address of this member, because the directory may be a copy.
+/// Returns the status of each member of the old cluster that responds.
+///
+/// This queries the voters recorded in the log. It also queries the configured initial members,
+/// because the log may be outdated, and this member's old address, because the data directory may
+/// be a copy.
 fn ask_former_peers(
     config: &Config,
     credentials: &Credentials,
@@ -105,6 +122,8 @@ fn ask_former_peers(
     Ok(statuses.filter(is_member).collect())
 }
 
+/// Fails if the old cluster can still accept writes, because forcing a new one would then cause
+/// split brain.
 fn refuse_serving_cluster(peers: &[NodeStatus], config: &Config) -> Result<(), Error> {
     if !can_serve(peers, &config.address.to_string()) {
         return Ok(());
@@ -112,8 +131,8 @@ fn refuse_serving_cluster(peers: &[NodeStatus], config: &Config) -> Result<(), E
     Err(Error::FormerClusterServes(peers.iter().map(|peer| peer.address.clone()).collect()))
 }
 
-/// Returns `true` if members with these statuses serve without the one at `own`: they have another leader, or they are
-/// a quorum and will elect one.
+/// Returns `true` if `peers` can serve without the member at address `own`. That is the case if
+/// they have another leader, or if they form a quorum and can elect one.
 fn can_serve(peers: &[NodeStatus], own: &str) -> bool {
     let votes = |id| peers.iter().any(|peer| peer.id == id && !peer.is_out_of_service());
     peers.iter().any(|peer| {
@@ -145,7 +164,10 @@ mod tests {
         assert!(!serves(&[status(2, Some(1))]), "its leader is the stopped server");
         assert!(serves(&[status(2, Some(3))]), "it reaches a leader that this server does not");
         assert!(serves(&[status(2, Some(1)), status(3, None)]), "an election is under way");
-        assert!(!serves(&[status(2, None), status(2, None)]), "one server has two names");
+        assert!(
+            !serves(&[status(2, None), status(2, None)]),
+            "one server answers at two addresses"
+        );
         let damaged = fill!(NodeStatus { damage: Some("its log".into()), ..status(3, None) });
         assert!(!serves(&[status(2, None), damaged]));
     }

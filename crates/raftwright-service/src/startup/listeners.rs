@@ -1,4 +1,4 @@
-//! Opens the HTTP addresses of a server.
+//! Opens a server's HTTP addresses at startup, and chooses the client URL that it publishes.
 
 use tracing::{info, warn};
 
@@ -6,7 +6,10 @@ use crate::host::{HostLocation, locate_host};
 use crate::http::{self, AccessError, Content, HttpAddress, HttpListeners};
 use crate::{Config, ConfigError, Error, Listener};
 
-/// Listens at all HTTP addresses, and logs their URLs. An address that the source of a standby still has stays closed.
+/// Listens on all HTTP addresses and logs their URLs.
+///
+/// On a standby, an address whose port the source (the etcd being replaced) still uses is returned
+/// unopened. It is opened at the cutover.
 pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let mut all = listen_at_urls(config)?;
     for closed in closed_http_addresses(config).map_err(ConfigError::from)? {
@@ -36,7 +39,7 @@ pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Err
     Ok(all)
 }
 
-/// Returns the addresses of [`Config::http`], each with its access policy and without sockets.
+/// Returns the addresses in [`Config::http`] with their access policies, without opening sockets.
 pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners>, AccessError> {
     let access = http::AccessOptions {
         has_certificate: config.tls.is_some(),
@@ -52,7 +55,10 @@ pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners
         .collect()
 }
 
-/// Listens at the URLs for clients and for metrics. If the source has one of them, it has them all, and they wait.
+/// Listens on the client URLs and metrics URLs from etcd's flags.
+///
+/// If a standby's source uses one of the client URLs, it is assumed to use all of these URLs, and
+/// they all stay closed until the cutover.
 fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
     let metrics = config.metrics_urls.iter().map(|url| (url, Content::Health));
@@ -73,7 +79,11 @@ fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
         } else if url.needs_tls || is_local {
             info!(target: "raft", "etcd's API is at {at}");
         } else {
-            warn!(target: "raft", "etcd's API is at {at}, without encryption, and open to everybody unless auth is enabled");
+            warn!(
+                target: "raft",
+                "etcd's API is at {at}; it is unencrypted, and open to anyone unless \
+                 authentication is enabled"
+            );
         }
         all.push(listeners);
     }
@@ -81,11 +91,15 @@ fn listen_at_urls(config: &Config) -> Result<Vec<HttpListeners>, Error> {
 }
 
 fn log_waiting(closed: HttpListeners) -> HttpListeners {
-    info!(target: "raft", "{} belongs to the source until raft standby cutover", closed.url());
+    info!(
+        target: "raft",
+        "{} is in use by the source; this server will open it during raft standby cutover",
+        closed.url()
+    );
     closed
 }
 
-/// Returns `true` if the source has the port of this address on this machine.
+/// Returns `true` if the standby's source runs on this machine and uses the port of `address`.
 fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
     let (Some(own), Some(source)) = (address.tcp(), &config.source) else { return false };
     let mut urls = source.urls.iter();
@@ -94,11 +108,12 @@ fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
     })
 }
 
-/// Returns the URL for etcd's list of members; `None` if the server has no valid address for clients.
+/// Returns the client URL to publish in etcd's member list, or `None` if the server has no valid
+/// client address.
 pub(crate) fn client_url(config: &Config) -> Option<String> {
     let urls = config.client_urls.iter();
     let at_urls = urls.map(|url| HttpListeners::closed_at_url(url, Content::Everything));
-    // Other machines need an address that they can reach, so loopback and unix sockets come last.
+    // Prefer an address that other machines can reach, then loopback, then a Unix socket.
     let best =
         at_urls.chain(closed_http_addresses(config).ok()?).min_by_key(
             |listeners| match listeners.address() {

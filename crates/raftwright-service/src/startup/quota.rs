@@ -1,4 +1,5 @@
-//! The quota of a server whose keys are on disk.
+//! Computes the storage quota from the configuration, the size of the voters' volumes, and the
+//! process's limit on open files.
 
 use std::path::Path;
 
@@ -10,32 +11,35 @@ use tracing::warn;
 
 use crate::Config;
 
-/// Name under which a member publishes the size of its volume, in bytes.
+/// The member data key under which a member publishes the size of its volume, in bytes.
 pub(super) const MEMBER_DISK_BYTES: &str = "disk_bytes";
 
-/// Returns the size of the volume that has this directory, or will have it.
+/// Returns the size of the volume that contains `dir`, or that will contain it once it is created.
 pub(super) fn volume_bytes(dir: &Path) -> Option<u64> {
     Volume::of(dir).size.known()
 }
 
-/// Returns the quota for a volume of this size.
+/// Returns the default quota for a volume of `bytes` bytes.
 fn quota_for_volume(bytes: u64) -> u64 {
     DiskBudget::of(DiskUsage { size: Space::Bytes(bytes), ..DiskUsage::default() }).default_quota
 }
 
-/// Returns the quota in bytes that is `wanted`, or else that for the volume of this directory.
+/// Returns the quota in bytes: `wanted` if it is set, and otherwise the default for the volume that
+/// contains `dir`. Returns `u64::MAX` if the size of the volume is unknown.
 #[must_use]
 pub fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
     wanted.or_else(|| volume_bytes(dir).map(quota_for_volume)).unwrap_or(u64::MAX)
 }
 
-/// Returns the quota up to which this process can keep the store's files open.
+/// Returns the largest quota at which this process can still keep all of the store's files open.
 fn quota_for_open_files(config: &Config) -> u64 {
     config.storage_options().bytes_in_files(state_files_max() as u64)
 }
 
-/// Returns the quota of this server, whatever the other members have. Warns of a `--quota` whose files may need more
-/// descriptors than clients leave.
+/// Returns this server's quota, without considering the other members.
+///
+/// Logs a warning if an explicit `--quota` allows the store to need more file descriptors than are
+/// reserved for it.
 pub(super) fn own_quota(config: &Config) -> u64 {
     let dir = &config.data_dir;
     let bytes_max = quota_for_open_files(config);
@@ -44,15 +48,20 @@ pub(super) fn own_quota(config: &Config) -> u64 {
     };
     let reachable = quota.min(volume_bytes(dir).unwrap_or(quota));
     if reachable > bytes_max {
-        warn!(target: "raft", "the store may grow to {} MiB, but the limit of open files is only certain to suffice for {} MiB: \
-             beyond, the server may run out of them and stop; raise the limit (ulimit -Hn)",
+        warn!(
+            target: "raft",
+            "the store may grow to {} MiB, but the limit on open files is only guaranteed to be \
+             enough for {} MiB; above that size, the server may run out of file descriptors and \
+             stop, so raise the limit (ulimit -Hn)",
             reachable >> 20,
-            bytes_max >> 20);
+            bytes_max >> 20
+        );
     }
     quota
 }
 
-/// Keeps the default quota at that of the smallest voter's volume, because each voter must be able to store all keys.
+/// Keeps the default quota in line with the smallest volume among the voters, because every voter
+/// must be able to store all keys. Does nothing if a quota is configured.
 pub(super) async fn follow_smallest_disk(config: &Config, node: &Node<Store>, storage: &Storage) {
     if config.quota.or(config.default_quota).is_some() {
         return;

@@ -1,4 +1,4 @@
-//! The lines in the log that say that a server is ready.
+//! Logs etcd's readiness messages, which some tools wait for after they start etcd.
 
 use std::time::Duration;
 
@@ -8,18 +8,19 @@ use raftwright_store::Store;
 use tokio::time::sleep;
 use tracing::info;
 
-/// Pause before the next attempt of a server that is not a member yet, or is a standby.
+/// How long to wait before checking again, while the server is not a member yet or is a standby.
 const READY_RETRY: Duration = Duration::from_millis(50);
 
-/// Logs the line for which programs that start etcd wait, once this server can answer a read and is no standby.
+/// Waits until this server can serve a read and is not a standby, then logs etcd's readiness lines.
 pub(super) async fn log_when_ready(node: &Node<Store>) {
-    // A standby may wait for days, and a local read sends no message.
+    // Try a local read first, because it sends no messages and a standby may poll here for days.
     while !(serves(node, Consistency::Local).await && serves(node, Consistency::Linearizable).await)
     {
         sleep(READY_RETRY).await;
     }
     if node.membership().next().await.is_some_and(|now| now.members.len() > 1) {
-        // Bitnami's entry script waits for these words, which tell it that this is still a member.
+        // Bitnami's entrypoint script waits for this exact line from etcd to confirm that the
+        // server is still a member.
         info!(target: "raft", "established TCP streaming connection with remote peer");
     }
     info!(target: "raft", "ready to serve client requests");

@@ -1,4 +1,5 @@
-//! The small tasks that last as long as a server runs. They only wait for events, so they share one thread.
+//! Runs the small background tasks that last for the lifetime of a server. They mostly wait for
+//! events, so they share one thread.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::{quota, readiness};
 use crate::http::HttpServer;
 use crate::{Config, StopHandle};
 
-/// Follows the quota, reports readiness, and carries out a request to stop.
+/// Keeps the quota up to date, reports readiness, and carries out stop requests.
 pub(super) struct Supervisor {
     pub(super) config: Config,
     pub(super) node: Node<Store>,
@@ -23,7 +24,7 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the thread `supervisor`, which ends with the node.
+    /// Starts the `supervisor` thread, which exits when the node stops.
     pub(super) fn start(self) -> io::Result<JoinHandle<()>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         spawn_thread("supervisor", move || {
@@ -61,7 +62,7 @@ impl Supervisor {
             systemd.report_stopping();
         }
         match &self.http {
-            // The HTTP server stops the node when its clients have gone.
+            // The HTTP server drains its connections and then stops the node.
             Some(http) => http.stop(),
             None => self.node.stop(),
         }

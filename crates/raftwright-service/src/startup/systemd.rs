@@ -1,5 +1,5 @@
-//! Reports to systemd that the server is ready, and its role: `Type=notify` of a unit. Without
-//! systemd, nothing is reported.
+//! Notifies systemd of the server's readiness and role, for units with `Type=notify`. Nothing is
+//! sent if the server does not run under systemd.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,19 +12,20 @@ use tracing::warn;
 
 use crate::system;
 
-/// Socket of systemd for the reports of this server.
+/// A connection to systemd's notification socket.
 #[derive(Debug)]
 pub(super) struct Systemd(UnixDatagram);
 
 impl Systemd {
-    /// Connects to the socket with this name. If that fails, logs a warning and returns `None`: the server works without it.
+    /// Connects to the socket called `name`. On failure, logs a warning and returns `None`, because
+    /// the server works without notifications.
     pub(super) fn connect(name: &OsStr) -> Option<Self> {
         match Self::try_connect(name) {
             Ok(systemd) => Some(systemd),
             Err(error) => {
                 warn!(
                     target: "raft",
-                    "nothing is reported to systemd: cannot connect to {}, which NOTIFY_SOCKET names: {error}",
+                    "cannot connect to NOTIFY_SOCKET {}: {error}; systemd will not be notified",
                     name.display()
                 );
                 None
@@ -35,13 +36,13 @@ impl Systemd {
     fn try_connect(name: &OsStr) -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect_addr(&system::unix_address(name)?)?;
-        // A service manager that does not read must not delay the server.
+        // Never block, so that a service manager that stops reading cannot delay the server.
         socket.set_nonblocking(true)?;
         Ok(Self(socket))
     }
 
-    /// Reports that the server is ready once it listens, and its role after each change of the
-    /// leader.
+    /// Reports that the server is ready, which it is as soon as it listens. Then reports the
+    /// server's role after every leader change.
     pub(super) async fn report_role(&self, node: &Node<Store>) {
         let mut changes = node.leadership();
         let mut ready = "READY=1\n";
@@ -56,13 +57,14 @@ impl Systemd {
         self.send("STOPPING=1");
     }
 
-    /// Sends a message. If it cannot be sent, systemd has ended, or is about to read earlier ones.
+    /// Sends a notification. Errors are ignored: they mean that systemd has exited or has not read
+    /// the earlier notifications yet.
     fn send(&self, message: &str) {
         let _sent = self.0.send(message.as_bytes());
     }
 }
 
-/// Describes the role of a server in one line, as `systemctl status` shows it.
+/// Describes a server's role in one line, for display by `systemctl status`.
 fn describe_role(status: &NodeStatus) -> String {
     let id = match (status.membership_state, status.id) {
         (MembershipState::Member, Some(id)) => id,
@@ -73,9 +75,9 @@ fn describe_role(status: &NodeStatus) -> String {
         _ => return "waiting to become a member of a cluster".into(),
     };
     let role = match &status.leader {
-        Some((leader, _)) if *leader == id => "leads".to_owned(),
+        Some((leader, _)) if *leader == id => "is the leader".to_owned(),
         Some((leader, _)) => format!("follows {leader}"),
-        None => "knows no leader".to_owned(),
+        None => "has no leader".to_owned(),
     };
     format!("{id} {role}, term {}", status.term)
 }

@@ -1,5 +1,16 @@
-//! An HTTP/2 connection. One task runs all its calls, in rounds: it reads the requests that have arrived, lets each
-//! call go as far as it can, and writes all output at once.
+//! Serves an HTTP/2 connection, running all its calls on a single task.
+//!
+//! A gRPC client multiplexes many small calls over one connection, and a separate write for each
+//! response would be expensive. The connection therefore works in rounds:
+//!
+//! 1. Read the requests that have arrived, up to about 128 KiB.
+//! 2. Poll each call until it finishes or has to wait.
+//! 3. Write all the output in one batch.
+//!
+//! For example, if 100 puts arrive together, one round starts all 100 calls. When their entries
+//! have been applied, a later round sends all the responses that are ready with a single write.
+//!
+//! The memory of every call and every piece of a body is charged to the connection's account.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -27,39 +38,42 @@ use super::stream::Stream;
 use super::throttle::{self, Throttle};
 use super::{Connection, Endpoint, HANDSHAKE_TIMEOUT, HEADER_BYTES_MAX};
 
-/// Memory of a call, besides its headers and its messages.
+/// The memory charged for a call, in addition to its headers and messages.
 const CALL_BYTES: usize = 6 * 1024;
 
-/// Memory of a piece of a body, besides its bytes.
+/// The memory charged for each piece of a body, in addition to its bytes.
 const PIECE_BYTES: usize = 256;
 
-/// Size below which a piece of a request that has to wait is copied. It would keep a whole read buffer.
+/// A piece of a request body below this size is copied before it is queued. Otherwise the small
+/// slice would keep a whole read buffer alive.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Windows for requests. They limit no memory: whatever arrives is taken out of `h2` and charged at once.
+/// The HTTP/2 flow-control windows for requests. They do not limit memory, because incoming data is
+/// taken out of `h2` immediately and charged to the connection.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// Bytes of a response that wait in `h2` before the next chunk is added.
+/// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Number of calls that may be reset before a round accepts them: more than it can read.
+/// How many streams a client may reset before they have been accepted. The limit is higher than
+/// what one round can read, so that it never triggers.
 const RESETS_MAX: usize = 16 * 1024;
 
-/// What `h2` may count for small frames, at 256 bytes each: more than a round can read. A client with thousands of
-/// leases renews them at once.
+/// The budget of `h2` for small data frames, each of which counts as 256 bytes. It is higher than
+/// what one round can read, because a client with thousands of leases renews them all at once.
 const SMALL_FRAME_BUDGET: usize = 16 << 20;
 
-/// Time after a GOAWAY for the calls in progress.
+/// How long calls in progress may continue after a GOAWAY has been sent.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Time for a client without calls to answer a GOAWAY, and to close its end.
+/// How long a client without calls in progress has to acknowledge a GOAWAY and close its side.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The gRPC status of a call for which there was no room.
+/// The gRPC status code of a call that was rejected for lack of resources.
 const RESOURCE_EXHAUSTED: &str = "8";
 
-/// The connection with its calls. `begin` makes the future of a call.
+/// An HTTP/2 connection and its calls in progress. `begin` creates the future for a new call.
 struct Session<'a, B, F> {
     connection: &'a Connection,
     h2: h2::server::Connection<Socket, Chunk>,
@@ -69,7 +83,8 @@ struct Session<'a, B, F> {
     throttle: Throttle,
 }
 
-/// Serves a connection until it ends. When `closing` completes, the client is sent away.
+/// Serves a connection until it is closed. When `closing` completes, the connection is shut down
+/// gracefully with a GOAWAY.
 pub(super) async fn serve(
     stream: Box<dyn Stream>,
     connection: &Connection,
@@ -84,13 +99,15 @@ pub(super) async fn serve(
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_pending_accept_reset_streams(RESETS_MAX)
         .data_frame_budget(SMALL_FRAME_BUDGET)
-        // A long connection adds up late frames for calls that have ended.
+        // Disable this limit, because late frames for finished calls add up over the life of a long
+        // connection.
         .max_local_error_reset_streams(None);
     let handshake = tokio::select! {
         handshake = timeout(HANDSHAKE_TIMEOUT, builder.handshake(socket.clone())) => handshake,
         () = connection.permit.displaced() => return,
     };
     let Ok(Ok(h2)) = handshake else { return };
+
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
     let calls = FuturesUnordered::new();
     let throttle = Throttle::default();
@@ -108,6 +125,8 @@ where
     B: Fn(Parts, RecvStream, SendResponse<Chunk>, Charge) -> F,
     F: Future<Output = Duration>,
 {
+    /// Runs rounds until the connection is closed. If it should close first, drains the calls in
+    /// progress.
     async fn serve(&mut self, closing: impl Future<Output = ()>) {
         let mut closing = pin!(closing);
         let has_ended = poll_fn(|context| match self.poll_round(context) {
@@ -118,7 +137,8 @@ where
         if has_ended.await {
             return;
         }
-        // The first GOAWAY lets the calls on their way arrive. The second follows the answer to a ping.
+        // `h2` sends two GOAWAY frames. The first still allows requests that are in flight to
+        // arrive. The final one follows when the client has acknowledged a ping.
         self.h2.graceful_shutdown();
         let until = Instant::now() + CLOSE_TIMEOUT;
         while timeout(ANSWER_TIMEOUT, poll_fn(|context| self.poll_round(context))).await.is_err()
@@ -127,7 +147,8 @@ where
         {}
     }
 
-    /// Ends the connection. It begins with a GOAWAY, if there was none yet and the socket takes it.
+    /// Cancels all calls and closes the connection. Sends a GOAWAY first if none has been sent and
+    /// the socket can accept it. If `is_urgent` is set, this does not wait for the client.
     async fn close(mut self, is_urgent: bool) {
         self.calls.clear();
         self.h2.abrupt_shutdown(Reason::NO_ERROR);
@@ -135,31 +156,34 @@ where
         let close = async {
             let _closed = poll_fn(|context| h2.poll_closed(context)).await;
             socket.shutdown().await?;
-            // Closing with unread bytes resets the connection, and the client may lose the last responses.
+            // Drain the socket. Closing it with unread data would reset the TCP connection, and the
+            // client could lose the last responses.
             while socket.read(&mut [0; 512]).await? > 0 {}
             std::io::Result::Ok(())
         };
-        match is_urgent {
-            true => _ = close.now_or_never(),
-            false => _ = timeout(ANSWER_TIMEOUT, close).await,
+        if is_urgent {
+            let _closed = close.now_or_never();
+        } else {
+            let _closed = timeout(ANSWER_TIMEOUT, close).await;
         }
     }
 
-    /// Runs one round. Completes when the connection has ended.
+    /// Runs one round. Returns `Ready` when the connection has been closed.
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_run = false;
         loop {
             if self.throttle.is_paused(context) {
                 self.socket.skip_reading();
             }
-            // This also passes the frames of the calls to the socket.
+            // Besides accepting requests, this writes the calls' pending frames to the socket.
             match self.h2.poll_accept(context) {
                 Poll::Ready(Some(Ok((request, respond)))) => self.accept(request, respond),
                 Poll::Ready(_) => return Poll::Ready(()),
                 Poll::Pending if has_run => break,
                 Poll::Pending => has_run = true,
             }
-            // The first call may authenticate the connection, which has room for more then.
+            // Poll the calls after each accepted request, because the first call may authenticate
+            // the connection, which raises the memory budget for the following ones.
             while let Poll::Ready(Some(pause)) = self.calls.poll_next_unpin(context) {
                 self.throttle.add(pause);
             }
@@ -170,6 +194,7 @@ where
         }
     }
 
+    /// Starts a call for a new request, or rejects the request if the connection is out of memory.
     fn accept(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Chunk>) {
         let (head, body) = request.into_parts();
         let headers =
@@ -178,7 +203,8 @@ where
         match self.connection.permit.account().charge(bytes) {
             Ok(charge) => self.calls.push((self.begin)(head, body, respond, charge)),
             Err(error) => {
-                // A body could wait for ever, and so would need memory.
+                // Send only headers. A response body could stay buffered indefinitely and would
+                // itself need memory.
                 let refusal = Endpoint::refuse_at_once(self.connection, &head, error.into());
                 let _sent = respond.send_response(refusal.map(drop), true);
                 self.throttle.add(throttle::REFUSED);
@@ -187,7 +213,9 @@ where
     }
 }
 
-/// Answers a call. If its client resets it, all its work is dropped. Returns the pause for its connection.
+/// Handles one call. If the client resets the stream, all work for the call is dropped.
+///
+/// Returns how long the connection should be throttled because of this call.
 async fn run_call(
     connection: &Connection,
     head: Parts,
@@ -196,6 +224,7 @@ async fn run_call(
     _charge: Charge,
 ) -> Duration {
     let account = connection.permit.account();
+    // Usually the whole request has already arrived, and no channel is needed for its body.
     let first = poll_fn(|context| Poll::Ready(poll_piece(&mut stream, context))).await;
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
@@ -204,6 +233,7 @@ async fn run_call(
         Poll::Ready(Some(Ok(first))) => receive(stream, first, account),
         Poll::Pending => receive(stream, Bytes::new(), account),
     };
+
     let answer = async {
         let response = tokio::select! {
             biased;
@@ -225,6 +255,7 @@ async fn run_call(
     }
 }
 
+/// Polls for the next piece of a request body, and returns its bytes to the flow-control window.
 fn poll_piece(
     stream: &mut RecvStream,
     context: &mut Context<'_>,
@@ -233,7 +264,10 @@ fn poll_piece(
     Poll::Ready(Some(stream.flow_control().release_capacity(piece.len()).map(|()| piece)))
 }
 
-/// Returns the body of a request that arrives in pieces, and a future that fills it and never completes.
+/// Sets up a request body that arrives in several pieces. Returns the body and a future that feeds
+/// it.
+///
+/// The caller must poll the future for as long as the call runs. The future never completes.
 fn receive(
     mut stream: RecvStream,
     first: Bytes,
@@ -257,7 +291,8 @@ fn receive(
                 end => break end.is_some(),
             }
         };
-        // A request that was reset has no end, so that it cannot look complete.
+        // If the client reset the stream, keep the channel open, so that the handler cannot mistake
+        // a truncated body for a complete one.
         let _open = is_reset.then_some(pieces);
         drop(stream);
         pending().await
@@ -267,6 +302,8 @@ fn receive(
     (Body::from_stream(body), Some(Box::pin(fill)))
 }
 
+/// Sends a response chunk by chunk, with backpressure from the client. Fails if the client resets
+/// the stream.
 async fn send_response(
     response: Response,
     respond: &mut SendResponse<Chunk>,
@@ -278,6 +315,7 @@ async fn send_response(
     if is_empty {
         return Ok(());
     }
+
     let mut is_first = true;
     loop {
         let frame = tokio::select! {
@@ -285,11 +323,13 @@ async fn send_response(
             frame = body.frame() => frame,
             reset = poll_fn(|context| stream.poll_reset(context)) => return Err(reset?.into()),
         };
-        let mut chunk = match frame.map(|frame| frame.map(|frame| frame.into_data())) {
-            Some(Ok(Ok(chunk))) => chunk,
-            Some(Ok(Err(trailers))) => {
-                return stream.send_trailers(trailers.into_trailers().unwrap_or_default());
-            }
+        let mut chunk = match frame {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(chunk) => chunk,
+                Err(trailers) => {
+                    return stream.send_trailers(trailers.into_trailers().unwrap_or_default());
+                }
+            },
             Some(Err(_)) => {
                 stream.send_reset(Reason::INTERNAL_ERROR);
                 return Ok(());
@@ -300,14 +340,16 @@ async fn send_response(
             let bytes = PIECE_BYTES + chunk.remaining();
             chunk.charge.insert(account.empty_charge()).set(bytes);
         }
-        if !std::mem::take(&mut is_first) {
+        if !is_first {
             wait_for_capacity(&mut stream).await?;
         }
+        is_first = false;
         stream.send_data(chunk, false)?;
     }
 }
 
-/// Waits until the client has read most of what was sent before.
+/// Waits until the client has read most of the data sent so far, so that the stream can accept
+/// more.
 async fn wait_for_capacity(stream: &mut SendStream<Chunk>) -> Result<(), h2::Error> {
     stream.reserve_capacity(1);
     while stream.capacity() == 0 {

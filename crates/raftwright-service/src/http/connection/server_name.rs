@@ -1,66 +1,89 @@
-//! Replacement of the server's name, `:authority`, in the requests of an HTTP/2 connection.
+//! Overwrites the `:authority` header in incoming HTTP/2 requests, before the `h2` library parses
+//! them.
 //!
-//! gRPC clients send whatever they dialled: a URL, a list of addresses, or the path of a socket. The HTTP/2 library
-//! would refuse these requests. Nothing reads the name, so every name is overwritten with a valid one.
-//! Only an empty name stays invalid: it has no bytes to overwrite.
+//! gRPC clients put whatever target they were given into `:authority`: a URL, a list of addresses,
+//! or the path of a socket. `h2` rejects such values as malformed. The server never reads this
+//! header, so this module replaces every value in place with a valid one. An empty value remains
+//! invalid, because it has no bytes to overwrite.
 //!
-//! The new name must not be longer when it is decoded. Otherwise this end could forget a header that the client
-//! still refers to (RFC 7541, section 4.4). A shorter one does no harm, because indexes count from the newest header.
+//! For example, these are the HPACK bytes for `:authority: /run/s`:
+//!
+//! ```text
+//! received:   0x41 0x06 "/run/s"
+//! rewritten:  0x41 0x06 "XXXXXX"
+//!             |    |
+//!             |    length of the value, not Huffman-coded
+//!             literal header whose name is entry 1 of the static table (:authority)
+//! ```
+//!
+//! The bytes arrive in arbitrary pieces, so two small state machines track the position in the
+//! stream: [`Position`] for frames and [`Headers`] for the HPACK data within them.
+//!
+//! The new value must not be longer than the old one after decoding. Otherwise the server's dynamic
+//! table could evict a header that the client still refers to (RFC 7541, section 4.4). A shorter
+//! value is harmless, because indexes count from the newest entry.
 
-/// First bytes of an HTTP/2 connection.
+/// The connection preface that every HTTP/2 client sends first.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Types of the frames with headers, and the flags for other bytes in a frame `HEADERS`.
+/// The frame types that carry headers, and the flags that add other bytes to a `HEADERS` frame.
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// `:authority` as text, in the Huffman code, and as an index of the static table.
+/// The three encodings of the name `:authority`: plain text, Huffman-coded, and as an index into
+/// the static table.
 const AUTHORITY: &[u8] = b":authority";
 const HUFFMAN_AUTHORITY: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const AUTHORITY_INDEX: usize = 1;
 
-/// Index of the newest header in the dynamic table.
+/// The index of the newest entry in the dynamic table.
 const NEWEST_INDEX: usize = 62;
 
-/// Huffman codes of `~+` and of `X`. The first two are long, so they decode to fewer characters than even `[::1]`.
+/// The Huffman codes of `~+` and of `X`, used to overwrite Huffman-coded values. `~` and `+` have
+/// long codes, so the filler decodes to fewer characters than even a value such as `[::1]`.
 const HUFFMAN_FILLER: [u8; 3] = [0xff, 0xef, 0xfb];
 const HUFFMAN_X: u8 = 0xfc;
 
-/// Follows the bytes that a client sends. It checks nothing: the HTTP/2 library refuses what is malformed.
+/// Scans the bytes that a client sends and overwrites each `:authority` value. It does not validate
+/// anything, because `h2` rejects malformed input afterwards.
 pub(super) struct NameCorrection {
     position: Position,
     headers: Headers,
 }
 
+/// The position within the stream of HTTP/2 frames.
 #[derive(Clone, Copy)]
 enum Position {
-    /// After this many bytes of the preface.
+    /// In the preface, after this many bytes.
     Preface(usize),
-    /// After this many bytes of the head of a frame.
+    /// In a frame header, after this many of its 9 bytes.
     FrameHead([u8; 9], usize),
-    /// Before the length of the padding. `left` bytes follow it, of which `before` come before the headers.
+    /// At the pad length byte of a `HEADERS` frame. `left` bytes of the frame follow it, and the
+    /// first `before` of those precede the header block.
     PadLength { left: usize, before: usize },
-    /// In a frame, with the bytes that are left before its headers, of them, and after them.
+    /// In a frame's payload. The three numbers are the bytes remaining before the header block, in
+    /// the block, and after it.
     Payload([usize; 3]),
     /// The connection is not HTTP/2.
     Off,
 }
 
-/// Follows the headers of a connection, in the format HPACK (RFC 7541, section 6).
+/// Tracks the position within a connection's HPACK-encoded headers (RFC 7541, section 6).
 struct Headers {
     next: Part,
-    /// The current header is `:authority`, as far as its name has been read.
+    /// Whether the current header is `:authority`, judging by the part of its name read so far.
     is_authority: bool,
-    /// The current header enters the dynamic table.
+    /// Whether the current header will be added to the dynamic table.
     is_stored: bool,
-    /// A bit for each header in the dynamic table, the newest first: it is `:authority`. The table holds at most 128.
+    /// One bit per entry of the dynamic table, set if the entry is `:authority`. The lowest bit is
+    /// the newest entry. The table has at most 128 entries.
     authorities: u128,
 }
 
-/// Part of a header.
+/// The part of a header that the next byte belongs to.
 #[derive(Clone, Copy)]
 enum Part {
     Start,
@@ -68,16 +91,16 @@ enum Part {
     Length {
         is_name: bool,
     },
-    /// The rest of a number, with its sum so far and the shift of its next byte.
+    /// The continuation bytes of an integer, with its value so far and the shift for the next byte.
     Number(Meaning, usize, u32),
-    /// The rest of a name or a value, of which this many bytes were read.
+    /// A name or a value, of which this many bytes have been read.
     Text(Text, usize),
 }
 
-/// Meaning of a number.
+/// What an HPACK integer represents.
 #[derive(Clone, Copy)]
 enum Meaning {
-    /// The index of a whole header, or a new size of the table.
+    /// The index of a complete header, or a new size for the dynamic table.
     Other,
     NameIndex,
     Length {
@@ -86,7 +109,7 @@ enum Meaning {
     },
 }
 
-/// Name or value of a header.
+/// Describes the string that is being read: a header's name or its value.
 #[derive(Clone, Copy)]
 struct Text {
     is_name: bool,
@@ -101,7 +124,7 @@ impl NameCorrection {
         Self { position: Position::Preface(0), headers }
     }
 
-    /// Corrects the next bytes that a client sent.
+    /// Processes the next bytes from the client, overwriting `:authority` values in place.
     pub(super) fn correct(&mut self, mut bytes: &mut [u8]) {
         while let Some(&byte) = bytes.first() {
             let mut taken = 1;
@@ -142,7 +165,7 @@ impl NameCorrection {
 }
 
 impl Position {
-    /// Returns the position after this many bytes of the head of a frame.
+    /// Returns the position after `seen` bytes of a frame header have been read.
     fn in_head(head: [u8; 9], seen: usize) -> Self {
         let [high, middle, low, kind, flags, ..] = head;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
@@ -158,9 +181,14 @@ impl Position {
         }
     }
 
+    /// Returns the position at the start of a payload of `length` bytes, whose header block is
+    /// preceded by `before` bytes and followed by `after` bytes. A payload that is too short for
+    /// that is skipped.
     fn headers(length: usize, before: usize, after: usize) -> Self {
-        let headers = length.checked_sub(before + after);
-        Self::Payload(headers.map_or([0, 0, length], |headers| [before, headers, after]))
+        match length.checked_sub(before + after) {
+            Some(headers) => Self::Payload([before, headers, after]),
+            None => Self::Payload([0, 0, length]),
+        }
     }
 }
 
@@ -185,7 +213,7 @@ impl Headers {
                 Part::Number(meaning, sum, shift) => {
                     let sum = sum.saturating_add(usize::from(byte & 0x7f) << shift);
                     match byte {
-                        // The library refuses longer numbers.
+                        // Capping the shift is safe, because `h2` rejects longer integers.
                         0x80.. => Part::Number(meaning, sum, (shift + 7).min(21)),
                         _ => self.after_number(meaning, sum),
                     }
@@ -204,7 +232,7 @@ impl Headers {
         }
     }
 
-    /// Reads the first byte of a number, which has the bits of `mask`.
+    /// Reads the first byte of an HPACK integer, whose prefix occupies the bits in `mask`.
     fn start_number(&mut self, meaning: Meaning, byte: u8, mask: u8) -> Part {
         match byte & mask {
             number if number < mask => self.after_number(meaning, number.into()),
@@ -232,7 +260,7 @@ impl Headers {
         }
     }
 
-    /// Returns the part that follows this many bytes of a name or a value.
+    /// Returns the part that comes next after `seen` bytes of a name or a value.
     fn in_text(&mut self, text: Text, seen: usize) -> Part {
         if seen < text.length {
             return Part::Text(text, seen);
@@ -248,12 +276,12 @@ impl Headers {
 }
 
 impl Text {
-    /// Returns `:authority` in the encoding of this text.
+    /// Returns the name `:authority` in the same encoding as this string.
     const fn authority(self) -> &'static [u8] {
         if self.is_huffman { HUFFMAN_AUTHORITY } else { AUTHORITY }
     }
 
-    /// Overwrites the bytes of this text that follow the first `seen`.
+    /// Overwrites `bytes`, which start at offset `seen` of this string, with filler.
     fn overwrite(self, seen: usize, bytes: &mut [u8]) {
         let whole_fillers = self.length - self.length % HUFFMAN_FILLER.len();
         for (at, byte) in (seen..).zip(bytes) {
@@ -275,7 +303,8 @@ mod tests {
         [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    /// Returns a connection that has these headers in all kinds of frames. All other bytes look like a name, too.
+    /// Returns the bytes of a connection that sends `headers` in every kind of frame. All other
+    /// bytes also look like an `:authority` header, to catch a rewrite in the wrong place.
     fn connection(headers: &[u8]) -> Vec<u8> {
         let other: &[u8] = b"\x41\x03a/b";
         let (first, second) = headers.split_at(headers.len() / 2);
@@ -311,16 +340,16 @@ mod tests {
             (&long(b'#'), &long(b'X')),
         ];
         let starts: [&[u8]; 8] = [
-            // Go, Java and nginx use the index of the name, perhaps after a new size of the table.
+            // Go, Java and nginx refer to the name by index, possibly after a table size update.
             b"\x83\x86\x44\x02/A\x41",
             b"\x3f\xe1\x1f\x41",
-            // Headers that are not stored.
+            // Headers that are not added to the dynamic table.
             b"\x83\x86\x04\x02/A\x01",
             b"\xff\x00\x11",
-            // gRPC's C library spells the names.
+            // gRPC's C library sends the names as literals.
             b"\x40\x05:path\x02/A\x40\x0a:authority",
             b"\x00\x0a:authoritz\x01#\x00\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f",
-            // The name of a stored header, whose index grows with each stored header.
+            // A name from the dynamic table, whose index grows with each added entry.
             b"\x41\x01X\x44\x02/A\x04\x02/B\x7e\x02/C\x7f\x01",
             b"\x41\x01X\x0f\x2f",
         ];

@@ -1,7 +1,11 @@
-//! The socket of an HTTP/2 connection, which works in rounds.
+//! A socket wrapper that batches the I/O of an HTTP/2 connection into rounds.
 //!
-//! `h2` flushes after nearly every response. Here all output of a round is collected, and leaves in one write. A round
-//! reads only so much, and nothing while the client does not read, or is held back.
+//! The `h2` library flushes after almost every response, which would cost one system call each.
+//! This wrapper ignores those flushes, buffers all output of a round, and writes it when the round
+//! finishes.
+//!
+//! It also applies backpressure. Each round reads a limited number of bytes, and nothing is read
+//! while the connection is throttled or the client is not reading its responses.
 
 use std::cell::Cell;
 use std::io;
@@ -15,32 +19,34 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::server_name::NameCorrection;
 use super::stream::Stream;
 
-/// Bytes after which a round reads no more.
+/// A round stops reading once it has read this many bytes.
 const ROUND_BYTES: usize = 128 * 1024;
 
-/// Bytes of output that are collected, and the same for a connection that has no room for them in the budget.
+/// The size of the output buffer, and the smaller size that is used if the connection's memory
+/// budget has no room for the full buffer.
 const OUTPUT_BYTES: usize = 256 * 1024;
 const SMALL_OUTPUT_BYTES: usize = 4 * 1024;
 
 thread_local! {
-    /// Buffer for the output of whichever connection has its round. Idle connections have none.
+    /// A reusable output buffer, which is lent to the connection whose round is running. Idle
+    /// connections hold no buffer.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The socket. `h2` has one clone, and the loop of the connection another.
+/// A shared handle to the socket. `h2` owns one clone, and the connection's loop owns another.
 #[derive(Clone)]
 pub(super) struct Socket(Arc<Mutex<State>>);
 
 struct State {
     stream: Box<dyn Stream>,
     names: NameCorrection,
-    /// Bytes that this round may still read.
+    /// How many more bytes this round may read.
     quota: usize,
     may_read: bool,
     output: Vec<u8>,
-    /// Bytes of `output` that the stream has taken.
+    /// How many bytes of `output` have been written to the stream.
     written: usize,
-    /// The stream did not take all output.
+    /// Set while the stream has not accepted all output, because the client is not reading.
     is_blocked: bool,
     charge: Charge,
 }
@@ -66,12 +72,12 @@ impl Socket {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps this round from reading.
+    /// Prevents the current round from reading.
     pub(super) fn skip_reading(&self) {
         self.state().may_read = false;
     }
 
-    /// Writes the output of this round, and begins the next.
+    /// Writes the output of the current round and starts the next round.
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
@@ -79,6 +85,7 @@ impl Socket {
         state.may_read = true;
         ready!(state.poll_send(context))?;
         if was_held_back {
+            // Reading stopped early, so more input may be waiting. Schedule another round.
             context.waker().wake_by_ref();
         }
         Poll::Ready(Ok(()))
@@ -129,7 +136,7 @@ impl AsyncRead for Socket {
         if !state.may_read {
             return Poll::Pending;
         }
-        // The end of the round wakes the task in both cases.
+        // No waker needs to be registered, because `end_round` wakes the task in both cases.
         if state.quota == 0 || state.is_blocked {
             state.quota = 0;
             return Poll::Pending;
@@ -159,7 +166,7 @@ impl AsyncWrite for Socket {
         Poll::Ready(Ok(count))
     }
 
-    /// Does nothing: the end of the round flushes.
+    /// Does nothing. The output is flushed by [`Socket::end_round`].
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -1,8 +1,8 @@
-//! The byte stream below HTTP.
+//! The byte stream that an HTTP connection runs on.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A plain or an encrypted stream.
+/// A TCP or Unix stream, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}

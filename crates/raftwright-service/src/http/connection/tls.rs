@@ -1,4 +1,5 @@
-//! The TLS handshake of a client that begins with one.
+//! Performs the TLS handshake with an HTTP client, and derives the client's identity from its
+//! certificate.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,54 +16,65 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use super::stream::Stream;
 use crate::http::access::Proof;
 
-/// First byte of a TLS connection, with which no HTTP request begins.
+/// The first byte of a TLS handshake. No HTTP request starts with this byte.
 pub(super) const TLS_START: u8 = 0x16;
 
-/// Settings for clients that use TLS.
+/// TLS settings for client connections.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// Certificates of the server, and of the issuers for clients.
+    /// The server's certificate and the CAs for client certificates.
     pub certificates: Arc<ServerCertificates>,
-    /// The common name in a client's certificate is the name of its user.
+    /// Whether the common name in a client's certificate is used as its user name.
     pub common_name_users: bool,
 }
 
 impl Tls {
-    /// Returns the client that showed this certificate, or none.
+    /// Returns the identity of a client that presented `certificate`, or that presented none.
     fn client_of(&self, certificate: Option<&CertificateDer<'_>>) -> Client {
         let (name, why) = match certificate {
             None => (None, "the client has no certificate"),
-            // Users with the prefix stand for other fields of a certificate.
+            // User names with the prefix are reserved for other certificate fields, so a common
+            // name must not be able to claim one.
             Some(certificate) if self.common_name_users => (
                 common_name_in_certificate(certificate)
                     .filter(|name| !name.starts_with(CERTIFICATE_PREFIX)),
-                "the certificate names no user; issue one with a common name that does not begin with cert:",
+                "the certificate does not identify a user; issue a certificate with a common name \
+                 that does not start with cert:",
             ),
             Some(certificate) => (
                 name_in_certificate(certificate).map(|name| format!("{CERTIFICATE_PREFIX}{name}")),
-                "the certificate has no URI or DNS name; to use its common name, as etcd does, start the server \
-                 with --common-name-users",
+                "the certificate has no URI or DNS name; to use its common name, as etcd does, \
+                 start the server with --common-name-users",
             ),
         };
-        name.map_or_else(|| Client::Untrusted(why.into()), Client::Certificate)
+        match name {
+            Some(name) => Client::Certificate(name),
+            None => Client::Untrusted(why.into()),
+        }
     }
 }
 
-/// Logs why a TLS handshake failed, unless the client just left.
+/// Logs why a TLS handshake failed, unless the client simply disconnected.
 fn log_failed_handshake(refusals: &RefusalLog, peer: IpAddr, error: &io::Error) {
     let remedy = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return,
         Some(TlsError::NoCertificatesPresented | TlsError::InvalidCertificate(_)) => {
             "the client needs a valid certificate from an issuer in --client-ca"
         }
-        Some(TlsError::InvalidCertRevocationList(_)) => "check the lists in --client-crl",
-        Some(TlsError::PeerIncompatible(_)) => "the client must speak TLS 1.2 or 1.3",
-        Some(_) => "check that the client trusts the issuer of --cert, and uses a name in it",
+        Some(TlsError::InvalidCertRevocationList(_)) => {
+            "check the revocation lists in --client-crl"
+        }
+        Some(TlsError::PeerIncompatible(_)) => "the client must support TLS 1.2 or 1.3",
+        Some(_) => {
+            "check that the client trusts the issuer of --cert and connects to a host name listed \
+             in that certificate"
+        }
     };
     refusals.log(format_args!("a TLS connection from {peer}"), &format!("{error}; {remedy}"));
 }
 
-/// Does the handshake. Returns the encrypted stream, and what it proves about the client.
+/// Performs the handshake. Returns the encrypted stream and what the handshake proved about the
+/// client, or `None` if it failed.
 pub(super) async fn accept(
     tls: Option<&Tls>,
     refusals: &RefusalLog,
@@ -71,10 +83,11 @@ pub(super) async fn accept(
     offers_http2: bool,
 ) -> Option<(Box<dyn Stream>, Proof)> {
     let Some(tls) = tls else {
-        let cause = "this server has no certificate; use http, or give --cert and --key";
+        let cause = "this server has no certificate; use http, or start it with --cert and --key";
         refusals.log(format_args!("a TLS connection from {peer}"), cause);
-        // From this answer, clients can tell that the address has no TLS.
-        let _told =
+        // Respond in plain HTTP, so that the client can tell that this address does not support
+        // TLS.
+        let _sent =
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").await;
         return None;
     };

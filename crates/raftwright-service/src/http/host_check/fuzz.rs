@@ -1,10 +1,11 @@
-//! Fuzz target for the `Host` header: only names of this machine are accepted.
+//! Fuzzes the parsing of the `Host` header, and checks that only IP addresses and `localhost` are
+//! accepted as safe.
 
 use super::*;
 use raftwright_testkit::fuzz::named;
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, within};
 
-/// Values of the `Host` header.
+/// Seed values for the `Host` header.
 const HOSTS: &str = "
 localhost
 localhost:19990
@@ -70,7 +71,8 @@ fn host_header() {
             if !is_safe_host(&host) {
                 return Err("another name".into());
             }
-            // An IP address or `localhost`. Other machines cannot change the meaning of either.
+            // An accepted host must be an IP address or `localhost`, because no other machine can
+            // change what those refer to.
             let number =
                 host.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'.' | b':'));
             assert!(number || host == "localhost", "{host:?}");

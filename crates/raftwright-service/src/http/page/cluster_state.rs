@@ -257,7 +257,7 @@ mod tests {
     }
 
     fn failed_answer() -> StateUpdate {
-        StateUpdate::Member { address: ":9990".into(), answer: Err("nobody listens there".into()) }
+        StateUpdate::Member { address: ":9990".into(), answer: Err("connection refused".into()) }
     }
 
     fn take_changes(cluster: &mut ClusterState) -> Value {
@@ -297,7 +297,7 @@ mod tests {
         cluster.apply_update(failed_answer(), 8_000);
         cluster.apply_update(answer_with_events(10, &["it follows"], &[]), 9_000);
         let all = take_changes(&mut cluster);
-        let silent = ":9990 does not answer: nobody listens there";
+        let silent = ":9990 does not answer: connection refused";
         let expected =
             [silent, ":9990 answers again", silent, ":9990 was started again", "it follows"];
         assert_eq!(event_texts(&all), expected);
