@@ -1,5 +1,13 @@
-//! Flags of the original program, without a subcommand. They are a permanent interface, and build
-//! the same arguments as the subcommands.
+//! The classic syntax: the flags of the original `raft` program, which has no subcommands.
+//!
+//! These flags are a stable interface. This module translates them into the equivalent subcommand:
+//!
+//! ```text
+//! raft -c LIST -p ADDRESS                  raft server --cluster LIST --listen ADDRESS
+//! raft -C clientcommand -m TEXT -S LIST    raft log append TEXT --endpoints LIST
+//! raft -C addserver -m ADDRESS -S LIST     raft member add ADDRESS --endpoints LIST
+//! raft -C removeserver -m ADDRESS -S LIST  raft member remove ADDRESS --endpoints LIST
+//! ```
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -20,7 +28,7 @@ use crate::host::select::CLASSIC;
 use crate::usage::{CLASSIC_COMMANDS, closest_classic_command};
 use crate::values::{address, addresses, duration, named};
 
-/// The flags of the original program, and the options that go with them.
+/// The classic flags, and the long options that can be combined with them.
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Classic flags")]
 pub(crate) struct Classic {
@@ -37,13 +45,12 @@ pub(crate) struct Classic {
     /// add or remove
     #[arg(short = 'm', alias = "m", value_name = "TEXT", allow_hyphen_values = true)]
     message: Option<OsString>,
-    /// Client: addresses of one or more members to contact [default: as for --endpoints of the
-    /// commands]
+    /// Client: addresses of one or more members to contact [default: the same as for --endpoints]
     #[arg(short = 'S', alias = "S", value_name = "ADDRESSES")]
     endpoints: Option<String>,
     #[command(flatten)]
     options: ServerOptions,
-    /// Client: timeout of the request [default: 5s] [env: RAFT_TIMEOUT=]
+    /// Client: request timeout [default: 5s] [env: RAFT_TIMEOUT=]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
     /// Print help. The original program also accepts this spelling
@@ -56,12 +63,12 @@ impl Classic {
         self.listen.is_some()
     }
 
-    /// Returns the command that these flags ask for.
+    /// Returns the subcommand that is equivalent to these flags.
     pub(crate) fn into_command<More: MoreCommands>(self) -> Result<Command<More>, Problem> {
         match (&self.command, &self.listen, &self.cluster) {
             (Some(_), None, None) => client_command(self),
             (Some(_), _, _) => Err(Problem::usage("-C cannot be used with -c or -p")
-                .hint("-c and -p run a server; -S is the server that receives the request")),
+                .hint("-c and -p start a server; use -S to say where to send a request")),
             (None, Some(_), _) => server_args(self).map(Box::new).map(Command::Server),
             (None, None, Some(cluster)) => {
                 let first = addresses(cluster).ok().and_then(|list| list.into_iter().next());
@@ -71,12 +78,13 @@ impl Classic {
             }
             (None, None, None) => {
                 Err(Problem::usage("neither -p (run a server) nor -C (send a request) given")
-                    .hint("for the usage: raft -h"))
+                    .hint("for usage, run: raft -h"))
             }
         }
     }
 }
 
+/// Builds the arguments of `raft server` from `-c` and `-p`.
 fn server_args(classic: Classic) -> Result<ServerArgs, Problem> {
     let client_flags = [
         ("-m", classic.message.is_some()),
@@ -97,13 +105,16 @@ fn server_args(classic: Classic) -> Result<ServerArgs, Problem> {
     })
 }
 
+/// Builds the client command that `-C` selects.
 fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>, Problem> {
     let command = classic.command.unwrap_or_default();
     if !CLASSIC_COMMANDS.contains(&command.as_str()) {
-        let meant = closest_classic_command(&command).map(|name| format!("did you mean {name}? "));
-        let takes = "-C takes clientcommand, addserver or removeserver";
-        return Err(Problem::usage(format!("-C '{command}' is not known"))
-            .hint(meant.unwrap_or_default() + takes));
+        let choices = "-C takes clientcommand, addserver or removeserver";
+        let hint = match closest_classic_command(&command) {
+            Some(name) => format!("did you mean {name}? {choices}"),
+            None => choices.to_owned(),
+        };
+        return Err(Problem::usage(format!("-C: unknown command '{command}'")).hint(hint));
     }
     let (meaning, example) = match command.as_str() {
         "addserver" => ("the address of the server to add", ":9993"),
@@ -115,9 +126,10 @@ fn client_command<More: MoreCommands>(classic: Classic) -> Result<Command<More>,
             .hint(format!("raft -C {command} -m {example} -S :9990")));
     };
     if classic.options != Default::default() {
-        let what = "options of a server, such as --data-dir and --insecure, cannot be used with -C";
+        let what = "server options, such as --data-dir and --insecure, cannot be used with -C";
         return Err(Problem::usage(what));
     }
+
     let endpoints = classic.endpoints.as_deref().map(named("-S", parse_endpoints)).transpose()?;
     let servers = EndpointArgs {
         endpoints: or_variable(endpoints, "RAFT_ENDPOINTS", parse_endpoints)?,

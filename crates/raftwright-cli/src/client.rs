@@ -1,4 +1,5 @@
-//! Requests to a cluster: code shared by all client commands.
+//! Code shared by all commands that send requests to a cluster: finding the servers, loading
+//! credentials, creating a client, and reporting failed requests.
 
 use std::collections::BTreeSet;
 use std::process;
@@ -26,13 +27,14 @@ use crate::route::Route;
 use crate::secret;
 use crate::values::{duration, join_addresses, named};
 
-/// Default timeout of a request.
+/// The default request timeout.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time before notices are shown. Most delays, such as an election, are shorter.
+/// How long a request must have been running before the client prints notices about it. Most normal
+/// delays, such as an election, are shorter.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Servers that a client asks, its timeout, and its credentials.
+/// The options of every client command: the servers to contact, the timeout and the credentials.
 #[derive(Clone, Debug, PartialEq, Args)]
 pub struct ClientArgs {
     #[command(flatten)]
@@ -43,45 +45,61 @@ pub struct ClientArgs {
 
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct EndpointArgs {
-    /// Addresses or client URLs of one or more members [default: ETCDCTL_ENDPOINTS, else those of `raft dev` or
-    /// `raft auth login`, else :9990, :9991 and :9992, or port 9990 at the name of this machine, or the client port 2379]
+    /// Addresses or client URLs of one or more members [default: ETCDCTL_ENDPOINTS if set;
+    /// otherwise the servers of `raft dev` or `raft auth login`; otherwise a server on this machine
+    /// at port 9990, 9991, 9992 or 2379]
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_ENDPOINTS",
           value_parser = named("--endpoints", parse_endpoints))]
     pub(crate) endpoints: Option<Endpoints>,
-    /// Timeout of the request [default: 5s]
+    /// Request timeout [default: 5s]
     #[arg(long, value_name = "TIME", env = "RAFT_TIMEOUT", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
 }
 
-/// Servers that a command contacts, how it reaches them, and its timeout.
+/// The resolved client options: which servers a command contacts, how it reaches them, and its
+/// timeout.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Addresses of the servers; at least one.
+    /// The addresses of the servers. The list is never empty.
     pub endpoints: Vec<Address>,
-    /// Timeout of a request, if it is not the default one.
+    /// The request timeout, or `None` for the default of 5 seconds.
     pub timeout: Option<Duration>,
     pub(crate) credentials: Credentials,
     pub(crate) route: Route,
 }
 
 impl ClientArgs {
-    /// Loads the credentials of this user, and finds the servers if none are named.
+    /// Loads the user's credentials and decides which servers to contact.
+    ///
+    /// A command connects to the members' own port by default. It goes through etcd client URLs
+    /// instead in any of these cases:
+    ///
+    /// - `--endpoints` contains URLs.
+    /// - A credential flag such as `--cacert` or `--user` is given.
+    /// - `--endpoints` is not given, and `ETCDCTL_ENDPOINTS` is set.
+    /// - No endpoints are configured, and the only server found on this machine is at
+    ///   `127.0.0.1:2379`.
     pub fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let named = self.servers.endpoints.clone();
         let mut config = self.servers.load(context)?;
-        // The user must not act with other rights than those that the flags ask for.
+        // The credential flags only work with client URLs. If we used the member port anyway, the
+        // command would silently run with different permissions than the user asked for.
         let has_credentials = self.credentials != CredentialArgs::default();
-        let for_clients = match named {
-            Some(Endpoints::Members(_)) if !has_credentials => None,
+        let mut client_urls = match named {
+            Some(Endpoints::Members(_)) if !has_credentials => return Ok(config),
             Some(named) => Some(named),
-            None => or_variable(None, "ETCDCTL_ENDPOINTS", parse_endpoints)?.or_else(|| {
-                let default = etcd_default_address();
-                let is_only_one =
-                    || is_listening(&default) && is_unanswered_default(&config.endpoints);
-                (has_credentials || is_only_one()).then(|| Endpoints::Members(vec![default]))
-            }),
+            None => or_variable(None, "ETCDCTL_ENDPOINTS", parse_endpoints)?,
         };
-        if let Some(endpoints) = for_clients {
+        if client_urls.is_none() {
+            let default = etcd_default_address();
+            if has_credentials
+                || (is_listening(&default) && is_unanswered_default(&config.endpoints))
+            {
+                client_urls = Some(Endpoints::Members(vec![default]));
+            }
+        }
+
+        if let Some(endpoints) = client_urls {
             config.endpoints = endpoints.addresses();
             config.timeout = or_variable(config.timeout, "ETCDCTL_COMMAND_TIMEOUT", duration)?;
             config.route = Route::through(endpoints.open_tunnel(self.credentials)?);
@@ -90,60 +108,65 @@ impl ClientArgs {
     }
 }
 
-/// Returns the address at which `etcdctl` looks by default.
+/// Returns the default endpoint of `etcdctl`.
 fn etcd_default_address() -> Address {
-    "127.0.0.1:2379".parse().expect("this is an address")
+    "127.0.0.1:2379".parse().expect("the literal is a valid address")
 }
 
 impl EndpointArgs {
-    /// Loads the secret of this user, for the port of the members.
+    /// Returns a configuration that connects to the member port, using this user's copy of the
+    /// cluster secret or client certificate.
     pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let secret_file = context.secret_file.as_deref();
         let credentials = secret::load(secret_file)?;
-        let endpoints = self
-            .endpoints
-            .map_or_else(|| default_endpoints(secret_file), |named| named.addresses());
+        let endpoints = match self.endpoints {
+            Some(named) => named.addresses(),
+            None => default_endpoints(secret_file),
+        };
         Ok(ClientConfig { endpoints, timeout: self.timeout, credentials, route: Route::default() })
     }
 }
 
 impl ClientConfig {
-    /// Returns the configuration for servers that need no credentials, such as those of `raft dev`.
+    /// Returns a configuration for servers that need no credentials, such as those started by
+    /// `raft dev`.
     pub fn without_credentials(endpoints: Vec<Address>, timeout: Option<Duration>) -> Self {
         Self { endpoints, timeout, credentials: Credentials::default(), route: Route::default() }
     }
 
-    /// Returns the configuration for other servers of the same cluster.
+    /// Returns a copy of this configuration that contacts other servers of the same cluster.
     #[must_use]
     pub fn with_endpoints(&self, endpoints: Vec<Address>) -> Self {
         Self { endpoints, ..self.clone() }
     }
 
-    /// Returns this configuration with another timeout.
+    /// Returns a copy of this configuration with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self.clone() }
     }
 
-    /// Returns the default options of a client, with the credentials and the route of this command.
+    /// Returns the default client options, plus this command's credentials and tunnel.
     pub(crate) fn options(&self) -> ClientOptions {
         let tunnel = self.route.tunnel().map(|tunnel| Arc::new(tunnel.clone()) as _);
         fill!(ClientOptions { tunnel, ..self.credentials.client_options() })
     }
 
-    /// Returns the options of a client that sends commands or queries of the built-in store.
+    /// Returns the options for a client that sends commands or queries to the built-in store.
     pub fn store_options(&self) -> ClientOptions {
         fill!(ClientOptions { state_machine: Some(Store::NAME), ..self.options() })
     }
 
-    /// Creates a client for one request of a command. A membership change may take longer than the
-    /// timeout: the client waits as long as the server that handles it responds.
+    /// Creates a client for a single request.
+    ///
+    /// A membership change may take longer than the timeout, because the client keeps waiting as
+    /// long as the server that handles the change is responsive.
     pub(crate) fn client(&self, output: &Printer) -> Result<Client, Problem> {
         self.client_with_notices(output, self.options())
     }
 
-    /// Creates a client for the commands and queries of the built-in store. Servers of another state
-    /// machine refuse it.
+    /// Creates a client for the commands and queries of the built-in store. A server that runs a
+    /// different state machine rejects this client's requests.
     pub(crate) fn store_client(&self, output: &Printer) -> Result<Client, Problem> {
         self.client_with_notices(output, self.store_options())
     }
@@ -154,35 +177,36 @@ impl ClientConfig {
         options: ClientOptions,
     ) -> Result<Client, Problem> {
         let notes = *output;
-        let begun = Instant::now();
-        let mut told = BTreeSet::new();
-        // Short problems are not worth a notice, and no notice is shown twice.
+        let started = Instant::now();
+        let mut printed = BTreeSet::new();
+        // Skip notices about brief delays, and print each notice only once.
         let notice = move |notice: ClientNotice| {
             let text = notice.to_string();
-            if begun.elapsed() > NOTICE_DELAY && told.insert(text.clone()) {
+            if started.elapsed() > NOTICE_DELAY && printed.insert(text.clone()) {
                 notes.write_note(&text);
             }
         };
         self.client_from(fill!(ClientOptions { notices: Some(Box::new(notice)), ..options }))
     }
 
-    /// Returns the cluster's members, before a membership change. If there is no leader, this fails
-    /// after the short timeout, and the change is not sent.
+    /// Fetches the member list in preparation for a membership change. If the cluster has no
+    /// leader, this read fails after the normal request timeout, so the change is never sent.
     pub(crate) fn members_before_change(&self, output: &Printer) -> Result<MembersView, Problem> {
         self.wait(self.client(output)?.members(), READ)
     }
 
-    /// Waits for the answer to a request. `action` is as for [`Self::problem`].
+    /// Waits for the response to a request. See [`Self::problem`] for the meaning of `action`.
     pub fn wait<T>(&self, request: Pending<T>, action: &str) -> Result<T, Problem> {
         request.wait().map_err(|error| self.problem(&error, action))
     }
 
-    /// Describes a failed client request. `action` is the effect that it may have had.
+    /// Converts a failed request into an error message. `action` is a past participle that
+    /// describes the request's effect, such as `"appended"`, or [`READ`] for a read.
     pub fn problem(&self, error: &ClientError, action: &str) -> Problem {
         Problem::of_request(error, action, &join_addresses(&self.endpoints), &self.route)
     }
 
-    /// Creates a client that shows no notices about unreachable, slow or busy servers.
+    /// Creates a client that does not print notices about unreachable, slow or busy servers.
     pub fn client_without_notices(&self) -> Result<Client, Problem> {
         self.client_from(self.options())
     }
@@ -195,17 +219,18 @@ impl ClientConfig {
     }
 }
 
-/// Returns the named member's row in the list of members, or an error if there is no such member.
+/// Looks up a member by address or ID. If there is no such member, the error lists the existing
+/// members.
 pub(crate) fn find_member<'a>(
     members: &'a MembersView,
     name: &MemberName,
 ) -> Result<&'a MemberRow, Problem> {
-    let is = |row: &&MemberRow| match name {
+    let has_name = |row: &&MemberRow| match name {
         MemberName::Address(address) => row.address == *address,
         MemberName::Id(id) => row.id == *id,
     };
-    members.members.iter().find(is).ok_or_else(|| {
-        let problem = Problem::new(Exit::NotFound, format!("no member {name} exists"));
+    members.members.iter().find(has_name).ok_or_else(|| {
+        let problem = Problem::new(Exit::NotFound, format!("member {name} not found"));
         problem.hint(format!("the members are {}", addresses_of(members)))
     })
 }
@@ -216,28 +241,31 @@ pub(crate) fn addresses_of(members: &MembersView) -> String {
     rows.map(|row| row.address.as_str()).collect::<Vec<_>>().join(",")
 }
 
-/// Notes on standard error that the request was forwarded to another server. In the JSON formats
-/// the result contains this.
+/// Prints a note to standard error if the request was forwarded to the leader. The JSON formats get
+/// no note, because their result has a `forwarded_to` field.
 pub(crate) fn note_forwarded(served: &Served, output: &Printer) {
     let Served { contacted, forwarded_to, .. } = served;
-    if let Some(to) = forwarded_to.as_ref().filter(|_| !output.format.is_json()) {
+    if let Some(to) = forwarded_to
+        && !output.format.is_json()
+    {
         output.write_note(&format!("{contacted} is not the leader, forwarded to {to}"));
     }
 }
 
-/// Adds the servers that handled a request to the JSON object of its result.
+/// Adds the fields `contacted` and `forwarded_to` to the JSON result of a request.
 pub(crate) fn with_servers(served: &Served, mut object: Value) -> Value {
     object["contacted"] = served.contacted.clone().into();
     object["forwarded_to"] = served.forwarded_to.clone().into();
     object
 }
 
-/// Ends the program on an interrupt, after a note about the work that continues without it.
-pub(crate) fn exit_on_interrupt(goes_on: &'static str, output: &Printer) -> Result<(), Problem> {
+/// Installs a handler that prints `note` and exits on SIGINT or SIGTERM. The note should tell the
+/// user which work continues in the cluster after the command has exited.
+pub(crate) fn exit_on_interrupt(note: &'static str, output: &Printer) -> Result<(), Problem> {
     let output = *output;
-    let leave = move |_| {
-        output.write_note(goes_on);
+    let on_signal = move |_| {
+        output.write_note(note);
         process::exit(Exit::Interrupted.code().into());
     };
-    signals::watch_signals(leave).map_err(|problem| Problem::new(Exit::NotSent, problem.what))
+    signals::watch_signals(on_signal).map_err(|problem| Problem::new(Exit::NotSent, problem.what))
 }

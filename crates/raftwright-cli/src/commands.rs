@@ -1,7 +1,9 @@
-//! The top-level commands. Those that people type daily stand alone, and the others are grouped by noun.
+//! The top-level commands of `raft`. Everyday commands such as `raft get` are at the top level, and
+//! the rest are grouped by noun.
 //!
-//! The modules mirror the tree: `raft backup restore` is in `backup/restore.rs`, with its arguments and its `run`.
-//! Only `put`, `get`, `del`, `txn` and `watch` share a module, `kv`.
+//! The module tree mirrors the command tree. For example, `backup/restore.rs` contains the
+//! arguments and the `run` function of `raft backup restore`. The exceptions are `put`, `get`,
+//! `del`, `txn` and `watch`, which share the `kv` module.
 
 mod auth;
 mod backup;
@@ -28,53 +30,56 @@ use crate::errors::Problem;
 pub(crate) enum Command<More: MoreCommands> {
     /// Run a server
     Server(Box<server::args::ServerArgs>),
-    /// Run a server with the flags of etcd; a link named etcd to this program does the same
+    /// Run a server configured with etcd's flags (also runs if this binary is invoked as etcd)
     Etcd(etcd::EtcdArgs),
     /// Set the value of a key
     Put(kv::PutArgs),
-    /// Get the value of a key, or all keys with a prefix; exit code 3 if there is none
+    /// Get a key, or all keys with a prefix; exits with code 3 if no key matches
     Get(kv::GetArgs),
-    /// Delete a key, or all keys with a prefix; exit code 3 if there is none
+    /// Delete a key, or all keys with a prefix; exits with code 3 if no key matches
     Del(kv::DelArgs),
-    /// Run a transaction: several changes and reads in one step, depending on conditions
+    /// Run a transaction: check conditions, then apply several reads and writes atomically
     Txn(kv::TxnArgs),
-    /// Watch a key, or all keys with a prefix: print each change until Ctrl-C
+    /// Watch a key, or all keys with a prefix, and print each change until Ctrl-C
     Watch(kv::WatchArgs),
     #[command(flatten)]
     More(More),
-    /// Show the state and health of each member; exit code 3 if there is a problem
+    /// Show the state and health of each member; exits with code 3 if there is a problem
     Status(status::StatusArgs),
-    /// Explain why there is no leader, a member lags, a membership change waits or requests are
-    /// refused; exit code 3 if there is a problem
+    /// Explain why there is no leader, a member is lagging, a membership change is stuck or
+    /// requests are rejected; exits with code 3 if there is a problem
     Why(ClientArgs),
-    /// Show who causes the load, and what fills the store
+    /// Show which clients and keys cause the most load and use the most space
     ///
-    /// Lists calls, bytes and time by client, by call and by key prefix, summed over all members; keys, bytes and
-    /// history by prefix; watchers and their lag; and the slowest calls. In a terminal it refreshes until q. It needs an
-    /// administrator.
+    /// Lists requests, bytes and time by client, by request type and by key prefix, summed over all
+    /// members. Also lists the number of keys, their size and their history by prefix, the watchers
+    /// and their lag, and the slowest requests.
+    ///
+    /// In a terminal, the display refreshes until you press q. Requires administrator permissions.
     Top(top::TopArgs),
-    /// Compare a hash of the state on all members; exit code 3 if one differs or gives none
+    /// Compare the state hashes of all members; exits with code 3 if a hash differs or is missing
     ///
-    /// A member stops serving if a majority of the voters has another hash. `raft member resync` mends it.
+    /// A member stops serving if its hash differs from that of a majority of the voters. To fix
+    /// such a member, run `raft member resync`.
     Verify(ClientArgs),
-    /// Manage the members of the cluster, its leader and its rolling upgrades
+    /// Manage cluster membership, leadership and rolling upgrades
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Save, check and restore backups, and recover from the loss of the quorum
+    /// Save, verify and restore backups, and recover from quorum loss
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Promote or reimport a standby, which is a live copy of an etcd or of another cluster
+    /// Promote or reimport a standby (a live copy of an etcd cluster or of another cluster)
     #[command(subcommand)]
     Standby(standby::StandbyCommand),
-    /// Manage users, roles and the secret of the cluster
+    /// Manage users, roles and the cluster secret
     #[command(subcommand)]
     Auth(auth::AuthCommand),
     /// Append messages to the replicated log, and inspect the log in a data directory
     #[command(subcommand)]
     Log(log::LogCommand),
-    /// Print the versions of this binary, of its etcd API and of its data format
+    /// Print the binary's version, its etcd API version and its data format version
     Version,
-    /// Print the help of a command, or generate manual pages or shell completions
+    /// Print help for a command, or generate manual pages or shell completions
     Help(help::HelpArgs),
 }
 
@@ -104,13 +109,14 @@ impl<More: MoreCommands> Command<More> {
     }
 }
 
-/// Subcommands that another crate adds.
+/// Additional subcommands that another crate adds to `raft`. For example, `raftwright-lab` adds
+/// `raft dev` and `raft sim`.
 pub trait MoreCommands: Subcommand {
     /// Runs the subcommand.
     fn run(self, context: &Context) -> Result<(), Problem>;
 }
 
-/// No additional subcommands.
+/// The empty set of additional subcommands, for a binary that has only the commands of this crate.
 #[derive(Debug, PartialEq, Subcommand)]
 pub enum NoMoreCommands {}
 

@@ -1,16 +1,16 @@
-//! What every command gets, besides its own arguments.
+//! The global options that are passed to every command, in addition to its own arguments.
 
 use std::path::PathBuf;
 
 use crate::output::Printer;
 
-/// The options that all commands have.
+/// The options that apply to all commands.
 #[derive(Debug)]
 pub struct Context {
-    /// Writer of results, in the format of `--output`.
+    /// Prints results in the format that `--output` selects.
     pub output: Printer,
-    /// File with the secret of the cluster, if it is given.
+    /// The value of `--secret-file`.
     pub(crate) secret_file: Option<PathBuf>,
-    /// Returns the definition of the whole command line.
+    /// Builds the clap definition of the whole command line.
     pub(crate) definition: fn() -> clap::Command,
 }

@@ -1,4 +1,5 @@
-//! The options that name the servers, and the credentials for their client URLs.
+//! Parses `--endpoints`, and defines the `etcdctl`-style credential flags that are used with client
+//! URLs.
 
 use std::path::PathBuf;
 
@@ -13,7 +14,8 @@ use crate::values::addresses;
 
 const HEADING: &str = "Options for client URLs";
 
-/// The servers that a user has named; at least one.
+/// The servers that the user has listed, either as member addresses or as client URLs. The list is
+/// never empty.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Endpoints {
     Members(Vec<Address>),
@@ -22,27 +24,29 @@ pub(crate) enum Endpoints {
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct CredentialArgs {
-    /// Certificates of the issuers of the servers' certificates [default: those of the system] [env: ETCDCTL_CACERT=]
+    /// CA certificates for verifying the servers [default: the system's CA certificates] [env:
+    /// ETCDCTL_CACERT=]
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     cacert: Option<PathBuf>,
     /// Client certificate [env: ETCDCTL_CERT=]
     #[arg(long = "cert", value_name = "FILE", help_heading = HEADING)]
     client_cert: Option<PathBuf>,
-    /// Private key of --cert [env: ETCDCTL_KEY=]
+    /// Private key for --cert [env: ETCDCTL_KEY=]
     #[arg(long = "key", value_name = "FILE", help_heading = HEADING)]
     client_key: Option<PathBuf>,
-    /// User who logs in; a missing password is asked for [env: ETCDCTL_USER=]
+    /// User to authenticate as; prompts for the password if none is given [env: ETCDCTL_USER=]
     #[arg(long = "user", value_name = "NAME[:PASSWORD]", help_heading = HEADING)]
     login: Option<String>,
-    /// Password of --user [env: ETCDCTL_PASSWORD=]
+    /// Password for --user [env: ETCDCTL_PASSWORD=]
     #[arg(long, value_name = "PASSWORD", help_heading = HEADING)]
     password: Option<String>,
-    /// Accept any certificate of a server [env: ETCDCTL_INSECURE_SKIP_TLS_VERIFY=]
+    /// Do not verify server certificates [env: ETCDCTL_INSECURE_SKIP_TLS_VERIFY=]
     #[arg(long, help_heading = HEADING)]
     insecure_skip_tls_verify: bool,
 }
 
-/// Parses a list of addresses, or of URLs if one of them has a scheme.
+/// Parses a comma-separated list of addresses. If any entry has a scheme, all entries are treated
+/// as client URLs.
 pub(crate) fn parse_endpoints(text: &str) -> Result<Endpoints, String> {
     let members = addresses(text)?;
     if !text.contains("://") {
@@ -64,8 +68,8 @@ impl Endpoints {
         }
     }
 
-    /// Returns a tunnel through these endpoints as client URLs. As in `etcdctl`, one without a scheme
-    /// has TLS if there is an option for that.
+    /// Returns a tunnel that sends requests through these endpoints, treating them as client URLs.
+    /// As in `etcdctl`, an address without a scheme uses TLS if any TLS option is set.
     pub(crate) fn open_tunnel(self, args: CredentialArgs) -> Result<AdminTunnel, Problem> {
         let credentials = args.load()?;
         let is_tls = credentials.ca.is_some()
@@ -79,19 +83,20 @@ impl Endpoints {
         };
         AdminTunnel::new(urls, credentials).map_err(|why| {
             Problem::usage(format!("cannot use {why}"))
-                .hint("correct --cacert, --cert and --key, or their variables ETCDCTL_*")
+                .hint("check --cacert, --cert and --key, or the matching ETCDCTL_* variables")
         })
     }
 }
 
 impl CredentialArgs {
+    /// Combines the flags with the `ETCDCTL_*` variables, and prompts for the password if
+    /// necessary.
     fn load(self) -> Result<Credentials, Problem> {
         let cert = or_path_variable(self.client_cert, "ETCDCTL_CERT");
         let key = or_path_variable(self.client_key, "ETCDCTL_KEY");
         if cert.is_some() != key.is_some() {
-            return Err(
-                Problem::usage("--cert and --key belong together").hint("give both, or neither")
-            );
+            return Err(Problem::usage("--cert and --key must be used together")
+                .hint("set both or neither"));
         }
         let text = |given, name| or_variable(given, name, |text| Ok(text.to_owned()));
         let user = text(self.login, "ETCDCTL_USER")?;

@@ -1,4 +1,10 @@
-//! Error messages for people: the failure, its cause, and the next step.
+//! The error type of all commands. A [`Problem`] says what failed and why, suggests what to do
+//! next, and carries the exit code:
+//!
+//! ```text
+//! error: member :9993 not found
+//! hint: the members are :9990,:9991,:9992
+//! ```
 
 mod hints;
 
@@ -18,19 +24,20 @@ pub(crate) use hints::{
     init_or_join, other_program, replace_command, resync_command, update_command,
 };
 
-/// An error message of the program: the failure, a hint for the user, and the exit code.
+/// An error to report to the user: a message, an optional hint and an exit code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct Problem {
-    /// Exit code of the program.
+    /// The exit code of the process.
     pub exit: Exit,
-    /// Failure and its cause, in one line.
+    /// What failed and why, on one line.
     pub what: String,
-    /// Next step for the user, as a command where there is one.
+    /// What the user should do next, as a command if possible.
     pub hint: Option<String>,
-    /// Outcome of the request for scripts, if there was a request.
+    /// The `outcome` field of the JSON output, which tells scripts whether the request was applied.
+    /// `None` for a failed check.
     outcome: Option<&'static str>,
-    /// Identifier of the request for `raft log result`, if its outcome is unknown.
+    /// The request ID to pass to `raft log result`, if the outcome is unknown.
     request: Option<String>,
 }
 
@@ -40,32 +47,32 @@ impl Problem {
         Self { exit, what: what.into(), hint: None, outcome: Some(exit.outcome()), request: None }
     }
 
-    /// Creates the error for a check that found a problem, such as `raft status`. It has no request
-    /// outcome, because nothing was changed.
+    /// Creates the error for a check, such as `raft status`, that found a problem. The error has no
+    /// outcome, because a check changes nothing.
     pub fn failed_check(exit: Exit, what: impl Into<String>) -> Self {
         Self { outcome: None, ..Self::new(exit, what) }
     }
 
-    /// Creates the error for a wrong command line.
+    /// Creates the error for an invalid command line.
     pub fn usage(what: impl Into<String>) -> Self {
         Self::new(Exit::Usage, what)
     }
 
-    /// Adds the next step for the user.
+    /// Sets the hint, replacing any previous hint.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Replaces the description of the failure in an error message.
+    /// Replaces the message, and keeps the hint and the exit code.
     #[must_use]
     pub(crate) fn with_description(self, what: String) -> Self {
         Self { what, ..self }
     }
 
-    /// Turns a failed query for the outcome of a write into a problem: that outcome is still
-    /// unknown.
+    /// Adapts the error from a failed attempt to look up the outcome of a write. The new error
+    /// reports that the write's outcome is still unknown.
     #[must_use]
     pub(crate) fn with_unknown_outcome(self, request: RequestToken) -> Self {
         Self {
@@ -77,23 +84,26 @@ impl Problem {
         }
     }
 
-    /// Describes a failed client request. `action` is its effect, as in "it may have been
-    /// `appended`", or [`READ`]; `endpoints` are the servers that were asked.
+    /// Creates the error for a failed client request.
+    ///
+    /// `action` is a past participle that completes the sentence "the request may have been ...",
+    /// such as `"appended"`. Pass [`READ`] for a read. `endpoints` is the comma-separated list of
+    /// servers that were contacted.
     pub fn of_request(error: &ClientError, action: &str, endpoints: &str, route: &Route) -> Self {
         let is_read = action == READ;
-        // A read changes nothing, so its outcome does not matter.
         let is_denied = matches!(error.reason, Some(Reason::Denied { .. }));
         let cause = format!("{}{}", if is_denied { "access denied: " } else { "" }, error.what);
+        // A read changes nothing, so there is no outcome to report.
         let what = if is_read { cause } else { format!("{}: {cause}", error.outcome) };
         let hint = match (error.outcome, &error.reason) {
             (Outcome::Unknown, _) if !is_read => match &error.request {
                 Some(request) => format!(
-                    "it may have been {action}, now or later; to find out: raft log result \
-                     {request} {}",
+                    "it may have been {action}, or may still be; to find out, run: raft log \
+                     result {request} {}",
                     route.endpoints_option(endpoints)
                 ),
                 None => {
-                    format!("it may have been {action}, now or later: look before you repeat it")
+                    format!("it may have been {action}, or may still be; check before you retry")
                 }
             },
             (_, None) => hints::hint_without_leader(endpoints, route),
@@ -104,8 +114,8 @@ impl Problem {
         Self { request, ..problem }
     }
 
-    /// Describes why the server at `address` could not start or had to stop. `others` are the
-    /// cluster's other servers by its command line.
+    /// Creates the error for a server at `address` that failed to start or had to stop. `others`
+    /// are the other members listed on its command line.
     pub fn of_server(
         failure: &Failure,
         address: &Address,
@@ -117,12 +127,12 @@ impl Problem {
         Self::new(Exit::of_server(*class), what).hint(hint)
     }
 
-    /// Describes why a thread could not be started.
+    /// Creates the error for a thread that could not be spawned.
     pub fn of_thread(error: &io::Error) -> Self {
         Self::new(Exit::Io, format!("cannot start a thread: {error}"))
     }
 
-    /// Describes a data directory or a log that cannot be read.
+    /// Creates the error for a data directory or log that cannot be opened.
     pub(crate) fn of_log(error: &OpenError) -> Self {
         Self::new(Exit::of_log(error), error.to_string()).hint(hints::hint_unreadable_dir(error))
     }
@@ -141,5 +151,5 @@ impl Problem {
     }
 }
 
-/// Action of a read, which changes nothing.
+/// The `action` to pass to [`Problem::of_request`] for a read, which has no effect.
 pub const READ: &str = "read";

@@ -1,4 +1,4 @@
-//! Exit codes of the program. They are a permanent interface for scripts.
+//! The exit codes of `raft`. Scripts depend on them, so they must never change.
 
 use std::process::ExitCode;
 
@@ -7,33 +7,33 @@ use raftwright_log::OpenError;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Outcome, Reason};
 
-/// Exit codes of `raft` for failures.
+/// The exit codes for failures. Success is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Refused, and certainly not applied.
+    /// The request was rejected and was definitely not applied.
     Refused = 1,
-    /// The command line is wrong.
+    /// The command line is invalid.
     Usage = 2,
-    /// Not found, or unhealthy.
+    /// Something was not found, or a health check failed.
     NotFound = 3,
-    /// No leader was reached in time.
+    /// No leader was reached before the timeout, so nothing was sent.
     NotSent = 4,
-    /// The outcome is unknown.
+    /// The request may or may not have been applied.
     Unknown = 5,
     /// Access was denied.
     Denied = 6,
-    /// Damaged data, or a failed state machine.
+    /// The data is corrupt, or the state machine failed.
     Damaged = 7,
-    /// A write or a sync failed, or the server cannot listen.
+    /// A write or an fsync failed, or the server cannot listen on its address.
     Io = 8,
-    /// Another process holds the data directory.
+    /// Another process has locked the data directory.
     Locked = 9,
-    /// The data belongs to another cluster, identity or program.
+    /// The data belongs to a different cluster, member or application.
     Identity = 10,
-    /// The data has an unknown format.
+    /// The data is in a format that is too new or too old for this version.
     TooNew = 11,
-    /// Ended by a signal.
+    /// The command was interrupted by a signal.
     Interrupted = 130,
 }
 
@@ -54,13 +54,13 @@ impl Exit {
         Self::Interrupted,
     ];
 
-    /// Returns the exit code with this number, if the program uses it.
+    /// Returns the variant for a numeric exit code, or `None` if no failure has that code.
     pub fn of_code(code: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|exit| u64::from(exit.code()) == code)
     }
 
-    /// Returns the exit code for a failed client request. A read without an answer in time counts
-    /// as not sent, because it changed nothing.
+    /// Returns the exit code for a failed client request. A read that timed out counts as not sent,
+    /// because it changed nothing.
     pub(crate) fn of_request(error: &ClientError, is_read: bool) -> Self {
         match (error.outcome, &error.reason) {
             (Outcome::NotApplied | Outcome::NotSent, Some(Reason::Denied { .. })) => Self::Denied,
@@ -68,7 +68,8 @@ impl Exit {
                 Self::NotSent
             }
             (Outcome::NotApplied, Some(Reason::NotMember { .. })) => Self::NotFound,
-            // Scripts repeat a command that was not sent, which does not help at a wrong address.
+            // Scripts retry after `NotSent`, but retrying does not help if the endpoint is the
+            // wrong kind of server.
             (Outcome::NotSent, Some(Reason::OtherStateMachine { .. } | Reason::Invalid(_)))
             | (Outcome::NotApplied, _) => Self::Refused,
             (Outcome::NotSent, _) => Self::NotSent,
@@ -116,13 +117,12 @@ impl Exit {
         }
     }
 
-    /// Returns the number of the exit code, which the shell receives.
+    /// Returns the numeric exit code.
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// Returns the outcome of a failed request (such as not sent, or unknown) that belongs to this
-    /// exit code, as a word for JSON.
+    /// Returns the value of the JSON field `outcome` for this exit code.
     pub(crate) const fn outcome(self) -> &'static str {
         match self {
             Self::Refused | Self::Denied | Self::NotFound => "not_applied",

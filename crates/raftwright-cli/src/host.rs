@@ -1,4 +1,5 @@
-//! The machine and the process in which a command runs.
+//! Access to the local machine and the current process: the data directory, environment variables,
+//! threads and signals.
 
 pub mod datadir;
 pub(crate) mod environment;

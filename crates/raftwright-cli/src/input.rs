@@ -1,4 +1,5 @@
-//! Input of a command: from the command line, a file, or standard input.
+//! Reads a command's input, such as a message or a value, from the command line, a file or standard
+//! input.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,20 +12,21 @@ use bytes::Bytes;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
-/// Maximum size of a message or value in bytes, as in the cluster.
+/// The maximum size of a message or value in bytes. The cluster enforces the same limit.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Source of a message or value: the command line, a file or standard input.
+/// Where to read a message or value from.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum InputSource {
-    /// Bytes on the command line, unchanged. `by` is the name of the argument.
+    /// Bytes given on the command line. `by` is the name of the argument, for error messages.
     Given { by: &'static str, bytes: Vec<u8> },
-    /// Path of a file, read unchanged; `-` is standard input.
+    /// A file, which is read verbatim. The path `-` means standard input.
     File(PathBuf),
 }
 
 impl InputSource {
-    /// Returns the word on the command line, or else the file. `-` is standard input in both cases.
+    /// Selects the argument `word` if it is given, and `file` otherwise. For both, `-` means
+    /// standard input.
     pub(crate) fn of(by: &'static str, word: Option<OsString>, file: Option<PathBuf>) -> Self {
         match word {
             Some(word) if word != "-" => Self::Given { by, bytes: word.into_vec() },
@@ -41,8 +43,7 @@ impl InputSource {
         }
     }
 
-    /// Reads the bytes of a message or value from its source. `what` names them in errors, as in
-    /// "message" or "value".
+    /// Reads the input. `what` is the noun to use in error messages, such as "message" or "value".
     pub(crate) fn load(self, what: &str) -> Result<Bytes, Problem> {
         let bytes = match self {
             Self::Given { bytes, .. } => bytes,
@@ -57,12 +58,12 @@ impl InputSource {
 
 fn too_large_problem(what: &str, size: &str, limit: u64) -> Problem {
     let limit = format!("{limit} bytes ({} MiB)", limit >> 20);
-    Problem::new(Exit::Refused, format!("the {what} has {size}, and the limit is {limit}"))
+    Problem::new(Exit::Refused, format!("the {what} is too large: {size}, limit {limit}"))
         .hint(format!("nothing was sent; split the {what}"))
 }
 
-/// Reads a file, or standard input for `-`. Reads at most one byte more than `limit`, so that a
-/// wrong file name cannot fill the memory.
+/// Reads a file, or standard input if `path` is `-`. Stops reading and fails as soon as the input
+/// exceeds `limit` bytes, so that naming the wrong file cannot exhaust the memory.
 pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<Vec<u8>, Problem> {
     let cannot = |error: io::Error| {
         Problem::usage(format!("cannot read the {what} from {}: {error}", path.display()))
@@ -85,11 +86,11 @@ pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<
     Ok(bytes)
 }
 
-/// Asks for a password on the terminal, without showing it.
+/// Prompts for a password on the terminal, without echoing it.
 pub(crate) fn ask_for_password() -> Result<String, Problem> {
     rpassword::prompt_password("Password: ").map_err(|error| {
-        Problem::usage(format!("cannot ask for the password: {error}"))
-            .hint("give it in --password or ETCDCTL_PASSWORD")
+        Problem::usage(format!("cannot prompt for the password: {error}"))
+            .hint("pass the password in --password or ETCDCTL_PASSWORD")
     })
 }
 
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn files_above_the_size_limit_are_rejected() {
         for size in [0, 1, 1 << 20, BYTES_MAX] {
             assert_eq!(load_file_of_size(size), Ok(size as usize));
         }

@@ -1,9 +1,13 @@
-//! The command line of `raft`: the server, and the commands for a cluster and its data directories.
+//! The `raft` command line: running a server, and the commands that work with a cluster or a data
+//! directory.
 //!
-//! [`main`] parses the command line. Each module in `commands` has the arguments of a subcommand,
-//! and runs them; the classic flags build the same arguments. All results are written in one place
-//! ([`output`]), and the shell receives an exit code ([`exit`]). Another crate can add subcommands
-//! ([`MoreCommands`]); the public modules are for these.
+//! [`main`] parses the command line and runs the selected command. Each module under `commands`
+//! defines the arguments of one subcommand and runs it. The classic flags (`raft -c ... -p ...`)
+//! are translated into the same arguments. Commands print their results through [`output`], and
+//! report failures with one of the codes in [`exit`].
+//!
+//! Another crate can add subcommands by implementing [`MoreCommands`]. The public modules of this
+//! crate exist to support such subcommands.
 
 mod classic;
 pub mod client;

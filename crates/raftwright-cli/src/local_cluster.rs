@@ -1,9 +1,10 @@
-//! The part of `raft dev` that all other commands know: how clients find a local cluster, and what its
-//! servers exchange with their parent process.
+//! The parts of `raft dev` that other commands need: how clients discover a local test cluster, and
+//! the messages that its servers exchange with the `raft dev` process.
 //!
-//! The control sockets of all of a user's local clusters are in one directory, which only this user can access.
-//! The process that runs a local cluster lists its servers in a file next to its control socket.
-//! The list is valid as long as a process listens on the socket.
+//! Each running `raft dev` listens on a control socket. All of a user's control sockets are in one
+//! directory that only this user can access. Next to each socket is a `.servers` file with the
+//! addresses of that cluster's servers. The file is only valid while a process is listening on the
+//! socket.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
@@ -20,27 +21,31 @@ use serde::{Deserialize, Serialize};
 use crate::secret;
 use crate::values::{addresses, join_addresses};
 
-/// Ports that the documentation uses for servers started by hand.
+/// The ports that the documentation uses for manually started servers.
 const PORTS: [u16; 3] = [9990, 9991, 9992];
 
-/// Maximum time to connect. Connections on the same machine take almost no time.
+/// The timeout for checking whether a server is listening. Local connections take almost no time.
 const CONNECT_MAX: Duration = Duration::from_millis(100);
 
-/// A server's notice that it knows a new leader, or none any more. A server of a local cluster writes it to
-/// standard error as a line of JSON.
+/// Tells `raft dev` that a server has learned of a new leader, or has lost its leader. The server
+/// writes it to standard error as a line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LeaderNotice {
-    /// Address of the leader.
+    /// The leader's address, or `None` if no leader is known.
     pub leader: Option<String>,
-    /// Current term of the server.
+    /// The server's current term.
     pub term: u64,
-    /// The notice for people.
+    /// The human-readable log message.
     pub text: String,
 }
 
-/// Returns the servers that a client contacts if the user names none: those of the local cluster that was
-/// started last, or else those from `raft auth login`, or those of this machine. The list is never empty.
-/// `secret_file` contains the secret of the cluster, if it is given.
+/// Returns the servers to contact when the user has not specified any. The list is never empty. It
+/// is the first of these that exists:
+///
+/// 1. The servers of the most recently started `raft dev` cluster.
+/// 2. The servers that `raft auth login` saved next to the secret file. `secret_file` is the value
+///    of `--secret-file`.
+/// 3. The servers on this machine's default ports.
 pub(crate) fn default_endpoints(secret_file: Option<&Path>) -> Vec<Address> {
     let listed = |socket: &Path| {
         let text = fs::read_to_string(socket.with_extension("servers")).ok()?;
@@ -69,8 +74,8 @@ pub fn remove_socket_and_endpoints(socket: &Path) {
     let _ = fs::remove_file(socket);
 }
 
-/// Returns the control sockets of this user's local clusters, each with a connection, the newest
-/// first. Removes sockets on which no process listens any more.
+/// Connects to all of this user's running local clusters. Returns each control socket's path and
+/// connection, newest first. Stale sockets are removed.
 pub fn connect_to_running_clusters() -> Vec<(PathBuf, UnixStream)> {
     let dir = control_sockets_dir();
     let Ok(files) = check_dir_is_private(&dir).and_then(|()| fs::read_dir(&dir)) else {
@@ -98,8 +103,8 @@ pub fn connect_or_remove_socket(socket: &Path) -> io::Result<UnixStream> {
     stream
 }
 
-/// Returns the directory of the control sockets, below `XDG_RUNTIME_DIR` or else below the
-/// temporary directory.
+/// Returns the directory for control sockets. It is in `XDG_RUNTIME_DIR` if that is available, and
+/// in the temporary directory otherwise.
 pub fn control_sockets_dir() -> PathBuf {
     let runtime = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let runtime = runtime.filter(|dir| dir.is_absolute() && dir.is_dir());
@@ -107,7 +112,7 @@ pub fn control_sockets_dir() -> PathBuf {
     runtime.unwrap_or_else(env::temp_dir).join(format!("raft-dev-sockets-{user}"))
 }
 
-/// Returns an error if other users can access the directory.
+/// Returns an error unless `dir` is a directory that only the current user can access.
 pub fn check_dir_is_private(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
     let user = rustix::process::getuid().as_raw();
@@ -118,34 +123,39 @@ pub fn check_dir_is_private(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Encodes faults as one byte for the standard input of a server.
+/// Encodes the faults to inject as one byte, which `raft dev` writes to a server's standard input.
 pub fn encode_faults(faults: Faults) -> u8 {
     b'0' + u8::from(faults.is_cut_off) + 2 * u8::from(faults.is_slow)
 }
 
-/// Decodes a byte from the standard input of a server.
+/// Decodes a byte produced by [`encode_faults`]. Returns `None` for any other byte.
 pub(crate) fn decode_faults(byte: u8) -> Option<Faults> {
     matches!(byte, b'0'..=b'3')
         .then_some(fill!(Faults { is_cut_off: byte & 1 != 0, is_slow: byte & 2 != 0 }))
 }
 
-/// Returns those default ports on which a server listens, or else the server at the name of this
-/// machine. If there is none, returns all default ports, because a server may be about to start.
+/// Returns the default loopback ports on which a server is listening. If there are none, tries port
+/// 9990 at this machine's host name. If that fails too, returns all default ports, because a server
+/// may be about to start.
 fn listening_servers(hostname: &str, listens: impl Fn(&Address) -> bool) -> Vec<Address> {
     let local = PORTS.map(Address::local);
     let found: Vec<Address> = local.iter().filter(|address| listens(address)).cloned().collect();
     if !found.is_empty() {
         return found;
     }
-    let named = format!("{hostname}:{}", PORTS[0]).parse().ok().filter(listens);
-    named.map_or_else(|| local.to_vec(), |address| vec![address])
+    match format!("{hostname}:{}", PORTS[0]).parse::<Address>() {
+        Ok(address) if listens(&address) => vec![address],
+        _ => local.to_vec(),
+    }
 }
 
-/// Returns `true` if [`default_endpoints`] has given these addresses only because it has found no server.
+/// Returns `true` if `endpoints` is the fallback that [`default_endpoints`] returns when it finds
+/// no server.
 pub(crate) fn is_unanswered_default(endpoints: &[Address]) -> bool {
     endpoints == PORTS.map(Address::local) && !endpoints.iter().any(is_listening)
 }
 
+/// Returns `true` if a TCP connection to `address` succeeds.
 pub(crate) fn is_listening(address: &Address) -> bool {
     let sockets = (address.host().unwrap_or("127.0.0.1"), address.port()).to_socket_addrs();
     let mut sockets = sockets.into_iter().flatten();
@@ -157,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_the_usual_ports_those_with_a_server_are_asked() {
+    fn default_ports_with_a_listener_are_preferred() {
         let text = |listening: &[&str]| {
             join_addresses(&listening_servers("b", |at| listening.contains(&&*at.to_string())))
         };

@@ -1,5 +1,5 @@
-//! Work with data directories and snapshot files, without a server: code that `raft log`, `raft backup`
-//! and `raft backup recover` share.
+//! Code for reading data directories, snapshot files and backups without a running server. The
+//! `raft log` and `raft backup` commands share it.
 
 pub(crate) mod backup;
 pub(crate) mod etcd_file;

@@ -1,8 +1,9 @@
-//! Output of results and errors. Standard output carries results only; everything else goes to
-//! standard error, one fact a line.
+//! Prints results and errors. Only results go to standard output. Notes and errors go to standard
+//! error, one per line.
 //!
-//! Each result exists in two forms: a line or an aligned table for people, and an object for
-//! programs (`"v": 1`, snake_case keys). In the JSON formats standard error is JSON as well.
+//! Every result has two forms: a line or an aligned table for people, and a JSON object for
+//! scripts. JSON objects have snake_case keys and a format version (`"v": 1`). When a JSON format
+//! is selected, standard error is JSON as well.
 
 pub(crate) mod escaping;
 pub(crate) mod progress_line;
@@ -25,7 +26,7 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::output::escaping::EscapingWriter;
 
-/// Output format of results.
+/// The output format for results, which `--output` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Aligned columns
@@ -33,9 +34,9 @@ pub enum Format {
     Table,
     /// One JSON document
     Json,
-    /// One JSON object a line
+    /// One JSON object per line
     Jsonl,
-    /// Columns separated by tabs, without a heading
+    /// Tab-separated columns without a header
     Plain,
 }
 
@@ -45,8 +46,8 @@ impl Format {
         matches!(self, Self::Json | Self::Jsonl)
     }
 
-    /// Returns the output format in a command line that could not be parsed, if it names one, so
-    /// that the error is written in that format.
+    /// Finds the output format in a command line that clap has rejected, so that the usage error
+    /// can be printed in that format.
     pub fn of_unparsed(args: impl Iterator<Item = OsString>) -> Option<Self> {
         let mut previous = String::new();
         let mut found = None;
@@ -64,20 +65,19 @@ impl Format {
     }
 }
 
-/// Writer of a command's results to standard output, and of its messages and errors to standard
-/// error.
+/// Writes a command's results to standard output, and its notes and errors to standard error.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Printer {
-    /// Format of the results.
+    /// The format of the results.
     pub format: Format,
 }
 
-/// Table of text cells, which a command shows as its result.
+/// A table of text cells that a command prints as its result.
 #[derive(Clone, Debug)]
 pub struct Table {
     headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
-    /// Colours of cells on a terminal, by column heading.
+    /// The functions that color a column's cells on a terminal, keyed by column heading.
     painters: Vec<(&'static str, Painter)>,
 }
 
@@ -88,7 +88,7 @@ const ERROR: Style = AnsiColor::Red.on_default().bold();
 const HINT: Style = AnsiColor::Cyan.on_default().bold();
 
 impl Printer {
-    /// Writes one result in one line.
+    /// Prints a single result: `object` in the JSON formats, and `text` otherwise.
     pub fn write_line(&self, text: &str, object: Value) -> Result<(), Problem> {
         let text = if self.format.is_json() {
             with_format_version(object).to_string()
@@ -98,8 +98,10 @@ impl Printer {
         ignore_closed_pipe(writeln!(self.with_colours(io::stdout()), "{text}"))
     }
 
-    /// Writes a list of results. `objects` are the rows for the JSON formats; in a single document
-    /// they are in the field `name`, next to the fields of `document`.
+    /// Prints a list of results.
+    ///
+    /// The text formats print `table`. With `jsonl`, each of `objects` is printed on its own line.
+    /// With `json`, `document` is printed, with `objects` added to it as the field `name`.
     pub fn write_table(
         &self,
         table: &Table,
@@ -118,13 +120,13 @@ impl Printer {
         })
     }
 
-    /// Writes text that is already formatted, line feeds included.
+    /// Prints text that is already formatted, including its newlines.
     pub fn write_text(&self, text: &str) -> Result<(), Problem> {
         let mut stdout = self.with_colours(io::stdout());
         ignore_closed_pipe(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
     }
 
-    /// Writes a long result piece by piece.
+    /// Prints a long result through a buffered writer, without building it in memory first.
     pub fn write_stream(
         &self,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -134,8 +136,8 @@ impl Printer {
         ignore_closed_pipe(write(&mut to).and_then(|()| to.flush()))
     }
 
-    /// Writes bytes unchanged; on a terminal, control characters appear as escapes.
-    #[expect(clippy::unused_self, reason = "only code with a printer writes results")]
+    /// Prints raw bytes. If standard output is a terminal, control characters are escaped.
+    #[expect(clippy::unused_self, reason = "all results must be written through a Printer")]
     pub(crate) fn write_raw(
         &self,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -147,18 +149,18 @@ impl Printer {
         )
     }
 
-    /// Writes a fact to standard error. Write errors are ignored.
-    pub fn write_note(&self, fact: &str) {
-        self.write_styled_note(&[(Style::new(), fact)]);
+    /// Prints a note to standard error. Write errors are ignored.
+    pub fn write_note(&self, note: &str) {
+        self.write_styled_note(&[(Style::new(), note)]);
     }
 
-    /// Writes a fact to standard error, whose parts have these styles on a terminal.
+    /// Prints a note to standard error. On a terminal, each part is shown in its style.
     pub fn write_styled_note(&self, parts: &[(Style, &str)]) {
-        // The fact may contain names from outside, with control characters.
+        // The note may contain names from clients or peers, which can include control characters.
         let parts = parts.iter().map(|(style, text)| (style, escaped(text)));
         let line: String = if self.format.is_json() {
-            let fact: String = parts.map(|(_, text)| text).collect();
-            with_format_version(json!({ "notice": fact })).to_string()
+            let note: String = parts.map(|(_, text)| text).collect();
+            with_format_version(json!({ "notice": note })).to_string()
         } else {
             parts.map(|(style, text)| format!("{style}{text}{style:#}")).collect()
         };
@@ -178,8 +180,8 @@ impl Printer {
         }
     }
 
-    /// Keeps colours on a terminal only, and strips escape sequences for all other outputs. JSON
-    /// has no colours, and must stay unchanged.
+    /// Wraps a stream so that color escape sequences are stripped unless it is a terminal. JSON
+    /// output contains no colors, and is passed through unchanged.
     fn with_colours<S: RawStream>(&self, to: S) -> AutoStream<S> {
         let plain = self.format.is_json();
         let choice = if plain { ColorChoice::AlwaysAnsi } else { AutoStream::choice(&to) };
@@ -198,7 +200,7 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// Sets the function that colours the cells of a table's column on a terminal.
+    /// Sets the function that colors the cells of a column on a terminal.
     pub(crate) fn set_column_colour(&mut self, heading: &'static str, painter: Painter) {
         self.painters.push((heading, painter));
     }
@@ -208,13 +210,13 @@ impl Table {
         self.rows.iter().map(|row| row.join("\t") + "\n").collect()
     }
 
-    /// Returns the table as text, with two spaces between columns and none at the end of a line.
-    /// Columns of numbers are aligned to the right.
+    /// Returns the table as aligned text, with two spaces between columns and no trailing spaces.
+    /// Numeric columns are right-aligned.
     pub fn format_aligned(&self) -> String {
         let mut head = String::new();
         let mut lines = vec![String::new(); self.rows.len()];
-        for (place, heading) in self.headings.iter().enumerate() {
-            let cells = || self.rows.iter().filter_map(|row| row.get(place));
+        for (column, heading) in self.headings.iter().enumerate() {
+            let cells = || self.rows.iter().filter_map(|row| row.get(column));
             let width = cells().map(|cell| cell.chars().count()).fold(heading.len(), usize::max);
             let right = cells().all(|cell| cell == "-" || is_quantity(cell))
                 && cells().any(|cell| is_quantity(cell));
@@ -226,7 +228,7 @@ impl Table {
             head += &align(heading, Style::new());
             let painter = self.painters.iter().find(|(name, _)| name == heading);
             for (line, row) in lines.iter_mut().zip(&self.rows) {
-                let Some(cell) = row.get(place) else { continue };
+                let Some(cell) = row.get(column) else { continue };
                 *line += &align(cell, painter.map_or(Style::new(), |(_, paint)| paint(cell)));
             }
         }
@@ -236,24 +238,24 @@ impl Table {
     }
 }
 
-/// Returns `true` if a table cell is a number, with or without a unit, and is therefore aligned to
-/// the right.
+/// Returns `true` if a cell is a number, with or without a unit.
 fn is_quantity(cell: &str) -> bool {
     cell.trim_end_matches(char::is_alphabetic).trim_end().parse::<f64>().is_ok()
 }
 
-/// Adds bytes to a JSON object twice: as text, with invalid UTF-8 replaced, and exactly, in base64.
+/// Adds `bytes` to a JSON object as two fields: `NAME` holds them as text with invalid UTF-8
+/// replaced, and `NAME_base64` holds the exact bytes.
 pub fn insert_text_and_base64(name: &str, bytes: &[u8], object: &mut Value) {
     object[name] = String::from_utf8_lossy(bytes).into();
     insert_base64(name, bytes, object);
 }
 
-/// Adds bytes to a JSON object, in base64.
+/// Adds `bytes` to a JSON object as the field `NAME_base64`.
 pub(crate) fn insert_base64(name: &str, bytes: &[u8], object: &mut Value) {
     object[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into();
 }
 
-/// Returns a JSON object as a line, with the version of the output format.
+/// Serializes a JSON object as one line, after adding the format version.
 pub(crate) fn json_line(object: Value) -> String {
     with_format_version(object).to_string() + "\n"
 }
@@ -266,17 +268,19 @@ pub fn with_format_version(mut object: Value) -> Value {
     object
 }
 
-/// Returns `false` if a write to standard output has found it closed.
+/// Checks the result of a write to standard output. Returns `false` if the reader has closed the
+/// pipe, and an error for any other failure.
 pub(crate) fn is_still_open(written: io::Result<()>) -> Result<bool, Problem> {
     match written {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(Problem::new(Exit::Io, format!("standard output cannot be written: {error}")))
+            Err(Problem::new(Exit::Io, format!("cannot write to standard output: {error}")))
         }
         _ => Ok(written.is_ok()),
     }
 }
 
-/// Ignores a closed pipe, because its reader has read enough; returns any other write error.
+/// Converts a write error into a [`Problem`]. A closed pipe is not an error, because it only means
+/// that the reader, such as `head`, has read enough.
 fn ignore_closed_pipe(result: io::Result<()>) -> Result<(), Problem> {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Problem::new(
@@ -292,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_stand_to_the_right_and_colours_take_no_room() {
+    fn numbers_are_right_aligned_and_colors_do_not_affect_width() {
         let mut table = Table::new(&["who", "size", "what"]);
         table.set_column_colour("who", |_| AnsiColor::Red.on_default());
         table.add_row(vec!["a".into(), "12 MiB".into(), "-".into()]);

@@ -1,7 +1,7 @@
-//! The command line as a whole: parses it, runs its command, and reports the error.
+//! The entry point of `raft`: parses the command line, runs the command and reports any error.
 //!
-//! The classic flags (`-c -p -C -m -S -h`) are at the top level. No subcommand uses one of their
-//! letters with another meaning.
+//! The classic flags (`-c -p -C -m -S -h`) are top-level options. To avoid confusion, no subcommand
+//! uses one of these letters with a different meaning.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -26,11 +26,11 @@ const USAGE: &str = "raft <COMMAND> [OPTIONS]
        raft -C COMMAND -m TEXT -S ADDRESSES         (classic: send a request)";
 
 const AFTER_HELP: &str = "\
-Addresses: 9990, :9990, host:9990, [::1]:9990 or a URL. One without a host is local to this machine.
+Addresses: 9990, :9990, host:9990, [::1]:9990 or a URL. An address without a host means localhost.
 
 Examples:
   raft dev                                          run a local test cluster
-  raft learn                                        learn Raft from stories, in a browser
+  raft learn                                        learn Raft with lessons in a browser
   raft log append 'I like beer.'                    append a message
   raft put beer cold && raft get beer               write and read a key
   raft -c ':9990,:9991,:9992' -p 9990               run the first of three servers
@@ -39,13 +39,22 @@ Examples:
   raft -c ':9990,:9991,:9992' -p :9993              start a new server
   raft -C addserver -m :9993 -S :9990               add it to the cluster
   raft -C removeserver -m :9993 -S :9990            remove it from the cluster
-  raft log verify ~/.goraft/HOST_9990               check the log for damage
+  raft log verify ~/.goraft/HOST_9990               check the log for corruption
 
 Exit codes:
-  0 done   1 refused, certainly not applied   2 usage   3 not found or unhealthy
-  4 no leader reached in time, nothing sent   5 outcome unknown   6 access denied
-  7 damaged data   8 write or sync failed   9 data directory held by another process
-  10 other cluster or identity   11 unknown format   130 interrupted";
+  0    success
+  1    request rejected and not applied
+  2    invalid command line
+  3    not found, or unhealthy
+  4    no leader reached before the timeout; nothing was sent
+  5    outcome unknown; the request may have been applied
+  6    access denied
+  7    corrupt data, or the state machine failed
+  8    I/O error: a write or fsync failed, or the server cannot listen
+  9    data directory is locked by another process
+  10   data belongs to a different cluster or member
+  11   unsupported data format
+  130  interrupted";
 
 /// An etcd-compatible key-value store, replicated with the Raft algorithm.
 #[derive(Debug, PartialEq, Parser)]
@@ -61,7 +70,7 @@ pub struct Cli<More: MoreCommands> {
     /// Output format: table, plain, json or jsonl [default: table] [env: RAFT_OUTPUT=]
     #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
     pub output: Option<Format>,
-    /// File with the secret that the cluster's servers and clients on several machines share
+    /// File that contains the cluster secret, which servers and clients on different machines share
     /// [default: ~/.goraft/secret, if it exists] [env: RAFT_SECRET_FILE=]
     #[arg(long, global = true, value_name = "FILE")]
     secret_file: Option<PathBuf>,
@@ -72,7 +81,11 @@ pub struct Cli<More: MoreCommands> {
 }
 
 impl<More: MoreCommands> Cli<More> {
-    /// The variables of a server must not count as classic flags, so they are read only if the line starts one.
+    /// Parses the command line.
+    ///
+    /// The server options are also classic flags, so a variable such as `RAFT_DATA_DIR` would make
+    /// every command look like it used classic flags. We therefore parse without the top-level
+    /// variables first, and parse again with them only if `-p` starts a server.
     fn parse_with_variables(
         definition: clap::Command,
         args: &[OsString],
@@ -83,18 +96,18 @@ impl<More: MoreCommands> Cli<More> {
         if cli.classic.starts_server() { parse(definition) } else { Ok(cli) }
     }
 
-    /// Replaces classic flags by the subcommand that they mean. Both at once are an error, because
-    /// their meaning would be a guess.
+    /// Replaces the classic flags with the equivalent subcommand. Using classic flags together with
+    /// a subcommand is an error, because the meaning would be ambiguous.
     pub fn without_classic_flags(mut self) -> Result<Self, Problem> {
         let classic = mem::take(&mut self.classic);
-        match (&self.command, classic == Classic::default()) {
-            (_, true) => Ok(self),
-            (None, false) => Ok(Self { command: Some(classic.into_command()?), ..self }),
-            (Some(_), false) => Err(Problem::usage(
-                "classic flags cannot be used with a subcommand",
-            )
-            .hint("put the options of a subcommand after it: raft log append TEXT --timeout 5s")),
+        if classic == Classic::default() {
+            return Ok(self);
         }
+        if self.command.is_some() {
+            return Err(Problem::usage("classic flags cannot be used with a subcommand")
+                .hint("put options after the subcommand: raft log append TEXT --timeout 5s"));
+        }
+        Ok(Self { command: Some(classic.into_command()?), ..self })
     }
 
     /// Runs the command, or shows the help if there is none.
@@ -109,9 +122,10 @@ impl<More: MoreCommands> Cli<More> {
     }
 }
 
-/// Runs the command line of this process, and returns its exit code.
+/// Parses this process's command line, runs the command, and returns the exit code.
 pub fn main<More: MoreCommands>() -> ExitCode {
     let mut args: Vec<OsString> = env::args_os().collect();
+    // When invoked under the name `etcd`, behave like `raft etcd`.
     if args.first().is_some_and(|program| Path::new(program).ends_with("etcd")) {
         args.insert(1, "etcd".into());
     }
@@ -124,6 +138,7 @@ pub fn main<More: MoreCommands>() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&error, &args, &Cli::<More>::command()),
     };
+
     let format = format_or_variable(cli.output);
     let output = Printer { format: format.clone().unwrap_or_default() };
     format.and_then(|_| cli.run(output)).unwrap_or_else(|problem| {
@@ -137,14 +152,14 @@ fn format_or_variable(given: Option<Format>) -> Result<Format, Problem> {
         .map(Option::unwrap_or_default)
 }
 
-/// Handles a command line that the parser did not accept. Help and version were requested and go to
-/// standard output; anything else is an error.
+/// Reports a command line that clap did not accept. clap also returns `--help` and `--version` as
+/// errors, and those are printed to standard output with exit code 0.
 fn report_parse_error(
     error: &clap::Error,
     args: &[OsString],
     definition: &clap::Command,
 ) -> ExitCode {
-    // An invalid variable is not the error to report here.
+    // Ignore an invalid RAFT_OUTPUT here, because the parse error is more relevant.
     let format = format_or_variable(Format::of_unparsed(env::args_os()));
     let output = Printer { format: format.unwrap_or_default() };
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {

@@ -1,15 +1,18 @@
-//! The way to the servers: at the port of the members, or through client URLs with the credentials of `etcdctl`.
+//! Records how a command reaches the servers: directly on the port that the members use, or through
+//! etcd client URLs with `etcdctl`-style credentials.
 //!
-//! Hints follow the route that the user has chosen, so that each command in them can be run as it stands.
+//! Hints use the same route that the user chose, so that the commands in them work when pasted into
+//! a shell.
 
 use raftwright_etcd::client::AdminTunnel;
 use raftwright_protocol::Address;
 
-/// How a command reaches the servers, and so which options its hints name. By default it uses the port of the members.
+/// How a command reaches the servers, which determines the options that appear in its hints. The
+/// default is the member port.
 #[derive(Clone, Debug, Default)]
 pub struct Route {
     way: Way,
-    /// For a server with etcd's flags: the scheme of its peer URLs.
+    /// The scheme of the peer URLs, if this process is a server that was started with etcd's flags.
     peer_scheme: Option<&'static str>,
 }
 
@@ -17,29 +20,31 @@ pub struct Route {
 enum Way {
     #[default]
     MemberPort,
-    /// A command was given client URLs.
+    /// The command sends its requests through client URLs.
     Tunnel(AdminTunnel),
-    /// This process is a server without a secret, so commands reach it only at this client URL.
+    /// This process is the server at `address` and has no cluster secret, so commands can only
+    /// reach it at the client URL `url`.
     Server { address: String, url: String },
 }
 
 impl Route {
-    /// Returns the route of a command whose clients go through this tunnel.
+    /// Returns the route for a command that sends its requests through `tunnel`.
     pub(crate) const fn through(tunnel: AdminTunnel) -> Self {
         Self { way: Way::Tunnel(tunnel), peer_scheme: None }
     }
 
-    /// Returns the route for the hints of a server with etcd's flags. `peer_scheme` is `http` or `https`.
+    /// Returns the route for a server that was started with etcd's flags. `peer_scheme` is `http`
+    /// or `https`.
     pub(crate) const fn of_etcd_flags(peer_scheme: &'static str) -> Self {
         Self { way: Way::MemberPort, peer_scheme: Some(peer_scheme) }
     }
 
-    /// Lets the hints of the server at `address` name client URLs.
+    /// Makes hints refer to this server, whose member address is `address`, by its client URL.
     pub(crate) fn set_own_url(&mut self, address: &Address, url: &str) {
         self.way = Way::Server { address: address.to_string(), url: url.into() };
     }
 
-    /// Returns the option with which this server listens for members at `address`.
+    /// Returns the flag that makes this server listen for members on `address`.
     pub(crate) fn bind_option(&self, address: &str) -> String {
         match self.peer_scheme {
             None => format!("--bind {address}"),
@@ -58,7 +63,8 @@ impl Route {
         }
     }
 
-    /// Returns the option with which a command in a hint reaches these servers, which have commas between them.
+    /// Returns the `--endpoints` option that a command in a hint needs to reach `servers`, which is
+    /// a comma-separated list of member addresses.
     pub(crate) fn endpoints_option(&self, servers: &str) -> String {
         let endpoints = match &self.way {
             Way::MemberPort => servers.to_owned(),
@@ -70,7 +76,7 @@ impl Route {
                 };
                 let known: Option<Vec<_>> = servers.split(',').map(url_of).collect();
                 let urls = known.as_deref().unwrap_or(tunnel.urls());
-                Vec::from_iter(urls.iter().map(ToString::to_string)).join(",")
+                urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
             }
         };
         format!("--endpoints '{endpoints}'")

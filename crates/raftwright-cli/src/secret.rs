@@ -1,5 +1,13 @@
-//! The secret of the cluster or the certificate of the user, which this process needs for servers and
-//! clients on other machines.
+//! Finds and loads the credentials that this process uses for connections to other machines: the
+//! cluster secret, or a user's client certificate.
+//!
+//! The first of these sources that is set is used:
+//!
+//! 1. The file given by `--secret-file` or `RAFT_SECRET_FILE`.
+//! 2. The `RAFT_SECRET` variable.
+//! 3. `~/.goraft/secret`, if it exists.
+//!
+//! A file may contain a client certificate instead of the secret.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
@@ -16,11 +24,11 @@ use crate::exit::Exit;
 use crate::host::environment;
 use crate::values::addresses;
 
-/// Name of the file in the home directory that contains the secret.
+/// The default secret file, relative to the home directory.
 const DEFAULT_FILE: &str = ".goraft/secret";
 
-/// Reads the secret of the cluster or the certificate of this user: from `file`, as given on the command line, from the
-/// environment, or from the home directory. Without any of them there is no secret.
+/// Loads the cluster secret or the user's certificate. `file` is the value of `--secret-file`. If
+/// no source is set, the secret is empty.
 pub(crate) fn load(file: Option<&Path>) -> Result<Credentials, Problem> {
     let certificate = find_certificate(file)?;
     let secret = if certificate.is_some() { Secret::default() } else { find(file)? };
@@ -28,7 +36,7 @@ pub(crate) fn load(file: Option<&Path>) -> Result<Credentials, Problem> {
     Ok(Credentials { secret, certificate, insecure, ..Credentials::default() })
 }
 
-/// Returns the certificate of this user, if it stands in the place of the secret.
+/// Returns the user's certificate if the secret file contains a certificate.
 fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Problem> {
     let Some(file) = file_to_read(file) else { return Ok(None) };
     match fs::read_to_string(&file) {
@@ -37,7 +45,8 @@ fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Pr
             let problem = |why| {
                 let what = format!("cannot use the certificate in {}: {why}", file.display());
                 Problem::usage(what).hint(
-                    "it needs the certificate, those of its issuers, and the private key, in this order",
+                    "the file must contain the certificate, its CA certificates and the private \
+                     key, in this order",
                 )
             };
             ClientCertificate::parse(&text).map(Some).map_err(problem)
@@ -46,62 +55,65 @@ fn find_certificate(file: Option<&Path>) -> Result<Option<ClientCertificate>, Pr
     }
 }
 
-/// Returns the secret that [`load`] would load.
+/// Reads the cluster secret from the first source that is set.
 fn find(file: Option<&Path>) -> Result<Secret, Problem> {
+    if let Some(file) = file_from_environment(file) {
+        return read(&file);
+    }
     let variable = env::var_os("RAFT_SECRET").unwrap_or_default();
-    Ok(match (file_from_environment(file), variable.to_string_lossy()) {
-        (Some(file), _) => read(&file)?,
-        (None, text) if !text.is_empty() => Secret::parse(&text)
-            .map_err(|why| Problem::usage(format!("RAFT_SECRET in the environment: {why}")))?,
-        _ => match default_file().filter(|file| file.exists()) {
-            Some(file) => {
-                refuse_shared_file(&file)?;
-                read(&file)?
-            }
-            None => Secret::default(),
-        },
-    })
+    if !variable.is_empty() {
+        return Secret::parse(&variable.to_string_lossy())
+            .map_err(|why| Problem::usage(format!("RAFT_SECRET in the environment: {why}")));
+    }
+    match default_file() {
+        Some(file) if file.exists() => {
+            refuse_shared_file(&file)?;
+            read(&file)
+        }
+        _ => Ok(Secret::default()),
+    }
 }
 
-/// Returns `true` if there is a secret: in `RAFT_SECRET`, in the named file, or in the default one.
+/// Returns `true` if `RAFT_SECRET` is set or the secret file exists.
 pub(crate) fn is_set(named: Option<&Path>) -> bool {
     let is_given = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
     is_given || file_from_environment(named).or_else(default_file).is_some_and(|file| file.exists())
 }
 
-/// Returns the named file, or else the default one, unless the secret is in `RAFT_SECRET`.
+/// Returns the secret file to read: the named file, or else the default file. Returns `None`
+/// instead of the default file if `RAFT_SECRET` is set.
 pub(crate) fn file_to_read(named: Option<&Path>) -> Option<PathBuf> {
     let is_in_variable = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
     file_from_environment(named).or_else(|| default_file().filter(|_| !is_in_variable))
 }
 
-/// Returns the path at which to create the file with the secret.
+/// Returns the path at which to create a new secret file.
 pub(crate) fn file_to_create(named: Option<&Path>) -> Result<PathBuf, Problem> {
     let file = file_from_environment(named).or_else(default_file);
     file.ok_or_else(|| {
-        Problem::usage("there is no place for the secret, because HOME is not set")
-            .hint("name the file: --secret-file FILE")
+        Problem::usage("cannot choose a default secret file because HOME is not set")
+            .hint("specify the file: --secret-file FILE")
     })
 }
 
-/// Describes why a file could not be created.
+/// Creates the error for a secret file that could not be created.
 pub(crate) fn creation_problem(file: &Path, error: &io::Error) -> Problem {
     Problem::new(Exit::Io, format!("cannot create {}: {error}", file.display()))
-        .hint("choose another place for the secret: --secret-file FILE")
+        .hint("choose another path for the secret: --secret-file FILE")
 }
 
-/// Returns the file of the secret, if it was named.
+/// Returns the file that `--secret-file` or `RAFT_SECRET_FILE` names.
 fn file_from_environment(named: Option<&Path>) -> Option<PathBuf> {
     environment::or_path_variable(named.map(Path::to_owned), "RAFT_SECRET_FILE")
 }
 
-/// Returns the path of the secret in the home directory, if there is such a directory.
+/// Returns the path of the default secret file, or `None` if `HOME` is not an absolute path.
 fn default_file() -> Option<PathBuf> {
     let home = env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
     Some(home?.join(DEFAULT_FILE))
 }
 
-/// Returns an error if other users can access the secret in the home directory.
+/// Returns an error if the file's permissions give the group or other users any access.
 fn refuse_shared_file(file: &Path) -> Result<(), Problem> {
     let mode = file.metadata().map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o077 == 0 {
@@ -111,13 +123,14 @@ fn refuse_shared_file(file: &Path) -> Result<(), Problem> {
     Err(Problem::usage(what).hint(format!("run: chmod 600 '{}'", file.display())))
 }
 
-/// Reads the secret in a file.
+/// Reads the cluster secret from a file.
 pub(crate) fn read(file: &Path) -> Result<Secret, Problem> {
     Secret::read(file).map_err(|error| {
         let what = format!("cannot use the secret in {}: {error}", file.display());
         Problem::usage(what).hint(match error.kind() {
             ErrorKind::NotFound => "to create one: raft auth secret",
-            // Only this library's own errors have a payload; a file that is no text is another mistake.
+            // An error with a payload comes from our own parser. Without a payload, the file is not
+            // valid UTF-8, so it may be an unrelated file that must not be deleted.
             ErrorKind::InvalidData if error.get_ref().is_some() => {
                 "delete the file, then create a new one: raft auth secret"
             }
@@ -126,7 +139,7 @@ pub(crate) fn read(file: &Path) -> Result<Secret, Problem> {
     })
 }
 
-/// Returns the file for the addresses of the members, which belongs to this file with a secret.
+/// Returns the path of the file next to `secret_file` that stores the members' addresses.
 pub(crate) fn endpoints_file(secret_file: &Path) -> PathBuf {
     secret_file.with_extension("endpoints")
 }

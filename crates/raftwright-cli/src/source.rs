@@ -1,4 +1,5 @@
-//! The options that name the source of a standby, for `raft server` and `raft standby cutover`.
+//! The `--source` options of `raft server` and `raft standby cutover`. The source is the cluster
+//! that a standby continuously copies its data from.
 
 use std::path::PathBuf;
 
@@ -12,22 +13,23 @@ type SourceUrls = Vec<ClientUrl>;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct SourceArgs {
-    /// Client URLs of the etcd, or the other cluster, of which this cluster is a standby
+    /// Client URLs of the source: the etcd cluster or other cluster that this cluster follows as a
+    /// standby
     #[arg(long, env = "RAFT_SOURCE", value_name = "URLS", value_parser = urls)]
     source: Option<SourceUrls>,
-    /// Certificates of the issuers of the source's certificates (PEM)
+    /// CA certificates for verifying the source (PEM)
     #[arg(long, env = "RAFT_SOURCE_CA", value_name = "FILE")]
     source_ca: Option<PathBuf>,
     /// Client certificate for the source (PEM)
     #[arg(long, env = "RAFT_SOURCE_CERT", value_name = "FILE")]
     source_cert: Option<PathBuf>,
-    /// Private key of --source-cert
+    /// Private key for --source-cert
     #[arg(long, env = "RAFT_SOURCE_KEY", value_name = "FILE")]
     source_key: Option<PathBuf>,
-    /// User at the source, with the role root
+    /// User to authenticate as at the source; the user must have the root role
     #[arg(long, env = "RAFT_SOURCE_USER", value_name = "NAME")]
     source_user: Option<String>,
-    /// File with the password of --source-user
+    /// File that contains the password for --source-user
     #[arg(long, env = "RAFT_SOURCE_PASSWORD_FILE", value_name = "FILE")]
     source_password_file: Option<PathBuf>,
 }
@@ -36,33 +38,40 @@ fn urls(text: &str) -> Result<SourceUrls, String> {
     text.split(',').map(|url| url.trim().parse()).collect()
 }
 
+/// Checks that two flags are either both set or both unset. `names` describes them in the error
+/// message.
 fn both<A, B>(pair: (Option<A>, Option<B>), names: &str) -> Result<Option<(A, B)>, Problem> {
     match pair {
         (Some(one), Some(other)) => Ok(Some((one, other))),
         (None, None) => Ok(None),
-        _ => Err(Problem::usage(format!("{names} belong together")).hint("give both, or neither")),
+        _ => {
+            Err(Problem::usage(format!("{names} must be used together"))
+                .hint("set both or neither"))
+        }
     }
 }
 
 impl SourceArgs {
-    /// Returns the source, if there is one, and checks its files.
+    /// Validates the options and the files that they name. Returns `None` if `--source` is not set.
     pub(crate) fn load(self) -> Result<Option<SourceConfig>, Problem> {
         let ca = self.source_ca;
         let certificate =
             both((self.source_cert, self.source_key), "--source-cert and --source-key")?;
         let password = self.source_password_file;
-        if let Some(pipe) =
-            password.as_ref().filter(|path| path.metadata().is_ok_and(|it| !it.is_file()))
+        if let Some(path) = &password
+            && path.metadata().is_ok_and(|metadata| !metadata.is_file())
         {
-            let what = format!("--source-password-file {} is no regular file", pipe.display());
+            let what = format!("--source-password-file {} is not a regular file", path.display());
             return Err(Problem::usage(what)
-                .hint("it is read at each login, so write the password to a file"));
+                .hint("write the password to a regular file, because it is read at each login"));
         }
         let login = both((self.source_user, password), "--source-user and --source-password-file")?;
+
         let Some(urls) = self.source else { return Ok(None) };
         if (ca.is_some() || certificate.is_some()) && urls.iter().any(|url| !url.is_tls) {
-            let what = "certificates for the source protect nothing at a URL without https";
-            return Err(Problem::usage(what).hint("begin each URL in --source with https://"));
+            let what =
+                "TLS certificates are set for the source, but a source URL does not use https";
+            return Err(Problem::usage(what).hint("use https:// for every URL in --source"));
         }
         let config = SourceConfig { urls, ca, certificate, login, proxies: Vec::new() };
         config.check().map_err(|why| Problem::usage(format!("cannot use the source: {why}")))?;

@@ -1,8 +1,13 @@
-//! Errors for command lines that do not parse, in the same form as all other errors: failure,
-//! cause, next step.
+//! Turns clap's parse errors into the same form as all other errors: a one-line message and a hint.
 //!
-//! The parser reports the error. The hint is often the name of the same option in the program's
-//! other syntax (with or without a verb), which the parser does not know.
+//! The message comes from clap. The hint comes from this module, which recognizes mistakes that
+//! clap cannot, such as using a classic flag after a subcommand:
+//!
+//! ```text
+//! $ raft server -c :9990
+//! error: unexpected argument '-c' found
+//! hint: with raft server, use --cluster
+//! ```
 
 mod suggestion;
 
@@ -19,14 +24,14 @@ use suggestion::commands_with_option;
 
 pub(crate) use suggestion::Position;
 
-/// Flags that differ between the two syntaxes: the classic name, and the name with a subcommand.
+/// Flags that have different names in the two syntaxes, as (classic name, subcommand name).
 const OTHER_SYNTAX: &[(&str, &str)] =
     &[("-S", "--endpoints"), ("-c", "--cluster"), ("-p", "--listen")];
 
-/// Values of `-C`.
+/// The valid values of `-C`.
 pub(crate) const CLASSIC_COMMANDS: [&str; 3] = ["clientcommand", "addserver", "removeserver"];
 
-/// Other names for the values of `-C`.
+/// Words that users may type for `-C`, each with the value to suggest.
 const SYNONYMS: &[(&str, &str)] = &[
     ("add", "addserver"),
     ("addpeer", "addserver"),
@@ -37,15 +42,17 @@ const SYNONYMS: &[(&str, &str)] = &[
     ("removepeer", "removeserver"),
 ];
 
-/// Describes an error of the command line parser. `args` are the words after the program's name.
+/// Converts a clap error into an error message with a hint. `args` are the arguments after the name
+/// of the binary, and `root` is the definition of the command line.
 pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) -> Problem {
-    // Some parsers of values describe their errors completely.
+    // Some value parsers already return a complete `Problem`.
     if let Some(problem) = error.source().and_then(|source| source.downcast_ref::<Problem>()) {
         return problem.clone();
     }
     let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let position = Position::of(root, &args);
-    let (command, path) = (position.command, position.name());
+    let command = position.command;
+    let path = position.name();
     if let Some(what) = describe_invalid_variable(error, command) {
         return Problem::usage(what);
     }
@@ -53,14 +60,15 @@ pub fn describe_parse_error(error: &Error, args: &[OsString], root: &Command) ->
         .or_else(|| hint_other_command(error, root, &position))
         .or_else(|| hint_other_syntax(error, &path, &args))
         .or_else(|| hint_two_dashes(error, command, &args))
-        .or_else(|| hint_verb_of_option(error, root, &path))
+        .or_else(|| hint_missing_subcommand(error, root, &path))
         .or_else(|| hint_flag_of_etcd(error, &path))
         .or_else(|| hint_similar_name(error))
-        .unwrap_or_else(|| format!("for the usage: {path} -h"));
+        .unwrap_or_else(|| format!("for usage, run: {path} -h"));
     Problem::usage(parser_message(error)).hint(hint)
 }
 
-/// Names the variable that an invalid value is from. The parser would name a flag that nobody has typed.
+/// If an invalid value came from an environment variable, returns a message that names the
+/// variable. clap's own message would name a flag that the user never typed.
 fn describe_invalid_variable(error: &Error, command: &Command) -> Option<String> {
     let usage = error.get(ContextKind::InvalidArg)?.to_string();
     let flag = usage.trim_start_matches('-').split(' ').next();
@@ -74,15 +82,19 @@ fn describe_invalid_variable(error: &Error, command: &Command) -> Option<String>
         .then(|| format!("{name}='{value}' in the environment: {why}"))
 }
 
-/// Returns the valid value of the classic flag `-C` that is closest to `text`.
+/// Returns the value of the classic flag `-C` that the user most likely meant by `text`, or `None`
+/// if no value is similar.
 pub fn closest_classic_command(text: &str) -> Option<&'static str> {
     let text = text.to_lowercase().replace(['-', '_', ' '], "");
-    let near = CLASSIC_COMMANDS.iter().min_by_key(|name| levenshtein(name, &text));
-    let near = near.filter(|name| levenshtein(name, &text) <= 2).copied();
-    near.or_else(|| SYNONYMS.iter().find(|(name, _)| *name == text).map(|(_, ours)| *ours))
+    if let Some(nearest) = CLASSIC_COMMANDS.into_iter().min_by_key(|name| levenshtein(name, &text))
+        && levenshtein(nearest, &text) <= 2
+    {
+        return Some(nearest);
+    }
+    SYNONYMS.iter().find(|(name, _)| *name == text).map(|(_, ours)| *ours)
 }
 
-/// Returns the error text of the command line parser on one line.
+/// Returns clap's error message as a single line.
 fn parser_message(error: &Error) -> String {
     let text = error.to_string();
     let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
@@ -95,7 +107,7 @@ fn parser_message(error: &Error) -> String {
     }
 }
 
-/// Returns the unknown verb or flag that a parser error is about.
+/// Returns the unknown subcommand or flag that caused the error.
 fn invalid_argument(error: &Error) -> Option<String> {
     let kind = match error.kind() {
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
@@ -105,7 +117,7 @@ fn invalid_argument(error: &Error) -> Option<String> {
     error.get(kind).map(ToString::to_string)
 }
 
-/// Returns a hint for a likely mistake on the command line: spaces without quotes.
+/// Returns a hint if the user probably forgot to quote a value that contains spaces.
 fn hint_quotes(error: &Error, args: &[String]) -> Option<String> {
     let stray = invalid_argument(error)?;
     let takes_text = args.iter().any(|arg| ["-m", "-c", "-S"].contains(&arg.as_str()))
@@ -114,7 +126,7 @@ fn hint_quotes(error: &Error, args: &[String]) -> Option<String> {
         .then(|| "quote values that contain spaces: -m 'I like beer.', -c ':9990, :9991'".into())
 }
 
-/// Returns a hint for a word that is not a command at its position.
+/// Returns a hint if the unknown word appears where a subcommand is expected.
 fn hint_other_command(error: &Error, root: &Command, position: &Position<'_>) -> Option<String> {
     let word = invalid_argument(error).filter(|word| !word.starts_with('-'))?;
     let is_in_place_of_command =
@@ -122,25 +134,29 @@ fn hint_other_command(error: &Error, root: &Command, position: &Position<'_>) ->
     is_in_place_of_command.then(|| position.hint_command(root))
 }
 
-/// Returns a hint for a flag that belongs to the other syntax: a classic flag after a verb, or the
-/// reverse.
+/// Returns a hint for a flag from the other syntax: a classic flag after a subcommand, or a
+/// subcommand's flag among classic flags.
 fn hint_other_syntax(error: &Error, path: &str, args: &[String]) -> Option<String> {
     let flag = invalid_argument(error)?;
-    let has_verb = path != "raft";
-    if has_verb && flag == "-m" {
+    let has_subcommand = path != "raft";
+    if has_subcommand && flag == "-m" {
         return Some("give the message without a flag: raft log append 'I like beer.'".into());
     }
     let is_classic =
         ["-C", "-c", "-p", "-S", "-m"].iter().any(|classic| args.iter().any(|arg| arg == classic));
-    OTHER_SYNTAX.iter().find_map(|(classic, modern)| match has_verb {
-        true if flag == *classic => Some(format!("with {path}, use {modern}")),
-        false if flag == *modern && is_classic => Some(format!("the classic flag is {classic}")),
-        _ => None,
-    })
+    for (classic, modern) in OTHER_SYNTAX {
+        if has_subcommand && flag == *classic {
+            return Some(format!("with {path}, use {modern}"));
+        }
+        if !has_subcommand && is_classic && flag == *modern {
+            return Some(format!("the classic flag is {classic}"));
+        }
+    }
+    None
 }
 
-/// Returns a hint for a long option with one dash, such as `-endpoints`, which is parsed as
-/// letters.
+/// Returns a hint for a long option with a single dash, such as `-endpoints`, which clap parses as
+/// a series of short options.
 fn hint_two_dashes(error: &Error, command: &Command, args: &[String]) -> Option<String> {
     let letter = invalid_argument(error).filter(|flag| flag.len() == 2 && flag.starts_with('-'))?;
     let word = args.iter().find(|arg| arg.len() > 2 && arg.starts_with(&letter))?;
@@ -150,16 +166,16 @@ fn hint_two_dashes(error: &Error, command: &Command, args: &[String]) -> Option<
     known.then(|| format!("a long option has two dashes: --{name}"))
 }
 
-/// Returns a hint for a flag of etcd that was given to a server. A flag with a similar name would mean something
-/// else.
+/// Returns a hint if an etcd flag was passed to `raft server` or to the classic syntax. This takes
+/// precedence over clap's suggestion, because one of our flags with a similar name may mean
+/// something else.
 fn hint_flag_of_etcd(error: &Error, path: &str) -> Option<String> {
     let flag = invalid_argument(error).filter(|_| ["raft", "raft server"].contains(&path))?;
     table::find(flag.strip_prefix("--")?)?;
-    Some("this is a flag of etcd: to use those, run raft etcd".into())
+    Some("this is an etcd flag; to use etcd's flags, run raft etcd".into())
 }
 
-/// Returns a hint with the name that the parser suggests for a misspelt one, and the possible
-/// values.
+/// Returns a hint with clap's suggestion for a misspelled name, and the list of possible values.
 fn hint_similar_name(error: &Error) -> Option<String> {
     let kinds =
         [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
@@ -168,8 +184,8 @@ fn hint_similar_name(error: &Error) -> Option<String> {
         ContextValue::Strings(names) => names.first().cloned(),
         _ => None,
     });
-    // Long options of one letter, such as `--p`, exist for users of Go programs and are never
-    // suggested.
+    // Never suggest one-letter long options such as `--p`. They only exist for compatibility with
+    // Go's flag syntax.
     let found = found.filter(|name| !(name.starts_with("--") && name.len() == 3));
     let values = match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) if !values.is_empty() => {
@@ -184,8 +200,8 @@ fn hint_similar_name(error: &Error) -> Option<String> {
     }
 }
 
-/// Returns a hint for a verb's option that was given without the verb.
-fn hint_verb_of_option(error: &Error, root: &Command, path: &str) -> Option<String> {
+/// Returns a hint for an option that belongs to a subcommand but was given without one.
+fn hint_missing_subcommand(error: &Error, root: &Command, path: &str) -> Option<String> {
     let flag = invalid_argument(error).filter(|_| path == "raft")?;
     let name = flag.strip_prefix("--")?;
     match commands_with_option(root, name).as_slice() {

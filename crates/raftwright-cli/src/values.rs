@@ -1,4 +1,4 @@
-//! Parsers for the values of options.
+//! Parsers for option values, such as durations, sizes and addresses.
 
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ use raftwright_service::host::is_wildcard;
 
 use crate::errors::Problem;
 
-/// List of addresses in one argument. With `Vec` in its place, the parser would expect several.
+/// A comma-separated list of addresses in a single argument. The alias is needed because clap
+/// treats a field declared as `Vec` as an option that takes several values.
 pub type Addresses = Vec<Address>;
 
-/// Maximum duration. It is longer than any useful timeout, and can safely be added to a point in
-/// time.
+/// The longest accepted duration. It exceeds any useful timeout, and adding it to a timestamp
+/// cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
-/// Parses a duration above zero, as in `5s`, `300ms`, `1m30s` or `7d`.
+/// Parses a positive duration of at most one year, such as `5s`, `300ms`, `1m30s` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let days = SpanRelativeTo::days_are_24_hours();
     let parsed = text.parse::<Span>().and_then(|span| span.to_duration(days)).ok();
@@ -29,14 +30,17 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a past point in time into milliseconds since 1970: with an offset, in the time zone of this machine, or as an age.
+/// Parses a time in the past into milliseconds since the Unix epoch. Accepts a timestamp with an
+/// offset (`2027-01-31T14:05:00Z`), a local time (`2027-01-31 15:05`) or an age (`10m ago`).
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let local = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::system()).ok();
     let time = match text.strip_suffix(" ago") {
         Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),
         None => text.parse().ok().or_else(|| Some(local()?.timestamp())),
     };
-    if let Some(time) = time.filter(|time| *time > Timestamp::now()) {
+    if let Some(time) = time
+        && time > Timestamp::now()
+    {
         return Err(format!("{time} is in the future; check the time zone"));
     }
     let ms = time.and_then(|time| time.as_millisecond().try_into().ok());
@@ -45,12 +49,12 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     })
 }
 
-/// Parses an interval: seconds, as in `2` or `0.5`, or a duration with a unit.
+/// Parses an interval between 0.1 seconds and one day: either a number of seconds, such as `2` or
+/// `0.5`, or a duration with a unit.
 pub fn parse_interval(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().map(Duration::try_from_secs_f64);
-    let interval = match seconds {
-        Some(seconds) => seconds.map_err(|error| error.to_string())?,
-        None => duration(text)?,
+    let interval = match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
+        Err(_) => duration(text)?,
     };
     if (Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&interval) {
         Ok(interval)
@@ -59,8 +63,8 @@ pub fn parse_interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses an election timeout. Below 50 ms, ordinary delays of a machine would look like a failed
-/// leader.
+/// Parses an election timeout between 50 ms and 60 s. With a shorter timeout, normal scheduling
+/// delays would look like a leader failure.
 pub fn election_timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration(text)?;
     if (Duration::from_millis(50)..=Duration::from_secs(60)).contains(&timeout) {
@@ -70,7 +74,7 @@ pub fn election_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a number of bytes above zero, as in `4096`, `64KiB`, `256MiB`, `1GiB` or `1TiB`.
+/// Parses a positive number of bytes, such as `4096`, `64KiB`, `256MiB`, `1GiB` or `1TiB`.
 pub fn parse_byte_size(text: &str) -> Result<u64, String> {
     let at = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(at);
@@ -89,12 +93,13 @@ pub fn parse_byte_size(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "must be a size such as 4096, 64KiB, 256MiB, 1GiB or 1TiB".into())
 }
 
-/// Parses one address, or a URL.
+/// Parses a single address or URL.
 pub fn address(text: &str) -> Result<Address, String> {
     Address::parse_or_url(text).map_err(|error| error.to_string())
 }
 
-/// Parses a list of addresses, as in `a, b,c`. It must not be empty, or contain an address twice.
+/// Parses a comma-separated list of addresses, ignoring spaces around them. The list must not be
+/// empty or contain duplicates.
 pub fn addresses(text: &str) -> Result<Vec<Address>, String> {
     let mut list = Vec::new();
     for part in text.split(',') {
@@ -112,28 +117,30 @@ pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest.map(str::parse::<Address>) {
         Some(Ok(address)) if address.host().is_some_and(is_wildcard) => {
-            Err("clients cannot connect to a wildcard; name this machine".into())
+            Err("clients cannot connect to a wildcard address; use this machine's host name".into())
         }
         Some(Ok(address)) if !address.is_hostless() => Ok(text.to_owned()),
-        _ => Err("write it as http://HOST:PORT or https://HOST:PORT".into()),
+        _ => Err("expected http://HOST:PORT or https://HOST:PORT".into()),
     }
 }
 
-/// Parses the name of a member. etcd clients write lists such as `a=URL,b=URL`.
+/// Parses a member name. Commas and equals signs are not allowed, because etcd clients build lists
+/// such as `a=URL,b=URL`.
 pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_graphic() && c != ',' && c != '=';
-    match (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("a name has 1 to 255 ASCII characters, and no space, comma or =".into()),
+    if (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err("must be 1 to 255 ASCII characters, without spaces, commas or '='".into())
     }
 }
 
-/// Joins addresses for a flag, as in `:9990,:9991`.
+/// Joins addresses with commas, as in `:9990,:9991`.
 pub fn join_addresses(addresses: &[Address]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Parses the value of an environment variable that replaces a flag without a value.
+/// Parses the value of a boolean environment variable: `1`, `true`, `yes`, `0`, `false` or `no`.
 pub fn parse_boolean_variable(text: &str) -> Result<bool, String> {
     match text {
         "1" | "true" | "yes" => Ok(true),
@@ -142,16 +149,16 @@ pub fn parse_boolean_variable(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses a member's address or id, as in `:9993` or `n3`.
+/// Parses a member's address or ID, as in `:9993` or `n3`.
 pub fn parse_member(text: &str) -> Result<MemberName, Problem> {
     if let Some(id) = text.strip_prefix('n').and_then(|digits| digits.parse().ok()) {
         return Ok(MemberName::Id(NodeId(id)));
     }
     let parsed = address(text).map(|address| MemberName::Address(address.to_string()));
-    parsed.map_err(|why| Problem::usage(format!("{why}; a member id looks like n3")))
+    parsed.map_err(|why| Problem::usage(format!("{why}; a member ID looks like n3")))
 }
 
-/// Returns a parser whose errors begin with the name of the argument.
+/// Wraps a parser so that its error messages start with the argument's name.
 pub(crate) fn named<T>(
     name: &'static str,
     parse: fn(&str) -> Result<T, String>,
@@ -159,7 +166,7 @@ pub(crate) fn named<T>(
     move |text| parse(text).map_err(|why| Problem::usage(format!("{name}: {why}")))
 }
 
-/// Returns the parser for the consistency of reads.
+/// Returns the parser for a read consistency level: `linearizable` or `local`.
 pub fn consistency_parser() -> impl TypedValueParser<Value = Consistency> {
     PossibleValuesParser::new(["linearizable", "local"]).map(|name| match name.as_str() {
         "local" => Consistency::Local,

@@ -1,4 +1,4 @@
-//! `raft auth`: who may use the cluster, and with which permissions.
+//! `raft auth`: manages users, roles and the cluster secret, and shows the audit log.
 
 mod login;
 mod secret;
@@ -12,19 +12,20 @@ use crate::errors::Problem;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Manage the users of the cluster
+    /// Manage users
     #[command(subcommand)]
     User(users::UserCommand),
-    /// Manage the roles of users: who may read and write which keys
+    /// Manage roles, which grant read and write access to keys
     #[command(subcommand)]
     Role(users::RoleCommand),
-    /// Require a password or a certificate from all etcd clients, like `etcdctl auth enable`
+    /// Enable authentication: all etcd clients must then present a password or a certificate, as
+    /// after `etcdctl auth enable`
     Enable(ClientArgs),
-    /// Show changes of members, users and roles, with their dates and users
+    /// Show the audit log: who changed members, users and roles, and when
     Audit(users::AuditArgs),
-    /// Create the secret that a cluster on several machines needs
+    /// Create the cluster secret, which is required for a cluster that spans several machines
     Secret,
-    /// Use a join token: get the secret of a cluster for the commands of this user
+    /// Log in with a join token, and save the credentials for later commands
     Login(login::LoginArgs),
 }
 

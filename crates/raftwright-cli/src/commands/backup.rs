@@ -1,7 +1,10 @@
-//! `raft backup`: everything that saves a cluster's data, or makes a new cluster from saved data.
+//! `raft backup`: commands that save a cluster's data, or create a new cluster from saved data.
 //!
-//! There are three kinds of backup: the continuous backup that servers write to `--backup`, a saved snapshot, and a
-//! snapshot in etcd's format. `restore` takes any of them.
+//! There are three kinds of backup, and `raft backup restore` accepts all of them:
+//!
+//! - a continuous backup, which the leader writes to the backup target given in `--backup`
+//! - a snapshot that was copied out of a data directory with `raft backup save`
+//! - a snapshot in etcd's format, for example from `raft backup export`
 
 mod export;
 mod inspect;
@@ -31,48 +34,55 @@ use crate::output::text::format_count;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Take a snapshot on the contacted server, for save to copy, and wait until it is on disk
+    /// Take a snapshot on the contacted server, and wait until it is on disk
+    ///
+    /// To copy the snapshot to a file afterwards, run `raft backup save`.
     Snapshot(ClientArgs),
-    /// Save the newest intact snapshot of a data directory to a file, also while its server runs
+    /// Save the newest intact snapshot in a data directory to a file; the server may be running
     Save {
-        /// Data directory; it is not changed
+        /// Data directory to read; it is not modified
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// File to create; it gets this name when it is complete
+        /// File to create; it appears under this name only once it is complete
         #[arg(value_name = "FILE")]
         file: PathBuf,
         /// Overwrite an existing file
         #[arg(long)]
         force: bool,
     },
-    /// Download a snapshot in etcd's format with all acknowledged writes; it fails without a quorum
+    /// Download a snapshot in etcd's format that contains all acknowledged writes; requires a
+    /// quorum
     Export(export::ExportArgs),
-    /// List the continuous backups in a target, or the snapshots in a data directory
+    /// List the continuous backups in a backup target, or the snapshots in a data directory
     ///
-    /// For a continuous backup, it shows the times and revisions that can be restored, and exits with code 7 if objects
-    /// are missing.
+    /// For each continuous backup, shows the times and revisions that can be restored. Exits with
+    /// code 7 if objects of a backup are missing.
     Ls {
-        /// The --backup of the servers (a directory or s3://BUCKET/PREFIX), or a data directory; it is not changed
+        /// Backup target, as in the servers' --backup (a directory or s3://BUCKET/PREFIX), or a
+        /// data directory; it is not modified
         #[arg(value_name = "TARGET", env = "RAFT_BACKUP")]
         target: String,
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Check a snapshot, or a data directory with its log; show its content and the restorable revisions
+    /// Check a snapshot or a data directory, and show its contents and restorable revisions
     Inspect {
-        /// Saved snapshot, data directory, or etcd's snapshot or member/snap/db; it is not changed
+        /// Saved snapshot, data directory, etcd snapshot or etcd's member/snap/db file; it is not
+        /// modified
         #[arg(value_name = "PATH")]
         path: PathBuf,
     },
     /// Test a continuous backup by restoring it into temporary files; exit code 7 if it is corrupt
     ///
-    /// By default it restores the backup that ends last. It compares the hash of the restored state with the leader's.
+    /// Compares the hash of the restored state with the hash that the leader recorded. If the
+    /// target contains several backups, the one that ends last is tested by default.
     Verify(verify::VerifyArgs),
-    /// Create the data directory of a new cluster from a continuous backup, a saved snapshot or an etcd snapshot
+    /// Create the data directory of a new cluster from a continuous backup, a saved snapshot or an
+    /// etcd snapshot
     Restore(Box<restore::RestoreArgs>),
-    /// Start a new single-member cluster from a surviving member after the majority is permanently lost
+    /// Start a new single-member cluster from a surviving member after permanent quorum loss
     Recover(recover::RecoverArgs),
-    /// Create a file with a key for --backup-key
+    /// Create an encryption key file for --backup-key
     Keygen {
         /// File to create
         #[arg(value_name = "FILE")]
@@ -101,39 +111,53 @@ impl BackupCommand {
     }
 }
 
+/// Lists the continuous backups in the backup target at `location`. Fails if none is readable, or
+/// if a readable backup has faults.
 fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Problem> {
     let mut summaries = summarize(&find_backups(&open_target(location, key)?)?)?;
     let objects = summaries.iter().map(summary_object).collect();
     output.write_table(&backup_table(&summaries), "backups", objects, Value::Null)?;
-    summaries.iter().flat_map(|it| &it.faults).for_each(|fault| output.write_note(fault));
+    for fault in summaries.iter().flat_map(|summary| &summary.faults) {
+        output.write_note(fault);
+    }
 
     summaries.retain(|summary| !summary.is_too_old);
     if summaries.is_empty() {
-        return Err(
-            Problem::new(Exit::TooNew, "each backup there has an older format").hint(TOO_OLD_HINT)
-        );
+        let what = "all backups in the target use an older format, which this version cannot read";
+        return Err(Problem::new(Exit::TooNew, what).hint(TOO_OLD_HINT));
     }
-    // A backup with another key is not damaged, but one of them must be readable.
-    let readable = || summaries.iter().filter(|it| !it.has_other_key || !it.ranges.is_empty());
-    if readable().next().is_none() {
-        return Err(Problem::new(Exit::Denied, "each backup there needs another key, or none")
-            .hint("give the --backup-key that the servers had, if they had one"));
+
+    // A backup that was written with a different key does not count as corrupt, but at least one
+    // backup must be readable.
+    summaries.retain(|summary| !summary.has_other_key || !summary.ranges.is_empty());
+    if summaries.is_empty() {
+        let what = "all backups in the target were written with another key, or without a key";
+        return Err(Problem::new(Exit::Denied, what)
+            .hint("pass the same --backup-key as the servers used, or omit it if they used none"));
     }
-    match readable().map(|summary| summary.faults.len()).sum() {
-        0_usize => Ok(()),
-        faults => Err(Problem::failed_check(Exit::Damaged, format!("{} found", format_count(faults, "fault")))
-            .hint("a leader that runs adds a new checkpoint within minutes; raft backup verify tries a restore")),
+
+    let faults: usize = summaries.iter().map(|summary| summary.faults.len()).sum();
+    if faults > 0 {
+        let what = format!("{} found", format_count(faults, "fault"));
+        return Err(Problem::failed_check(Exit::Damaged, what).hint(
+            "if the cluster is running, its leader uploads a new checkpoint within minutes; to \
+             test a restore, run raft backup verify",
+        ));
     }
+    Ok(())
 }
 
 fn create_key(file: &Path, output: &Printer) -> Result<(), Problem> {
     BackupKey::create_file(file).map_err(|failure| match failure.class {
         FailureClass::Refused => Problem::from(failure)
-            .hint("keep it, if a backup was written with it; use another name"),
+            .hint("use another file name, and keep the existing key if any backup uses it"),
         _ => Problem::new(Exit::Io, failure.what),
     })?;
     let name = file.display().to_string();
     output.write_line(&format!("created {name}"), json!({ "file": name }))?;
-    output.write_note("give it to all servers with --backup-key, and keep a copy elsewhere: without it, nobody can restore the backup");
+    output.write_note(
+        "pass this file to all servers with --backup-key, and keep a copy in a safe place: the \
+         backup cannot be restored without the key",
+    );
     Ok(())
 }

@@ -1,7 +1,10 @@
-//! `raft etcd`, and the program called as `etcd`: a server with etcd's command line.
+//! `raft etcd`: runs a server that is configured with etcd's flags. The same code runs when the
+//! binary is invoked under the name `etcd`.
 //!
-//! `table` says what happens to each flag, `settings` reads the flags, and `translate` builds the
-//! configuration of the server from them, with `api` for the settings of etcd's API.
+//! - `table` lists every etcd flag and says whether it is supported, ignored or refused.
+//! - `settings` reads the flags from the command line, the environment or a YAML file.
+//! - `translate` builds the server configuration from the flags. It uses `peers` for the cluster
+//!   membership flags, and `api` for the flags that configure the client API.
 
 mod api;
 mod peers;
@@ -21,7 +24,7 @@ use settings::Settings;
 #[derive(Debug, PartialEq, Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct EtcdArgs {
-    /// Flags of etcd; --help lists them
+    /// etcd's flags; use --help to list them
     #[arg(value_name = "FLAGS", trailing_var_arg = true, allow_hyphen_values = true)]
     flags: Vec<String>,
 }
@@ -44,9 +47,14 @@ impl EtcdArgs {
     }
 }
 
-/// Tools look for a flag at the beginning of a line.
+/// Returns the output of `etcd --help`. Each flag starts a new line, because tools search the help
+/// for the flags that the binary supports.
 pub(super) fn help() -> String {
-    let mut text = "Usage: etcd [FLAGS]\n\nRuns a server of raft. --some-flag is also the variable ETCD_SOME_FLAG.\n".to_owned();
+    let mut text = String::from(
+        "Usage: etcd [FLAGS]\n\n\
+         Runs an etcd-compatible server that is configured with etcd's flags.\n\
+         Each flag can also be set in the environment: --some-flag becomes ETCD_SOME_FLAG.\n",
+    );
     for row in table::SECURITY.iter().chain(table::OTHERS) {
         text.extend(row.flags().map(|(name, values)| format!("\n  --{name} '{values}'")));
         text += &format!("\n    {:?}: {}.", row.treatment, row.text);
@@ -54,12 +62,12 @@ pub(super) fn help() -> String {
     text + "\n"
 }
 
-/// Tools read the first line, and some the others by their position.
+/// Returns the output of `etcd --version`. It has the same four lines as etcd's, because tools
+/// parse the first line, and some find the other lines by position.
 fn version() -> String {
     let own = env!("CARGO_PKG_VERSION");
     let os = consts::OS;
-    let arch = consts::ARCH;
-    let arch = arch.replace("x86_64", "amd64").replace("aarch64", "arm64");
+    let arch = consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64");
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: raft-{own}\nGo Version: none\nGo OS/Arch: {os}/{arch}\n"
     )

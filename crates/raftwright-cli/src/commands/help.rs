@@ -1,4 +1,5 @@
-//! `raft help`: the help of a command, the manual pages and the shell completions.
+//! `raft help`: prints the help for a command, and generates the manual pages and shell
+//! completions.
 
 mod manual;
 mod overview;
@@ -19,7 +20,7 @@ pub(crate) struct HelpArgs {
     /// Command to describe, for example: backup restore [default: an overview of all commands]
     #[arg(value_name = "COMMAND", conflicts_with_all = ["man", "completions"])]
     words: Vec<String>,
-    /// Generate manual pages: all of them into DIR, which is created, or else the main one to standard output
+    /// Write all manual pages to DIR, creating it if necessary. Without DIR, print the main page
     #[arg(long, value_name = "DIR", conflicts_with = "completions")]
     #[expect(clippy::option_option, reason = "this is how clap declares an optional value")]
     man: Option<Option<PathBuf>>,
@@ -46,24 +47,30 @@ impl HelpArgs {
             let what = format!("{} has no command '{word}'", position.name());
             return Err(Problem::usage(what).hint(position.hint_command(&root)));
         }
-        // This command parses its flags itself, as etcd does.
+        // `raft etcd` parses its flags without clap, so it has its own help text.
         if position.name() == "raft etcd" {
             return output.write_text(&super::etcd::help());
         }
-        // The parser reports a request for help as an error. Asking it gives exactly the text of `--help`.
+        // Let clap parse `COMMAND --help`, so that both ways of asking print exactly the same text.
+        // clap returns the help as an error.
         let line = format!("{} --help", position.name());
-        let help = root.try_get_matches_from(line.split(' ')).expect_err("--help ends the parsing");
+        let help = root
+            .try_get_matches_from(line.split(' '))
+            .expect_err("clap reports --help as an error");
         output.write_text(&help.render().ansi().to_string())
     }
 }
 
-/// Turns `raft backup help restore` into `raft help backup restore`. `args` begin with the name of the binary.
+/// Rewrites `raft backup help restore` to `raft help backup restore`. `args[0]` is the name of the
+/// binary.
 ///
-/// clap could add a `help` to each group itself, but then the manual and the completions would repeat the whole tree.
+/// clap could add a `help` subcommand to each group, but then the manual pages and the completions
+/// would repeat the whole command tree.
 pub(crate) fn move_help_to_front(root: &Command, args: &mut Vec<OsString>) {
     let words: Vec<String> = args.iter().skip(1).map(|arg| arg.to_string_lossy().into()).collect();
     let position = Position::of(root, &words);
-    // After a command without subcommands, `help` is an argument, as in `raft get help`.
+    // After a command that has no subcommands, `help` is an ordinary argument, as in
+    // `raft get help`.
     if position.command.has_subcommands() && position.rest.first().is_some_and(|it| it == "help") {
         let help = args.remove(args.len() - position.rest.len());
         args.insert(1, help);

@@ -1,4 +1,4 @@
-//! The commands of the key-value store: `raft put`, `get`, `del`, `txn` and `watch`.
+//! The key-value commands: `raft put`, `get`, `del`, `txn` and `watch`.
 
 mod answer;
 mod change;

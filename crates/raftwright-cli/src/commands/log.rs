@@ -1,7 +1,8 @@
-//! `raft log`: appends messages to the replicated log, and inspects the log in a data directory.
+//! `raft log`: appends messages to the message log, and inspects the write-ahead log in a data
+//! directory.
 //!
-//! `stat`, `dump` and `verify` also work while the server runs: they write and lock nothing, and they apply the same
-//! checks as the start of a server.
+//! `stat`, `dump` and `verify` run the same checks as a server does at startup. They write nothing
+//! and take no lock, so they also work while the server is running.
 
 pub(crate) mod append;
 mod dump;
@@ -27,25 +28,26 @@ pub(crate) enum LogCommand {
     Count(ClientArgs),
     /// Make every server print all messages, by appending `print`
     Print(ClientArgs),
-    /// Get the outcome of a write that ended with "outcome unknown"; if it is not applied yet, it
-    /// never will be
+    /// Find out whether a write that failed with "outcome unknown" was applied
+    ///
+    /// If the write has not been applied yet, this command also guarantees that it never will be.
     Result(result::ResultArgs),
-    /// Show the member that a data directory belongs to, its segments and its last entry
+    /// Show a summary of a data directory: its member, log segments and last entry
     Stat(LogArgs),
-    /// Show the segments, blocks and entries in a data directory
+    /// Print the log segments, blocks and entries in a data directory
     Dump {
         #[command(flatten)]
         log: LogArgs,
         #[command(flatten)]
         selection: dump::EntrySelection,
     },
-    /// Check the log and the snapshots in a data directory for corruption; exit code 7 if data is lost
+    /// Check a data directory's log and snapshots for corruption; exit code 7 if data is lost
     Verify(LogArgs),
 }
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct LogArgs {
-    /// Data directory; it is not changed
+    /// Data directory to read; it is not modified
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -62,7 +64,7 @@ impl LogCommand {
             Self::Stat(LogArgs { dir }) => {
                 let inspection = inspect_log(&dir)?;
                 stat::show_log_stat(&inspection, &dir, output)?;
-                // The JSON document contains this fact.
+                // The JSON document already reports an incomplete write.
                 if !output.format.is_json() {
                     verify::note_incomplete_write(&inspection, output);
                 }

@@ -1,4 +1,5 @@
-//! `raft member`, `-C addserver` and `-C removeserver`.
+//! `raft member`: lists and changes the members of a cluster. The classic forms `-C addserver` and
+//! `-C removeserver` also run through this module.
 
 mod accept_loss;
 mod dry_run;
@@ -27,21 +28,23 @@ use crate::output::{Printer, Table};
 use crate::values::{address, join_addresses, named, parse_member};
 use dry_run::{show_dry_run, unreachable_server_problem};
 
-const GOES_ON: &str =
-    "interrupted: the cluster continues the change; for its state: raft member list";
+/// Printed on Ctrl-C, which stops only the command and not the membership change.
+const INTERRUPTED: &str =
+    "interrupted: the membership change continues; to follow it, run raft member list";
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum MemberCommand {
     /// List the members
     List(ClientArgs),
-    /// Make a waiting server the first member of a new cluster, and print the line with which others join it
+    /// Create a new cluster on a waiting server, and print the command that lets other servers join
     ///
-    /// Run it once, on the machine of the first server, as root or as the user of the server. A server on
-    /// loopback, and servers with two or more addresses in --cluster, do not need it.
+    /// Run this once on the machine of the first server, as root or as the user that runs the
+    /// server. It is not needed for a server on a loopback address, or for servers that have two or
+    /// more addresses in --cluster.
     Init(EndpointArgs),
-    /// Create a join token, with which another machine or person can use the cluster
+    /// Create a join token, which gives a new server or a user access to the cluster
     JoinToken(join_token::JoinTokenArgs),
-    /// Add a running server to the cluster, or turn a learner into a voter
+    /// Add a running server to the cluster, or promote a learner to a voter
     Add {
         /// Address of the server
         #[arg(value_parser = named("ADDRESS", address))]
@@ -51,53 +54,59 @@ pub(crate) enum MemberCommand {
     },
     /// Remove a member from the cluster
     Remove {
-        /// Address or id (n3) of the member
+        /// Address or ID of the member (for example n3)
         #[arg(value_parser = parse_member)]
         member: MemberName,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Turn a voter into a learner: it still receives the log but no longer votes
+    /// Demote a voter to a learner, which receives the log but does not vote
     Demote {
-        /// Address or id (n3) of the member
+        /// Address or ID of the member (for example n3)
         #[arg(value_parser = parse_member)]
         member: MemberName,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Replace a member by a new, running server in one step
+    /// Replace a member with a new, running server in a single membership change
     Replace {
-        /// Address or id (n3) of the member to remove
+        /// Address or ID of the member to remove (for example n3)
         #[arg(value_parser = parse_member)]
         old: MemberName,
-        /// Address of the new server; the same address if only the member's disk was lost
+        /// Address of the new server; use the member's own address if only its disk was lost
         #[arg(value_parser = named("NEW", address))]
         new: Address,
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Give the leader's state to a member that has stopped because a majority has another one
+    /// Resync a member from the leader's snapshot after a state hash mismatch
+    ///
+    /// A member stops serving when its state hash differs from that of the majority. This command
+    /// replaces its state with the leader's.
     Resync {
-        /// Address or id (n3) of the member
+        /// Address or ID of the member (for example n3)
         #[arg(value_parser = parse_member)]
         member: MemberName,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Elect a leader without entries that a damaged disk has lost; acknowledged writes can be lost
+    /// Allow an election without the log entries lost to disk corruption; may lose acknowledged
+    /// writes
     ///
-    /// A member whose last write is damaged votes only for a log that has those entries. Use this if raft why says that
-    /// the cluster waits for a member that will not return.
+    /// A member whose last write is corrupt votes only for candidates that have the lost entries.
+    /// Use this command if `raft why` reports that the cluster is waiting for a member that will
+    /// never come back.
     AcceptLoss {
-        /// Change nothing; show what may be lost
+        /// Show what could be lost, without changing anything
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Change the address of a member; then start it there with its data directory
+    /// Change the address of a member; afterwards, restart it at the new address with the same data
+    /// directory
     Update {
-        /// Current address or id (n3) of the member
+        /// Current address or ID of the member (for example n3)
         #[arg(value_parser = parse_member)]
         member: MemberName,
         /// New address of the member
@@ -110,14 +119,15 @@ pub(crate) enum MemberCommand {
     MoveLeader(move_leader::MoveLeaderArgs),
     /// Finish a rolling upgrade: switch the cluster to the newest format version
     ///
-    /// All members must run the new binary. Afterwards, no server can go back to the previous binary.
+    /// All members must be running the new binary. Afterwards, no server can be downgraded to the
+    /// previous binary.
     FinishUpgrade(ClientArgs),
 }
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ChangeArgs {
-    /// Change nothing; show the majorities that the change needs, and the members whose crash would
-    /// block it
+    /// Show which majorities the change needs and whose crash would block it, without changing
+    /// anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -147,6 +157,7 @@ impl MemberCommand {
                 (MemberChange::Update { member, address: address.to_string() }, how)
             }
         };
+
         let config = &how.client.load(context)?;
         let output = &context.output;
         let members = config.members_before_change(output);
@@ -157,8 +168,9 @@ impl MemberCommand {
         if how.dry_run {
             return show_dry_run(config, &change, &members, output);
         }
+
         let client = config.client(output)?;
-        client::exit_on_interrupt(GOES_ON, output)?;
+        client::exit_on_interrupt(INTERRUPTED, output)?;
         match client.change_members(change.clone()).wait() {
             Ok((changed, served)) => show_change(&changed, &served, output),
             Err(error) => Err(change_failed_problem(config, &change, &error, &members)),
@@ -200,30 +212,32 @@ fn member_object(row: &MemberRow) -> Value {
     object
 }
 
-/// Returns the list of members as a JSON object, with everything that `member list` shows.
+/// Returns the JSON object that `raft member list` prints.
 pub(crate) fn members_object(view: &MembersView) -> Value {
     let mut document = json!(view);
     document["members"] = view.members.iter().map(member_object).collect();
     document
 }
 
-/// Adds a hint to the error of a membership change. Without a leader no change is possible, so the
-/// hint is how to get one.
+/// If no leader could be reached, replaces the error's hint with the advice of `raft status`. A
+/// membership change is impossible without a leader, so the user has to fix that first.
 fn add_leader_hint(config: &ClientConfig, problem: Problem) -> Problem {
     if problem.exit != Exit::NotSent {
         return problem;
     }
-    let report = survey::survey_servers(config, Sections::STATUS)
-        .ok()
-        .map(|seen| StatusReport::of(seen, &config.route));
-    match report.and_then(|report| report.problem()?.hint) {
+    let Ok(servers) = survey::survey_servers(config, Sections::STATUS) else { return problem };
+    let status_problem = StatusReport::of(servers, &config.route).problem();
+    match status_problem.and_then(|found| found.hint) {
         Some(hint) => problem.hint(hint),
         None => problem,
     }
 }
 
-/// Describes a failed membership change. An earlier attempt may have succeeded before the new
-/// server stopped answering: only the outcome proves that the cluster is unchanged.
+/// Returns the error for a failed membership change.
+///
+/// The message says that the cluster is unchanged only if the outcome is `NotApplied`. An
+/// unreachable server alone does not prove that, because an earlier attempt may have succeeded
+/// before the server stopped responding.
 fn change_failed_problem(
     config: &ClientConfig,
     change: &MemberChange,
@@ -238,10 +252,10 @@ fn change_failed_problem(
             if let MemberChange::Replace { old, .. } = change
                 && let Ok(old) = find_member(members, old) =>
         {
-            // A server that was started with a join token has joined by itself.
+            // This happens if the new server was started with a join token, and has therefore
+            // joined on its own.
             config.problem(error, effect_participle(change)).hint(format!(
-                "{address} is a member already; remove the old one: raft member remove '{}' \
-                 {}",
+                "{address} is already a member; remove the old member: raft member remove '{}' {}",
                 old.address,
                 config.route.endpoints_option(&join_addresses(&config.endpoints))
             ))
@@ -250,7 +264,7 @@ fn change_failed_problem(
     }
 }
 
-/// Returns the effect of a membership change, as the word that completes "it may have been ...".
+/// Returns the word that completes the hint "it may have been ..." for a membership change.
 const fn effect_participle(change: &MemberChange) -> &'static str {
     match change {
         MemberChange::Add(_) | MemberChange::AddLearner(_) | MemberChange::Invite { .. } => "added",
@@ -278,14 +292,15 @@ fn show_change(changed: &Changed, served: &Served, output: &Printer) -> Result<(
     }
     if let Changed::Updated { address, .. } = changed {
         output.write_note(&format!(
-            "if the server still runs at the old address, stop it and start it at {address}, with \
-             the same data directory"
+            "if the server is still running at the old address, stop it and start it at {address} \
+             with the same data directory"
         ));
     }
     Ok(())
 }
 
-/// Returns the outcome of a membership change as a word for programs and as a text for people.
+/// Returns the outcome of a membership change as a JSON value and as a message. A change that was
+/// rolled back is an error.
 fn describe_outcome(changed: &Changed) -> Result<(&'static str, String), Problem> {
     Ok(match changed {
         Changed::Added { id, address } => ("added", format!("added {address} as member {}", id.0)),
@@ -303,15 +318,15 @@ fn describe_outcome(changed: &Changed) -> Result<(&'static str, String), Problem
         }
         Changed::Replaced { id, address, old, old_address } => {
             let was = format!("{old_address}, which was member {}", old.0);
-            ("replaced", format!("replaced {was}, by {address} as member {}", id.0))
+            ("replaced", format!("replaced {was}, with {address} as member {}", id.0))
         }
         Changed::Updated { id, address } => {
-            ("updated", format!("member {} is at {address} now", id.0))
+            ("updated", format!("member {} is now at {address}", id.0))
         }
         Changed::Undone { address, .. } => {
             let what = format!(
-                "{address} could not become a voter: it did not catch up with the log; the members \
-                 are unchanged"
+                "{address} could not become a voter because it did not catch up with the log; the \
+                 membership is unchanged"
             );
             return Err(Problem::new(Exit::Refused, what)
                 .hint(format!("check the output of the server at {address}, then try again")));
@@ -330,17 +345,17 @@ mod tests {
             ClientConfig::without_credentials(vec![":9990".parse().expect("an address")], None);
         let change = MemberChange::Add(":9993".into());
         let members = MembersView::default();
-        let told = |outcome| {
+        let problem_for = |outcome| {
             let address = ":9993".into();
             let error = "connection refused".into();
             let reason = Some(Reason::Unreachable { address, error });
             let error = ClientError::new(outcome, reason, "it failed");
             change_failed_problem(&config, &change, &error, &members)
         };
-        let certain = told(Outcome::NotApplied);
+        let certain = problem_for(Outcome::NotApplied);
         assert_eq!(certain.exit, Exit::Refused);
         assert!(certain.what.contains("the cluster is unchanged"), "{certain:?}");
-        let unknown = told(Outcome::Unknown);
+        let unknown = problem_for(Outcome::Unknown);
         assert_eq!(unknown.exit, Exit::Unknown);
         assert!(unknown.what.starts_with("outcome unknown"), "{unknown:?}");
     }

@@ -1,7 +1,8 @@
-//! Runs a server in this process, whichever command line has configured it.
+//! Runs a server in this process. `raft server`, `raft etcd` and the classic flags all end up here.
 //!
-//! The server itself is a [`Service`]. This module adds what belongs to the process: the log on standard error, the output on
-//! standard output, signals, the limit on open files, and the exit code.
+//! The server itself is a [`Service`]. This module adds the parts that belong to the process:
+//! logging to standard error, printing the state machine's output to standard output, signal
+//! handling, the open-file limit and the exit code.
 
 pub mod api;
 pub(crate) mod args;
@@ -33,18 +34,21 @@ use errors::service_problem;
 use log::{Log, LogFormat};
 use notices::Notices;
 
-/// Default number of bytes that `print` shows on a terminal.
+/// The default limit on the output of the `print` message when standard output is a terminal, in
+/// bytes.
 pub const PRINT_BYTES_ON_TERMINAL: u64 = 4096;
 
-/// Maximum time to write the last error, in case standard error is blocked.
+/// How long to wait for the final error to be written before exiting anyway. Standard error may be
+/// blocked.
 const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a command line says about the process of a server, as opposed to the [`Config`] of the server.
+/// The settings that apply to the server's process, as opposed to the server's own [`Config`].
 pub(crate) struct ServerProcess {
     log: Log,
-    /// Writes the lines of `print` and `count`.
+    /// Prints the output of the `print` and `count` messages.
     output: Printer,
-    /// Ends with its standard input, and takes faults from there.
+    /// Whether `raft dev` started this server. If so, the server reads fault injection commands
+    /// from standard input, and exits when standard input is closed.
     until_stdin_closes: bool,
 }
 
@@ -57,9 +61,10 @@ impl ServerArgs {
 }
 
 impl ServerProcess {
-    /// `route` decides which flags the hints name.
+    /// Creates the process settings. `route` determines which flags appear in hints.
     pub(crate) fn new(args: &ServerArgs, route: Route, context: &Context) -> Self {
-        // Containers and service managers collect both streams as one log.
+        // Containers and service managers merge standard output and standard error into one log. If
+        // the log is JSON, the output must therefore be JSON too.
         let is_json = args.options.log_format == Some(LogFormat::Json) && !args.keeps_output_format;
         Self {
             log: Log::new(args, route, context.output),
@@ -68,14 +73,18 @@ impl ServerProcess {
         }
     }
 
-    /// Runs a server until it is stopped, or must stop. The log begins with `notes`, which are about the settings. If there is
-    /// no `config`, its error goes to the log too, because whoever collects the log expects one format.
+    /// Runs the server until it is stopped or fails. `notes` are messages about the settings, and
+    /// are logged first.
+    ///
+    /// If `config` is an error, that error is also written to the log, because log collectors
+    /// expect every line to have the same format.
     pub(crate) fn run(
         mut self,
         config: Result<Config, Problem>,
         notes: &[String],
     ) -> Result<(), Problem> {
-        // Without a secret, commands reach the server only at its client URL, so the hints must name that.
+        // If the server has no cluster secret, commands can only reach it at its client URL, so
+        // hints must use that URL.
         if let Ok(config) = &config
             && !matches!(config.peer_auth, PeerAuth::Secret)
             && config.secret.is_empty()
@@ -94,7 +103,7 @@ impl ServerProcess {
 
     fn serve(&self, config: &Config, notices: &Notices) -> Result<(), Problem> {
         tracing::subscriber::set_global_default(notices.clone())
-            .map_err(|error| Problem::new(Exit::Io, format!("cannot start the log: {error}")))?;
+            .map_err(|error| Problem::new(Exit::Io, format!("cannot set up logging: {error}")))?;
         raftwright::budget::raise_open_files_limit();
         let faults = if self.until_stdin_closes { Some(stdin::follow_parent()?) } else { None };
 
@@ -111,16 +120,17 @@ impl ServerProcess {
             on_node_start: Some(Box::new(move |node| {
                 has_node.store(true, Ordering::Relaxed);
                 if let Some(faults) = &faults {
-                    stdin::give_faults_to(faults, node);
+                    stdin::attach_node(faults, node);
                 }
             })),
         };
-        let ended = Service::start_with(config.clone(), hooks).and_then(Service::wait);
-        ended.map_err(|error| service_problem(error, config, &self.log.route))
+        let result = Service::start_with(config.clone(), hooks).and_then(Service::wait);
+        result.map_err(|error| service_problem(error, config, &self.log.route))
     }
 }
 
-/// Reports the server's error and ends the process, even if standard error is blocked.
+/// Logs the server's fatal error and exits the process. The error is written on a separate thread,
+/// so that the process exits even if standard error is blocked.
 fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     let (reported, wait) = mpsc::channel::<()>();
     let error = problem.clone();
@@ -135,8 +145,9 @@ fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     process::exit(problem.exit.code().into())
 }
 
-/// Stops the server on the first signal, after handing over leadership, and ends the process on the
-/// second. An immediate end is safe, as a power cut is.
+/// Installs the signal handler. The first signal stops the server gracefully, which includes
+/// transferring leadership. A second signal exits immediately. That is safe because the server
+/// tolerates a crash at any point.
 fn stop_on_signal(
     stop: StopHandle,
     has_node: Arc<AtomicBool>,
@@ -147,10 +158,11 @@ fn stop_on_signal(
             process::exit(Exit::Interrupted.code().into());
         }
         if !has_node.load(Ordering::Relaxed) {
-            // There is nothing to hand over yet, and one step of an import or a recovery may take many minutes.
+            // The node has not started, so there is no leadership to transfer. Do not wait, because
+            // one step of an import or a recovery can take many minutes.
             process::exit(0);
         }
-        notices.note("stopping; a second signal stops at once");
+        notices.note("stopping; send a second signal to exit immediately");
         stop.stop();
     })
 }

@@ -1,4 +1,8 @@
-//! `raft standby`: commands for a cluster that follows an etcd or another cluster, and for its source.
+//! `raft standby`: commands for a standby and its source.
+//!
+//! A *standby* is a read-only cluster that continuously replicates another cluster, its *source*.
+//! The source can be an etcd cluster. A *fence* makes a cluster reject all changes to keys and
+//! leases.
 
 mod cutover;
 mod fence;
@@ -18,18 +22,25 @@ pub(super) use cutover::STILL_FENCED;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum StandbyCommand {
-    /// Take over from a running etcd, or from another cluster: promote the standby, with equal revisions
+    /// Promote a standby to replace its source (etcd or another cluster), keeping the same
+    /// revisions
     ///
-    /// The standby's servers run with --source. The command compares all keys, fences the source against writes,
-    /// copies the rest, has the source stopped, and promotes the standby when no old address serves any more. If it is
-    /// interrupted, run it again, or with --abort.
+    /// The standby's servers must be running with --source. The command compares all keys, fences
+    /// the source so that it rejects writes, copies the remaining changes, and waits for the source
+    /// to be stopped. It promotes the standby once the source no longer serves at any of its
+    /// addresses.
+    ///
+    /// If the command is interrupted, run it again to resume, or add --abort to return to the
+    /// source.
     Cutover(Box<cutover::CutoverArgs>),
-    /// Replace the data of a standby that has stopped following by what its source has now
+    /// Replace the data of a standby that has stopped following with a fresh copy of its source
     ///
-    /// A standby stops if it cannot prove that the source continues its history. If the source was wiped or restored,
-    /// the standby may have the only copy: save a snapshot first. It keeps that copy until the new one is complete.
+    /// A standby stops following if it cannot prove that the source's history continues its own. If
+    /// the source was wiped or restored, the standby may hold the only copy of the data, so save a
+    /// snapshot first. The standby keeps its old data until the new import is complete.
     Reimport(reimport::ReimportArgs),
-    /// Refuse all changes of keys and leases, as before a move back to etcd
+    /// Make the cluster reject all changes to keys and leases, for example before migrating back to
+    /// etcd
     Fence(fence::FenceArgs),
 }
 
@@ -43,7 +54,8 @@ impl StandbyCommand {
     }
 }
 
-/// Returns the state of a standby, or of a cluster that was one.
+/// Reads the cluster's standby state, which remains available after a promotion. Returns `None` if
+/// the cluster has never been a standby.
 pub(super) fn read_standby(
     config: &ClientConfig,
     output: &Printer,

@@ -1,9 +1,13 @@
-//! `raft status`: shows the state of each member, and why there is no leader if there is none. The
-//! exit code is 3 if anything is wrong.
+//! `raft status`: shows the state of each member and, if there is no leader, the reason. Exits with
+//! code 3 if anything is wrong.
 //!
-//! The named servers are asked at once, then the members that they report (`survey`). Their answers
-//! are judged without further requests (`report`), and written for people or programs (`view`),
-//! once or repeatedly (`watch`).
+//! The command works in three stages:
+//!
+//! 1. `survey` queries the endpoints in parallel, and then the other members that they report.
+//! 2. `report` derives the problems from the responses, without sending further requests.
+//! 3. `view` formats the report as a table or as JSON.
+//!
+//! With `--watch`, the `watch` module repeats these stages.
 
 pub(super) mod report;
 pub(super) mod store;
@@ -31,7 +35,7 @@ use survey::SurveyedServer;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct StatusArgs {
-    /// Repeat at this interval until q or Ctrl-C [default: 2]
+    /// Refresh at this interval until q or Ctrl-C is pressed [default: 2]
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
           value_parser = parse_interval)]
     watch: Option<Duration>,
@@ -48,6 +52,7 @@ impl StatusArgs {
             show_status_report(&report, output)?;
             return report.problem().map_or(Ok(()), Err);
         };
+
         let document = |report: &StatusReport| match output.format {
             Format::Plain => view::member_table(report).format_plain(),
             _ => view::report_json_line(report),
@@ -65,11 +70,11 @@ fn read_report(config: &ClientConfig, output: &Printer) -> Result<StatusReport, 
     Ok(report)
 }
 
-/// Returns the status of one server that answered, as a JSON object.
+/// Formats the status of a single server as the JSON object that `raft status` would print for it.
 pub(crate) fn member_object(address: &Address, status: NodeStatus, route: &Route) -> Value {
     let answer = Ok(ServerReport::of(status, Sections::STATUS));
     let report = StatusReport::of(vec![SurveyedServer { address: address.clone(), answer }], route);
-    // The other rows are members that were not asked.
+    // The report also has rows for the server's peers, which were not queried.
     let own = report.rows.iter().find(|row| row.answer.is_ok());
     own.map(view::row_object).unwrap_or_default()
 }
@@ -79,7 +84,9 @@ fn show_status_report(report: &StatusReport, output: &Printer) -> Result<(), Pro
         Format::Table => output.write_text(&view::format_report(report)),
         Format::Plain => {
             output.write_text(&view::member_table(report).format_plain())?;
-            view::problem_lines(report).iter().for_each(|line| output.write_note(line));
+            for line in view::problem_lines(report) {
+                output.write_note(&line);
+            }
             Ok(())
         }
         Format::Json => output.write_text(&view::report_json_line(report)),

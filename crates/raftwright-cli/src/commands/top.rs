@@ -1,5 +1,7 @@
-//! `raft top`: shows who causes the load, and what fills the store. All members are asked at once, as by `raft status`,
-//! and their reports are added up.
+//! `raft top`: shows which clients cause the load, and which key prefixes fill the store.
+//!
+//! Each member measures only the requests that it serves. The command therefore queries all members
+//! in parallel, as `raft status` does, and adds up their reports.
 
 mod view;
 
@@ -30,33 +32,36 @@ use crate::values::parse_interval;
 
 pub(super) use view::{describe_client, describe_prefix, format_share};
 
-/// Default number of seconds whose calls are shown.
+/// Default length of the reported time window, in seconds.
 pub(super) const SECONDS: u32 = 10;
 
-/// Default interval of the refresh in a terminal.
+/// Default refresh interval on a terminal.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of requests for the sizes of a large store. A server answers each after 0.3 s of counting.
+/// Maximum number of requests while waiting for the prefix sizes of a large store. A server counts
+/// for 0.3 s before it responds to each request.
 const ATTEMPTS_MAX: usize = 20;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct TopArgs {
-    /// Show the calls of this many seconds, up to 60
+    /// Length of the time window to report, up to 60 seconds
     #[arg(long, value_name = "SECONDS", default_value_t = SECONDS, value_parser = parse_seconds)]
     last: u32,
-    /// Levels of a prefix, up to 4; /registry/pods/ has two [default: 2, or more if all keys share them and one part stands out]
+    /// Number of path levels in a key prefix, up to 4; for example, /registry/pods/ has 2 [default:
+    /// 2, or more if all keys share those levels and one part dominates]
     #[arg(long, value_name = "LEVELS", value_parser = parse_depth)]
     depth: Option<usize>,
-    /// Order of clients, calls and prefixes in tables
+    /// Sort order of the client, call and prefix tables
     #[arg(long, value_enum, default_value_t)]
     sort: Order,
-    /// Rows of each table [default: 10, or as many as fit the terminal]
+    /// Maximum number of rows per table [default: 10, or as many as fit the terminal]
     #[arg(long, value_name = "NUMBER", value_parser = parse_rows)]
     rows: Option<usize>,
-    /// Print once, also in a terminal
+    /// Print once and exit, even on a terminal
     #[arg(long, conflicts_with = "watch")]
     once: bool,
-    /// Repeat at this interval until q or Ctrl-C, also outside of a terminal [default: 2]
+    /// Refresh at this interval until q or Ctrl-C is pressed, even if the output is not a terminal
+    /// [default: 2]
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
           value_parser = parse_interval)]
     watch: Option<Duration>,
@@ -66,37 +71,37 @@ pub(crate) struct TopArgs {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, ValueEnum)]
 enum Order {
-    /// Calls and bytes together: 4 KiB count as one call
+    /// Calls and bytes combined; 4 KiB counts as one call
     #[default]
     Load,
     /// Number of calls
     Calls,
-    /// Bytes in both directions
+    /// Bytes received and sent
     Bytes,
-    /// Sum of the durations
+    /// Total duration of the calls
     Time,
 }
 
-/// The sum of the members' reports.
+/// The combined load report of all members.
 #[derive(Debug, Default)]
 pub(super) struct ClusterTop {
     pub(super) report: Report,
-    /// Addresses of the members that have reported.
+    /// Addresses of the members whose reports are included.
     members: Vec<String>,
-    /// The other servers, each with the reason.
+    /// The address of each server that returned no report, and the reason.
     missing: Vec<(String, String)>,
-    /// Names of the members that have one, by their addresses.
+    /// Member names by address, for the members that have a name.
     names: BTreeMap<String, String>,
 }
 
 pub(super) fn parse_seconds(text: &str) -> Result<u32, String> {
     let seconds = parse_interval(text).map(|time| time.as_secs_f64().ceil() as u32).ok();
-    let error = || format!("must be a time of up to {SECONDS_MAX} seconds, such as 30 or 1m");
+    let error = || format!("must be a duration of up to {SECONDS_MAX} seconds, such as 30 or 1m");
     seconds.filter(|seconds| *seconds <= SECONDS_MAX).ok_or_else(error)
 }
 
 fn parse_rows(text: &str) -> Result<usize, &'static str> {
-    text.parse().ok().filter(|rows| *rows > 0).ok_or("must be a number above zero")
+    text.parse().ok().filter(|rows| *rows > 0).ok_or("must be a positive number")
 }
 
 pub(super) fn parse_depth(text: &str) -> Result<usize, String> {
@@ -104,18 +109,21 @@ pub(super) fn parse_depth(text: &str) -> Result<usize, String> {
     depth.ok_or_else(|| format!("must be a number from 1 to {DEPTH_MAX}"))
 }
 
-/// Returns the request for a report about the last seconds.
+/// Returns the report sections that request the load of the last `top_seconds` seconds.
 pub(super) fn sections(top_seconds: u32) -> Sections {
     fill!(Sections { top_seconds })
 }
 
-const NEEDS_SECRET: &str = "it shows its load only to those who have the secret";
+const NEEDS_SECRET: &str = "load statistics require the cluster secret";
 
-fn explain_no_report(said: &ServerReport) -> &'static str {
-    // A server that knows its members by etcd's rules gives only its status to others.
-    match said.status.stats.state_machine == Store::NAME {
-        true => NEEDS_SECRET,
-        false => "its program does not measure the load",
+fn explain_no_report(response: &ServerReport) -> &'static str {
+    // The built-in store always measures its load, so the server has withheld the report. A server
+    // that identifies its peers by etcd's rules shows only its status to clients without the
+    // secret.
+    if response.status.stats.state_machine == Store::NAME {
+        NEEDS_SECRET
+    } else {
+        "its application does not collect load statistics"
     }
 }
 
@@ -129,48 +137,58 @@ impl TopArgs {
         let config = self.client.load(context)?;
         let output = &context.output;
         let ask = || survey_servers(&config, sections(self.last));
-        // Only the first look must succeed: a cluster may be away for a moment.
+        // Only the first poll fails if no member reports. Later refreshes tolerate a brief outage.
         let first = ClusterTop::with_sizes(ask, self.depth, &config.route)?;
         let layout = view::Layout { order: self.sort, rows: self.rows, fits_height: false };
         let document = |top: &ClusterTop| match output.format {
             Format::Table => layout.format(top),
             Format::Plain => {
-                top.missing_lines().for_each(|line| output.write_note(&line));
+                for line in top.missing_lines() {
+                    output.write_note(&line);
+                }
                 layout.format_plain(top)
             }
             Format::Json | Format::Jsonl => with_format_version(top.object()).to_string() + "\n",
         };
+
         let is_live = !self.once && watch::draws_in_place(output);
         let Some(interval) = self.watch.or(is_live.then_some(INTERVAL)) else {
             return output.write_text(&document(&first));
         };
         let mut first = Some(first);
-        let look = || first.take().map_or_else(|| Ok(ClusterTop::of(&ask()?, self.depth)), Ok);
+        let poll = || -> Result<ClusterTop, Problem> {
+            match first.take() {
+                Some(top) => Ok(top),
+                None => Ok(ClusterTop::of(&ask()?, self.depth)),
+            }
+        };
         let text = |top: &ClusterTop| view::Layout { fits_height: true, ..layout }.format(top);
         let piped = |top: &ClusterTop| anstream::adapter::strip_str(&document(top)).to_string();
-        watch::run(look, text, piped, interval, output).map(drop)
+        watch::run(poll, text, piped, interval, output)?;
+        Ok(())
     }
 }
 
 impl ClusterTop {
-    /// Adds up the reports in these answers.
-    pub(super) fn of(heard: &[SurveyedServer], depth: Option<usize>) -> Self {
+    /// Adds up the load reports in the responses of the surveyed servers.
+    pub(super) fn of(surveyed: &[SurveyedServer], depth: Option<usize>) -> Self {
         let mut top = Self::default();
-        let cluster = choose_cluster(heard);
-        for SurveyedServer { address, answer } in heard {
+        let cluster = choose_cluster(surveyed);
+        for SurveyedServer { address, answer } in surveyed {
             let report = match answer {
                 Err(error) => Err(error.to_string()),
-                Ok(said)
-                    if said.status.membership_state != MembershipState::Member
-                        || said.status.cluster != cluster =>
+                Ok(response)
+                    if response.status.membership_state != MembershipState::Member
+                        || response.status.cluster != cluster =>
                 {
-                    Err("it is no member of this cluster".into())
+                    Err("not a member of this cluster".into())
                 }
-                // One server may have answered under two addresses.
-                Ok(said) if top.members.contains(&said.status.address) => continue,
-                Ok(said) => (said.top.as_ref().and_then(|json| Report::deserialize(json).ok()))
-                    .map(|report| (&said.status, report))
-                    .ok_or_else(|| explain_no_report(said).into()),
+                // The same server may have responded at two addresses.
+                Ok(response) if top.members.contains(&response.status.address) => continue,
+                Ok(response) => match response.top.as_ref().map(Report::deserialize) {
+                    Some(Ok(report)) => Ok((&response.status, report)),
+                    _ => Err(explain_no_report(response).into()),
+                },
             };
             match report {
                 Ok((status, report)) => {
@@ -185,7 +203,8 @@ impl ClusterTop {
         top
     }
 
-    /// Asks until the sizes are counted, or for some seconds. Fails if no member reports.
+    /// Calls `ask` until the prefix sizes have been counted, at most [`ATTEMPTS_MAX`] times. Fails
+    /// if no member returns a report.
     pub(super) fn with_sizes(
         ask: impl Fn() -> Result<Vec<SurveyedServer>, Problem>,
         depth: Option<usize>,
@@ -193,10 +212,10 @@ impl ClusterTop {
     ) -> Result<Self, Problem> {
         let mut top = Self::default();
         for _ in 0..ATTEMPTS_MAX {
-            let heard = ask()?;
-            top = Self::of(&heard, depth);
+            let surveyed = ask()?;
+            top = Self::of(&surveyed, depth);
             if top.members.is_empty() {
-                return Err(top.problem(heard, route));
+                return Err(top.problem(surveyed, route));
             }
             if top.report.sizes.is_some() {
                 break;
@@ -205,18 +224,24 @@ impl ClusterTop {
         Ok(top)
     }
 
-    /// Returns the error for answers of which none has a report.
-    fn problem(&self, heard: Vec<SurveyedServer>, route: &Route) -> Problem {
+    /// Returns the error for the case that none of the responses contains a load report.
+    fn problem(&self, surveyed: Vec<SurveyedServer>, route: &Route) -> Problem {
         let (address, why) = self.missing.first().cloned().unwrap_or_default();
-        match StatusReport::of(heard, route).overriding_problem() {
+        match StatusReport::of(surveyed, route).overriding_problem() {
             Some(problem) if problem.exit == Exit::Denied => {
                 let what = format!("{}; raft top needs the role root", problem.what);
                 problem.with_description(what)
             }
             Some(problem) => problem,
-            None if self.needs_secret() => Problem::new(Exit::Denied, format!("access denied by {address}: {NEEDS_SECRET}"))
-                .hint("give the same file to all servers and to this command in RAFT_SECRET_FILE; raft auth secret creates one"),
-            None => Problem::new(Exit::NotFound, format!("no report from {address}: {why}")).hint("for the state of the members, run: raft status"),
+            None if self.needs_secret() => {
+                let what = format!("access denied by {address}: {NEEDS_SECRET}");
+                Problem::new(Exit::Denied, what).hint(
+                    "create a secret file with raft auth secret, and set RAFT_SECRET_FILE to that \
+                     file for all servers and for this command",
+                )
+            }
+            None => Problem::new(Exit::NotFound, format!("no report from {address}: {why}"))
+                .hint("to check the members, run: raft status"),
         }
     }
 
@@ -224,10 +249,11 @@ impl ClusterTop {
         self.missing.iter().any(|(_, why)| why == NEEDS_SECRET)
     }
 
-    /// Returns a line for each server that has not reported.
+    /// Returns one line for each server that returned no report.
     fn missing_lines(&self) -> impl Iterator<Item = String> {
-        let line =
-            |(address, why): &(String, _)| format!("without {}: {why}", self.name_of(address));
+        let line = |(address, why): &(String, _)| {
+            format!("not including {}: {why}", self.name_of(address))
+        };
         self.missing.iter().map(line).map(|line| escaped(&line).to_string())
     }
 
@@ -236,7 +262,7 @@ impl ClusterTop {
         self.names.get(address).map_or(address, String::as_str)
     }
 
-    /// Returns the document of `-o json`.
+    /// Returns the document that `-o json` prints.
     pub(super) fn object(&self) -> Value {
         let missing =
             self.missing.iter().map(|(address, why)| json!({ "address": address, "error": why }));

@@ -1,4 +1,5 @@
-//! `raft verify`: finds members whose state differs.
+//! `raft verify`: compares the state hashes of all members at the same log index, to find members
+//! whose state has diverged.
 
 use raftwright_protocol::verification::{Verdict, Verification};
 use serde_json::json;
@@ -15,13 +16,14 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let config = &client.load(context)?;
     let output = &context.output;
     let result = config.wait(config.client(output)?.verify(), READ)?;
-    let mut table = Table::new(&["id", "address", "verdict", "hash", "program"]);
+    let mut table = Table::new(&["id", "address", "verdict", "hash", "version"]);
     for member in &result.members {
-        let state = member.state.clone().map(|state| [state.hash, state.program]);
-        let mut row = vec![member.id.to_string(), member.address.clone()];
-        row.push(member.verdict.to_string());
-        row.extend(state.unwrap_or_else(|| ["-".into(), "-".into()]));
-        table.add_row(row);
+        let (hash, version) = match &member.state {
+            Some(state) => (state.hash.clone(), state.program.clone()),
+            None => ("-".into(), "-".into()),
+        };
+        let verdict = member.verdict.to_string();
+        table.add_row(vec![member.id.to_string(), member.address.clone(), verdict, hash, version]);
     }
     let objects = result.members.iter().map(|member| json!(member)).collect();
     output.write_table(&table, "members", objects, json!(result))?;
@@ -29,19 +31,19 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     find_problem(&result, &join_addresses(&config.endpoints), &config.route).map_or(Ok(()), Err)
 }
 
-/// Returns the worst finding, if a member does not agree.
+/// Returns an error for the most severe verdict, or `None` if all members agree.
 fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option<Problem> {
     let with = |verdict| result.members.iter().filter(move |member| member.verdict == verdict);
     let names = |verdict| with(verdict).map(|it| &*it.address).collect::<Vec<_>>().join(", ");
     let (what, hint) = if let Some(first) = with(Verdict::Outvoted).next() {
         let names = names(Verdict::Outvoted);
-        let what = format!("{names} stopped serving, because a majority has another state");
+        let what = format!("{names} stopped serving: state hash differs from the majority's");
         (what, resync_command(&first.address, endpoints, route))
     } else if with(Verdict::Differs).next().is_some() {
         let names = names(Verdict::Differs);
-        let hint =
-            "all go on serving; find out which state is right, and replace the other members";
-        (format!("the states differ, and none has a majority: {names}"), hint.into())
+        let hint = "all members keep serving; find out which state is correct, and replace the \
+             members that have a different state";
+        (format!("the states differ, and no state is held by a majority: {names}"), hint.into())
     } else if let Some(silent) = with(Verdict::NoAnswer).next() {
         let why = silent.error.as_deref().unwrap_or_default();
         let hint = format!(
@@ -54,8 +56,8 @@ fn find_problem(result: &Verification, endpoints: &str, route: &Route) -> Option
         with(Verdict::NotCompared).next()?;
         let names = names(Verdict::NotCompared);
         (
-            format!("no other member runs the program of {names}"),
-            "repeat this after the upgrade".into(),
+            format!("cannot compare {names}: no other member runs the same version"),
+            "run this command again after the upgrade".into(),
         )
     };
     Some(Problem::failed_check(Exit::NotFound, what).hint(hint))

@@ -1,4 +1,5 @@
-//! `raft version`: the versions of this binary. `raft status` shows those of running servers.
+//! `raft version`: prints the version of this binary, the etcd API version that it implements, and
+//! the newest data format that it supports. For the versions of running servers, see `raft status`.
 
 use raftwright_etcd::ETCD_VERSION;
 use raftwright_protocol::format::newest_format;

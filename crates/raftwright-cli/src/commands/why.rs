@@ -1,8 +1,14 @@
-//! `raft why`: explains why there is no leader, a member lags, a change waits or writes are
-//! refused, or reports that nothing is wrong. The exit code is 3 if anything is wrong.
+//! `raft why`: diagnoses a cluster. It explains why there is no leader, why a member lags, why a
+//! membership change is stuck, or why requests are rejected. Exits with code 3 if anything is
+//! wrong.
 //!
-//! All servers are asked at once, as by `raft status`. Their answers are judged without further
-//! requests (`findings`, and `load` for the data of `raft top`), described (`wording`), and written for people or programs (`view`).
+//! The command queries all servers in parallel, as `raft status` does, and then analyzes the
+//! responses:
+//!
+//! - `findings` derives the problems, each with its evidence.
+//! - `load` adds findings from the load statistics that `raft top` shows.
+//! - `wording` describes the requests that servers have recently rejected.
+//! - `view` formats the findings as text or JSON.
 
 mod findings;
 mod load;
@@ -27,46 +33,55 @@ use crate::route::Route;
 
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load(context)?;
-    let heard = survey_servers(&config, Sections::DIAGNOSIS)?;
-    let store =
-        StoreState::of(&StatusReport::of(heard.clone(), &config.route), &config, &context.output);
-    // A request of its own, so that the diagnosis never waits for it.
-    let answering = heard.iter().filter(|seen| seen.answer.is_ok());
+    let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
+    let store = StoreState::of(
+        &StatusReport::of(surveyed.clone(), &config.route),
+        &config,
+        &context.output,
+    );
+
+    // The load statistics are a separate request, so that collecting them cannot delay the
+    // diagnosis request. Wait for the prefix sizes only if the store is running out of space.
+    let answering = surveyed.iter().filter(|seen| seen.answer.is_ok());
     let answering: Vec<_> = answering.map(|seen| seen.address.clone()).collect();
     let ask = || ask_servers(&config, &answering, top::sections(top::SECONDS));
-    let mut reports = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
-    let top = match reports.any(load::is_full_of_keys) {
-        true => ClusterTop::with_sizes(ask, None, &config.route).unwrap_or_default(),
-        false => ClusterTop::of(&ask()?, None),
+    let mut reports = surveyed.iter().filter_map(|seen| seen.answer.as_ref().ok());
+    let top = if reports.any(load::is_full_of_keys) {
+        ClusterTop::with_sizes(ask, None, &config.route).unwrap_or_default()
+    } else {
+        ClusterTop::of(&ask()?, None)
     };
+
     let (text, problem) =
-        explain_with(&heard, &store, &top.report, &config.route, context.output.format);
+        explain_with(&surveyed, &store, &top.report, &config.route, context.output.format);
     context.output.write_text(&text)?;
     if top.needs_secret() {
         context.output.write_note(
-            "without the secret, only the status was checked, and neither refusals nor the load",
+            "only the status was checked; checking rejected requests and the load requires the \
+             cluster secret",
         );
     }
     problem.map_or(Ok(()), Err)
 }
 
-/// Returns the output of `raft why` for these answers, and its error if anything is wrong.
-pub fn explain(heard: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
-    explain_with(heard, &StoreState::default(), &Report::default(), &Route::default(), format)
+/// Returns the output of `raft why` for the given responses, and the command's error if anything is
+/// wrong. Load statistics and standby state are not included.
+pub fn explain(surveyed: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
+    explain_with(surveyed, &StoreState::default(), &Report::default(), &Route::default(), format)
 }
 
 fn explain_with(
-    heard: &[SurveyedServer],
+    surveyed: &[SurveyedServer],
     store: &StoreState,
     top: &Report,
     route: &Route,
     format: Format,
 ) -> (String, Option<Problem>) {
-    let verdict = findings::find_problems(heard, store, top, route);
+    let verdict = findings::find_problems(surveyed, store, top, route);
     let text = match format {
         Format::Table => view::format_findings(&verdict),
         Format::Plain => view::format_findings_plain(&verdict),
-        Format::Json => view::findings_json_line(&verdict, heard),
+        Format::Json => view::findings_json_line(&verdict, surveyed),
         Format::Jsonl => verdict.findings.iter().map(|it| json_line(json!(it))).collect(),
     };
     (text, verdict.problem)

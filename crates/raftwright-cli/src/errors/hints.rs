@@ -1,5 +1,7 @@
-//! The next step after an error, as a command where there is one. It follows from the data of the
-//! error, never from its text.
+//! The hints that tell the user what to do after an error, as a command to run where possible.
+//!
+//! Hints are chosen from the structured data of an error rather than by searching its text, because
+//! the text may contain arbitrary paths and names.
 
 use std::io;
 
@@ -12,18 +14,21 @@ use raftwright_store::Store;
 use crate::route::Route;
 use crate::values::join_addresses;
 
-/// Returns the name of a server's state machine, if the server is another program than `raft server`.
+/// Returns the name of the server's state machine if the server is an application that embeds the
+/// library. Returns `None` for `raft server`.
 pub(crate) fn other_program(status: &NodeStatus) -> Option<&str> {
     Some(&*status.stats.state_machine).filter(|name| !["", Store::NAME].contains(name))
 }
 
-/// Returns how a server that waits gets the secret of an existing cluster, and asks to be added.
+/// Returns the steps by which a waiting server obtains the cluster secret and joins an existing
+/// cluster. `other_program` is the result of [`other_program`].
 pub(crate) fn how_to_join(other_program: Option<&str>) -> String {
-    let token = other_program.map_or("RAFT_JOIN=TOKEN", |_| "that token");
+    let token = if other_program.is_some() { "that token" } else { "RAFT_JOIN=TOKEN" };
     format!("run raft member join-token on one of its servers, and restart this one with {token}")
 }
 
-/// Returns both ways in which the server at `address`, which waits, gets a cluster.
+/// Returns the two options for a server at `address` that has no cluster yet: join an existing
+/// cluster or create a new one.
 pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String {
     let join = how_to_join(other_program);
     format!(
@@ -32,15 +37,17 @@ pub(crate) fn init_or_join(address: &str, other_program: Option<&str>) -> String
     )
 }
 
-/// Returns the command that adds the server at `address`, sent to the member at `contact`.
+/// Returns the command that asks the member at `contact` to add the server at `address`.
 pub(crate) fn add_command(address: &str, contact: &str, route: &Route) -> String {
-    match route.uses_client_urls() {
-        true => format!("raft member add '{address}' {}", route.endpoints_option(contact)),
-        false => format!("raft -C addserver -m '{address}' -S '{contact}'"),
+    if route.uses_client_urls() {
+        format!("raft member add '{address}' {}", route.endpoints_option(contact))
+    } else {
+        format!("raft -C addserver -m '{address}' -S '{contact}'")
     }
 }
 
-/// Returns the command that replaces the member `old`, given by id or address, by the server at `address`.
+/// Returns the command that replaces the member `old` (an ID or an address) with the server at
+/// `address`.
 pub(crate) fn replace_command(old: &str, address: &str, contact: &str, route: &Route) -> String {
     format!("raft member replace '{old}' '{address}' {}", route.endpoints_option(contact))
 }
@@ -53,27 +60,28 @@ pub(crate) fn update_command(member: &str, address: &str, route: &Route) -> Stri
     )
 }
 
-/// Returns the command line that gives up the lost entries of a cluster.
+/// Returns the command that tells a cluster to continue without the entries that it has lost.
 pub(crate) fn accept_loss_command(endpoint: &str, route: &Route) -> String {
     format!("raft member accept-loss {}", route.endpoints_option(endpoint))
 }
 
-/// Returns the command that resyncs a member.
+/// Returns the command that resyncs a member from the leader's snapshot.
 pub(crate) fn resync_command(member: &str, contact: &str, route: &Route) -> String {
     format!("raft member resync '{member}' {}", route.endpoints_option(contact))
 }
 
-/// Next step for data in a format that is no longer read.
-pub(crate) const TOO_OLD_HINT: &str = "nothing was changed. To move the data, serve it with the old binary (restore a \
-    snapshot or backup with that binary first; raft server needs --http), and run: etcdctl snapshot save FILE. Then, with \
-    this binary: raft backup restore FILE --data-dir NEW. This moves keys, leases, users and roles, but not the message \
-    log, client sessions or the audit log";
+/// The hint for data in an old format that this version cannot read.
+pub(crate) const TOO_OLD_HINT: &str = "nothing was changed. To migrate the data, start the old \
+    binary on it with --http (for a snapshot or backup, restore it with the old binary first) and \
+    run: etcdctl snapshot save FILE. Then run with this binary: raft backup restore FILE \
+    --data-dir NEW. This migrates keys, leases, users and roles, but not the message log, client \
+    sessions or the audit log";
 
-/// Next step for the user of a tool that found the data of another state machine.
+/// The hint for an offline command that finds the data of a different state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
-    "nothing was changed; only the program that wrote this data can use it";
+    "nothing was changed; only the application that wrote this data can use it";
 
-/// Returns the next step for the user if no server answers, or none that leads.
+/// Returns the hint for a request that reached no server, or no leader.
 pub(super) fn hint_without_leader(endpoints: &str, route: &Route) -> String {
     format!(
         "check that a majority of the servers is running: raft status {}",
@@ -81,8 +89,8 @@ pub(super) fn hint_without_leader(endpoints: &str, route: &Route) -> String {
     )
 }
 
-/// Returns the next step for the user after a refused request. `action` is the effect of the
-/// request, and `endpoints` are the servers that were asked.
+/// Returns the hint for a rejected request. `action` is as for `Problem::of_request`, and
+/// `endpoints` lists the servers that were contacted.
 #[warn(clippy::wildcard_enum_match_arm)]
 pub(super) fn hint_after_refusal(
     reason: &Reason,
@@ -100,82 +108,82 @@ pub(super) fn hint_after_refusal(
         | Reason::LeaderNotReady
         | Reason::HandingOver { .. }
         | Reason::ShuttingDown
-        | Reason::SessionExpired { .. } => "send it again in a moment",
-        Reason::DiskFull => "free some space there",
+        | Reason::SessionExpired { .. } => "retry in a moment",
+        Reason::DiskFull => "free some disk space on those servers",
         Reason::Full { .. } if action == "appended" => {
-            "messages are kept for good: start the servers with a larger --text-log-max, or with \
-             more memory if that is full"
+            "messages are never deleted; restart the servers with a larger --text-log-max, or with \
+             more memory if memory is the limit"
         }
         Reason::Full { .. } => {
-            "delete keys, or start the servers with a larger --quota (--quota-backend-bytes)"
+            "delete keys, or restart the servers with a larger --quota (--quota-backend-bytes)"
         }
-        Reason::TooLarge { .. } => "split it",
-        Reason::AnswerForgotten { .. } => "read the state to see what it did",
-        Reason::Withdrawn { .. } => "send it again as a new request",
-        Reason::IdempotencyKeyReused { .. } => "send it again with a new key",
-        Reason::IdempotencyKeysFull { .. } => "send it again later, with the same key",
+        Reason::TooLarge { .. } => "split the data into smaller requests",
+        Reason::AnswerForgotten { .. } => "read the data to see what the request did",
+        Reason::Withdrawn { .. } => "retry it as a new request",
+        Reason::IdempotencyKeyReused { .. } => "retry with a new idempotency key",
+        Reason::IdempotencyKeysFull { .. } => "retry later with the same idempotency key",
         Reason::OtherClient { .. } => {
-            "use the whole request id from the error message, with the secret: \
+            "use the full request ID from the error message, including its secret: \
              SESSION/REQUEST/SECRET"
         }
         Reason::OtherStateMachine { .. } => {
-            "this command works only with the built-in store: correct --endpoints, or use a client of \
-             that state machine"
+            "this command works only with the built-in store; check --endpoints, or use a client \
+             for that state machine"
         }
-        Reason::Diverged { .. } => "ask another member",
-        Reason::ChangeInProgress => return format!("wait until it is finished: {list}"),
-        Reason::NoNewQuorum { .. } => "start the servers that do not answer, or remove them first",
-        Reason::NotMember { .. } => return format!("the members are: {list}"),
-        Reason::NotVoter { .. } => "remove it, then add the other one",
-        Reason::LastMember => "add another one first, or stop the server",
+        Reason::Diverged { .. } => "send the request to another member",
+        Reason::ChangeInProgress => {
+            return format!("wait for that change to finish; to check: {list}");
+        }
+        Reason::NoNewQuorum { .. } => "start the unreachable servers, or remove them first",
+        Reason::NotMember { .. } => return format!("to list the members: {list}"),
+        Reason::NotVoter { .. } => "remove the learner, then add the new server",
+        Reason::LastMember => "add another voter first, or stop the server",
         Reason::AddressTaken { address } => {
             let replace = replace_command(address, address, endpoints, route);
             return format!(
-                "choose another address, or replace the member by the server: {replace}"
+                "choose another address, or replace that member with the new server: {replace}"
             );
         }
         Reason::Denied { .. } => hint_after_denial(route),
         Reason::HasData { .. } => {
-            "stop it, keep its data, start it with an empty data directory, then ask again"
+            "restart that server with an empty data directory (keep the old one), then retry"
         }
-        Reason::Unreachable { .. } => "start the server there, or correct the address",
+        Reason::Unreachable { .. } => "start a server at that address, or correct the address",
         Reason::HostlessCluster { .. } => {
-            "create a cluster whose members have addresses with hosts"
+            "to use several machines, create a cluster in which every address includes a host"
         }
         Reason::Removed { .. } => {
             let own = if endpoints.contains(',') { "ITS ADDRESS" } else { endpoints };
             let add = add_command(own, "ADDRESS OF A MEMBER", route);
-            return format!("ask a member, or add it again: {add}");
+            return format!("contact a current member, or add this server again: {add}");
         }
-        Reason::NotReady => return format!("to see what it waits for: {status}"),
+        Reason::NotReady => return format!("to see what the server is waiting for: {status}"),
         Reason::CannotInit(obstacle) => return hint_cannot_init(obstacle, &status),
         Reason::Invalid(_) if ["handed over", "upgraded"].contains(&action) => {
-            return format!("check that all members run and are up to date: {status}");
+            return format!("check that all members are running and up to date: {status}");
         }
         Reason::Invalid(what) if what == HTTP_AT_ENDPOINT => {
-            "give --endpoints the addresses of --listen, or client URLs that begin with http:// or https://"
+            "set --endpoints to the servers' --listen addresses, or to client URLs that start with \
+             http:// or https://"
         }
-        Reason::Invalid(_) => "raft -h describes the commands",
+        Reason::Invalid(_) => "for usage, run: raft -h",
         _ => return format!("check the cluster: {status}"),
     };
     text.into()
 }
 
 fn hint_after_denial(route: &Route) -> &'static str {
-    match route.uses_client_urls() {
-        true => {
-            "give the credentials that etcdctl needs for this: --cacert, --cert and --key, or --user"
-        }
-        false => {
-            "log in as a user who has permission: run raft member join-token on the machine of a server, then raft auth login \
-             TOKEN here; or give the file with the secret of the cluster: --secret-file FILE. If the \
-             servers have etcd's flags, give --endpoints a client URL, such as https://HOST:2379"
-        }
+    if route.uses_client_urls() {
+        "pass the same credentials as you would to etcdctl: --cacert, --cert and --key, or --user"
+    } else {
+        "log in as a user who has permission: run raft member join-token on a server, then raft \
+         auth login TOKEN here. Or pass the cluster secret: --secret-file FILE. If the servers use \
+         etcd's flags, set --endpoints to a client URL such as https://HOST:2379"
     }
 }
 
-/// Returns the next step for the user after the failure of the server at `address`. `others` are
-/// the cluster's other servers by its command line.
+/// Returns the hint for a server at `address` that failed to start or had to stop. `others` are the
+/// other members listed on its command line.
 #[warn(clippy::wildcard_enum_match_arm)]
 pub(super) fn hint_after_server_failure(
     class: FailureClass,
@@ -185,127 +193,130 @@ pub(super) fn hint_after_server_failure(
 ) -> String {
     let text = match class {
         FailureClass::Usage | FailureClass::NotFound | FailureClass::Refused => {
-            "raft server -h describes the options"
+            "for usage, run: raft server -h"
         }
         FailureClass::Exposed => {
-            "create one, and copy it to each machine of the cluster: raft auth secret; or use an address \
-             without a host for this machine only"
+            "create a cluster secret with raft auth secret and copy it to every machine, or use an \
+             address without a host to serve only this machine"
         }
-        FailureClass::SecretFile => "choose another place for the secret: --secret-file FILE",
+        FailureClass::SecretFile => "choose another path for the secret: --secret-file FILE",
         FailureClass::JoinToken => "create a new join token on a server: raft member join-token",
         FailureClass::OtherSecret => {
-            "choose another file for the secret of this one: --secret-file FILE"
+            "choose a separate file for the secret of this cluster: --secret-file FILE"
         }
         FailureClass::Address(error) => return hint_cannot_listen(error, address.port(), route),
         FailureClass::Damaged => return hint_after_damage(address, others, route),
         FailureClass::Directory => {
-            "check its owner and permissions, or use another directory with --data-dir"
+            "check the directory's owner and permissions, or use another directory with --data-dir"
         }
         FailureClass::Disk => {
-            "check the disk, its free space and the limits of the system, then start the server \
-             again, once"
+            "check the disk, its free space and the system's resource limits, then try one restart"
         }
         FailureClass::Locked => "stop that process first, or use another directory with --data-dir",
         FailureClass::Identity => {
-            "nothing was changed; use an empty directory with --data-dir, or put back the files \
-             that belong there"
+            "nothing was changed; use an empty directory with --data-dir, or restore the \
+             directory's original files"
         }
         FailureClass::OtherStateMachine | FailureClass::OtherDatabase => {
-            "nothing was changed; use another directory with --data-dir, or start the program that \
-             wrote this one"
+            "nothing was changed; use another directory with --data-dir, or start the application \
+             that wrote this data"
         }
         FailureClass::OtherAddress => {
-            "start it at that address, or use another directory with --data-dir; to move the \
-             member, start it with --listen OLD --bind NEW, run `raft member update OLD NEW --endpoints NEW`, and \
-             restart it with --listen NEW"
+            "start the server at its old address, or use another directory with --data-dir. To \
+             move the member, start it with --listen OLD --bind NEW, run `raft member update OLD \
+             NEW --endpoints NEW`, and restart it with --listen NEW"
         }
         FailureClass::InitialMembers => {
-            "start all initial members with the same list (-c, --cluster or --initial-cluster), each with an address \
-             of its own"
+            "start all initial members with the same list (-c, --cluster or --initial-cluster), \
+             and give each member its own address"
         }
         FailureClass::TooOld => TOO_OLD_HINT,
-        FailureClass::TooNew => "nothing was changed; use the newer program",
+        FailureClass::TooNew => "nothing was changed; use a newer binary",
         FailureClass::StateMachine => {
-            "nothing was lost; start a repaired program, which continues at the same entry"
+            "no data was lost; start a fixed binary, which will resume at the same log entry"
         }
-        _ => "raft server -h describes the options",
+        _ => "for usage, run: raft server -h",
     };
     text.into()
 }
 
-/// Returns the next step if a server creates no cluster. `status` is the command that shows its state.
+/// Returns the hint for a server that refuses to create a cluster. `status` is the `raft status`
+/// command for that server.
 #[warn(clippy::wildcard_enum_match_arm)]
 fn hint_cannot_init(obstacle: &InitObstacle, status: &str) -> String {
     match obstacle {
         InitObstacle::HasCluster => {
             format!(
-                "a cluster is created only once. To let more servers join: raft member join-token; to see it: {status}"
+                "a cluster is created only once. To add servers: raft member join-token; to see \
+                 the cluster: {status}"
             )
         }
         InitObstacle::Joining => {
-            "wait for that; for a cluster of its own, restart it without other members and a join token"
+            "wait for the server to join; to create a separate cluster instead, restart it \
+             without a member list or a join token"
                 .into()
         }
         InitObstacle::Claimed { .. } => format!(
-            "this server has lost its data: put it back into that cluster, as {status} says. To give \
-             that cluster up instead, stop all its servers first"
+            "this server has lost its data; to rejoin that cluster, follow the advice of {status}. \
+             To abandon that cluster instead, stop all its servers first"
         ),
         _ => format!("check the server: {status}"),
     }
 }
 
-/// Returns the next step if a server cannot listen at its address.
+/// Returns the hint for a server that cannot listen on its address.
 fn hint_cannot_listen(error: io::ErrorKind, port: u16, route: &Route) -> String {
     let text = match error {
         io::ErrorKind::AddrInUse => {
-            "another process listens there: stop it, or choose another port"
+            "another process is using this port; stop it, or choose another port"
         }
         io::ErrorKind::AddrNotAvailable => {
             return format!(
-                "this machine does not have that address: correct it, or, if others connect to it \
-                 (NAT, containers), add the local address: {}",
+                "this machine does not have that address; correct it or, if it is an external \
+                 address (NAT, containers), add the local address: {}",
                 route.bind_option(&format!("0.0.0.0:{port}"))
             );
         }
         io::ErrorKind::PermissionDenied => {
-            "this user may not listen there: choose a port above 1023"
+            "this user may not listen on that port; choose a port above 1023"
         }
-        _ => "check the network of this machine",
+        _ => "check this machine's network configuration",
     };
     text.into()
 }
 
-/// Returns the next step for a server with damaged data. The other members still have what it lost.
+/// Returns the hint for a server whose data is corrupt. If there are other members, they still have
+/// the data, so the server can rejoin with an empty directory.
 fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> String {
     if others.is_empty() {
-        return "keep the directory, and do not start it again: no other server has its data; \
-                restore the file from the disk that it came from"
+        return "keep the data directory and do not restart the server: no other server has this \
+                data. Restore the file from its original disk"
             .into();
     }
     let own = address.to_string();
     format!(
-        "keep the directory, and do not start it again. While a majority of the members is up \
-         without this one: start this server with an empty directory (--data-dir), then {}",
+        "keep the data directory, but do not start a server on it again. If the other members \
+         have a quorum, start this server with an empty directory (--data-dir), then run: {}",
         replace_command(&own, &own, &join_addresses(others), route)
     )
 }
 
-/// Returns the next step for the user if a data directory cannot be read.
+/// Returns the hint for a data directory that cannot be read.
 pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
     match error {
         OpenError::Damaged { .. } => {
-            "check the disk; a healthy majority repairs this member when it starts. Or restore the file \
-             from the disk that it came from"
+            "check the disk. If a majority of the members is healthy, starting this member repairs \
+             it. Otherwise, restore the file from its original disk"
         }
-        OpenError::Io { .. } => "check the disk, and the permissions of the directory",
-        OpenError::NoSpace { .. } => "free some space on its disk",
+        OpenError::Io { .. } => "check the disk and the directory's permissions",
+        OpenError::NoSpace { .. } => "free some disk space",
         OpenError::Locked { .. } => "stop that process first",
         OpenError::ForeignFiles { .. } | OpenError::NotMember { .. } => {
             "use the data directory of a member"
         }
-        OpenError::OtherIdentity { .. } => "put back the file that belongs there",
+        OpenError::OtherIdentity { .. } => "restore the original file",
         OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
         OpenError::TooOld { .. } => TOO_OLD_HINT,
-        OpenError::TooNew { .. } => "use the newer program",
+        OpenError::TooNew { .. } => "use a newer binary",
     }
 }

@@ -1,5 +1,7 @@
-//! Environment variables. The parser reads most of them. Those that count only in some cases, such as `ETCDCTL_*`, are
-//! read where that is known.
+//! Helpers for environment variables.
+//!
+//! clap reads most variables itself. Variables that only apply in some situations, such as
+//! `ETCDCTL_*`, are read with the functions here by the code that knows whether they apply.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -11,11 +13,11 @@ use strsim::levenshtein;
 use crate::errors::Problem;
 use crate::values::parse_boolean_variable;
 
-/// Variables that belong to no option: the secret.
+/// Variables that have no corresponding flag.
 const WITHOUT_OPTION: [&str; 1] = ["RAFT_SECRET"];
 
-/// Returns a warning for each variable that looks like a setting, but that `raft server` does not read. `root` is
-/// the definition of the command line.
+/// Returns a warning for each `RAFT_*` or `ETCD_*` variable in the environment that no command
+/// reads, which is usually a mistake. `root` is the clap definition of the command line.
 pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
     let mut known = variables_of(root);
     known.extend(WITHOUT_OPTION.map(String::from));
@@ -27,7 +29,8 @@ pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
                 "to use etcd's variables and flags, run raft etcd".into()
             }
             _ if ["RAFT_BACKUP_DIR", "RAFT_BACKUPS_KEPT"].contains(&name.as_str()) => {
-                "the hourly backup is gone; set RAFT_BACKUP and RAFT_BACKUP_RETENTION".into()
+                "hourly backups were removed; set RAFT_BACKUP and RAFT_BACKUP_RETENTION instead"
+                    .into()
             }
             Some(near) if levenshtein(near, name) <= 2 => format!("did you mean {near}?"),
             _ => "raft server -h lists the variables".into(),
@@ -38,7 +41,8 @@ pub(crate) fn ignored_variables(root: &Command) -> Vec<String> {
     names.difference(&known).filter(is_setting).map(warning).collect()
 }
 
-/// Returns the variables of a command and its subcommands. Those that the parser does not read are in the help.
+/// Returns the variables of a command and its subcommands. Variables that clap does not read itself
+/// are found by the `[env: NAME=]` marker in the help text.
 fn variables_of(command: &Command) -> BTreeSet<String> {
     let own = command.get_arguments().filter_map(|argument| match argument.get_env() {
         Some(name) => Some(name.to_str()?.to_owned()),
@@ -50,7 +54,8 @@ fn variables_of(command: &Command) -> BTreeSet<String> {
     own.chain(command.get_subcommands().flat_map(variables_of)).collect()
 }
 
-/// Makes the parser take empty variables for unset ones, as files of settings often have them.
+/// Makes clap treat empty variables as unset, because environment files often contain lines such as
+/// `RAFT_JOIN=`.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
     let is_empty = |arg: &Arg| arg.get_env().and_then(env::var_os).is_some_and(|it| it.is_empty());
     command
@@ -58,25 +63,29 @@ pub(crate) fn without_empty_variables(command: Command) -> Command {
         .mut_subcommands(without_empty_variables)
 }
 
-/// Returns `true` if a variable that replaces a flag without a value is set to true.
+/// Returns `true` if the boolean variable `name` is set to true.
 pub(crate) fn is_on(name: &str) -> Result<bool, Problem> {
     Ok(or_variable(None, name, parse_boolean_variable)?.unwrap_or(false))
 }
 
-/// Returns `given`, or else the value of an environment variable, unless that is unset or empty.
+/// Returns `given` if it is `Some`. Otherwise parses the variable `name`, and returns `None` if the
+/// variable is unset or empty.
 pub(crate) fn or_variable<T>(
     given: Option<T>,
     name: &str,
     parse: impl Fn(&str) -> Result<T, String>,
 ) -> Result<Option<T>, Problem> {
-    let text = env::var_os(name).filter(|text| given.is_none() && !text.is_empty());
-    let Some(text) = text else { return Ok(given) };
-    let text = text.to_string_lossy();
+    if given.is_some() {
+        return Ok(given);
+    }
+    let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let text = value.to_string_lossy();
     let problem = |why| Problem::usage(format!("{name}='{text}' in the environment: {why}"));
     parse(&text).map(Some).map_err(problem)
 }
 
-/// Returns `given`, or else the path in an environment variable, unless that is unset or empty.
+/// Returns `given` if it is `Some`, and otherwise the path in the variable `name`. An empty
+/// variable counts as unset.
 pub(crate) fn or_path_variable(given: Option<PathBuf>, name: &str) -> Option<PathBuf> {
     given.or_else(|| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from))
 }

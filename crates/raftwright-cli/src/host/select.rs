@@ -1,8 +1,17 @@
-//! Selection of this server's own entry in the list of members.
+//! Finds this server's own entry in the list of initial members.
 //!
-//! Every member is started with the same list. The entry is the one with this server's port whose
-//! host is this machine. Exactly one has to match: it is better not to start than to take the wrong
-//! identity, or to wait to be added although the server is an initial member.
+//! Every member is started with the same list, and often with only a port as its own address. Its
+//! entry is the one that has this port and whose host is the local machine. For example, on host
+//! `b`:
+//!
+//! ```text
+//! -c a:9990,b:9990  -p 9990     initial member b:9990
+//! -c a:9990,c:9990  -p b:9990   not in the list, so it waits to be added
+//! -c a:9990,x:9990  -p 9990     error if x does not resolve, because x might be this machine
+//! ```
+//!
+//! If the answer is ambiguous, the server refuses to start. Otherwise it could take on another
+//! member's identity, or wait to be added although it is an initial member.
 
 use raftwright_protocol::Address;
 use raftwright_service::host::{HostLocation, is_wildcard};
@@ -10,8 +19,8 @@ use raftwright_service::host::{HostLocation, is_wildcard};
 use crate::errors::Problem;
 use crate::values::join_addresses;
 
-/// Names of the flags for the cluster and for the server's own address, which depend on the syntax
-/// of the command line.
+/// The names of the flags for the member list and for the server's own address. Error messages use
+/// them to match the syntax that the user chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlagNames {
     pub(crate) cluster: &'static str,
@@ -21,13 +30,12 @@ pub(crate) struct FlagNames {
 pub(crate) const CLASSIC: FlagNames = FlagNames { cluster: "-c", listen: "-p" };
 pub(crate) const MODERN: FlagNames = FlagNames { cluster: "--cluster", listen: "--listen" };
 
-/// Role of this server when it starts for the first time: an initial member, or one that joins
-/// later.
+/// Whether a new server is an initial member or joins later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// Initial member, with its entry in the list.
+    /// The server is an initial member, and this is its entry in the list.
     InitialMember(Address),
-    /// Not in the list: waits to be added under this address.
+    /// The server is not in the list, and waits to be added with this address.
     Joiner(Address),
 }
 
@@ -39,35 +47,37 @@ impl Selection {
     }
 }
 
-/// Returns the role of this server, with its address in `cluster` if it is an initial member.
-/// `place` returns the location of a host.
+/// Looks for this server in `cluster`. `locate` reports whether a host name refers to this machine.
 pub(crate) fn find_own_address(
     cluster: &[Address],
     listen: &Address,
     flags: FlagNames,
-    place: impl Fn(&str) -> HostLocation,
+    locate: impl Fn(&str) -> HostLocation,
 ) -> Result<Selection, Problem> {
     check_initial_members(cluster, flags.cluster)?;
-    let (FlagNames { cluster: cluster_flag, listen: listen_flag }, port) = (flags, listen.port());
+    let FlagNames { cluster: cluster_flag, listen: listen_flag } = flags;
+    let port = listen.port();
     if !listen.is_hostless() && cluster.contains(listen) {
         return Ok(Selection::InitialMember(listen.clone()));
     }
+
     let mut here = Vec::new();
-    let mut doubtful = Vec::new();
+    let mut unresolved = Vec::new();
     for entry in cluster.iter().filter(|entry| entry.port() == port) {
-        match place(entry.host().unwrap_or_default()) {
+        match locate(entry.host().unwrap_or_default()) {
             HostLocation::Here => here.push(entry),
-            HostLocation::Unknown(why) => doubtful.push(format!("{entry} ({why})")),
+            HostLocation::Unknown(why) => unresolved.push(format!("{entry} ({why})")),
             HostLocation::Elsewhere => {}
         }
     }
+
     let (what, hint) = match here.as_slice() {
         [entry] => return Ok(Selection::InitialMember((*entry).clone())),
-        [] if doubtful.is_empty() => return select_joining_server(cluster, listen, flags),
+        [] if unresolved.is_empty() => return select_joining_server(cluster, listen, flags),
         [] => (
             format!(
-                "cannot tell whether {listen_flag} '{listen}' is one of {cluster_flag}: {}",
-                doubtful.join(", ")
+                "cannot tell whether {listen_flag} '{listen}' is listed in {cluster_flag}: {}",
+                unresolved.join(", ")
             ),
             format!("use the exact address from {cluster_flag}: {listen_flag} HOST:{port}"),
         ),
@@ -75,15 +85,15 @@ pub(crate) fn find_own_address(
             let names: Vec<String> = here.iter().map(ToString::to_string).collect();
             let entries =
                 format!("{} entries of {cluster_flag}: {}", names.len(), names.join(", "));
-            let hint = format!("name one of them with its host: {listen_flag} {first}");
-            (format!("{listen_flag} '{listen}' selects {entries}"), hint)
+            let hint = format!("include the host to choose one of them: {listen_flag} {first}");
+            (format!("{listen_flag} '{listen}' matches {entries}"), hint)
         }
     };
     Err(Problem::usage(what).hint(hint))
 }
 
-/// Returns the role of a server that is not in the list of initial members and is added to the
-/// cluster later.
+/// Checks that the members in `cluster` can reach a server at `listen`, which is not in the list
+/// and will be added later.
 fn select_joining_server(
     cluster: &[Address],
     listen: &Address,
@@ -94,8 +104,8 @@ fn select_joining_server(
     if listen.host().is_some_and(is_wildcard) {
         let what = format!("{given} is not an address that other members can connect to");
         return Err(Problem::usage(what).hint(format!(
-            "use the address that they connect to, and --bind for the local one: {with_host} --bind \
-             {listen}"
+            "give the address that other members connect to, and use --bind for the local \
+             address: {with_host} --bind {listen}"
         )));
     }
     let local_cluster = cluster.iter().all(Address::is_loopback);
@@ -112,15 +122,15 @@ fn select_joining_server(
         .hint("in a cluster on several machines, every address needs a host"));
     }
     let what = format!(
-        "{given} is not one of {list}; to join them, it needs a host that they can connect to"
+        "{given} is not listed in {list}; to join them, it needs a host that they can connect to"
     );
-    Err(Problem::usage(what).hint(with_host))
+    Err(Problem::usage(what).hint(format!("include this machine's host name: {with_host}")))
 }
 
 /// Checks the list of initial members for errors that do not depend on this server.
 fn check_initial_members(cluster: &[Address], flag: &str) -> Result<(), Problem> {
     if let Some(entry) = cluster.iter().find(|entry| entry.host().is_some_and(is_wildcard)) {
-        let what = format!("{flag} has {entry}, which other members cannot connect to");
+        let what = format!("{flag} contains {entry}, which other members cannot connect to");
         let hint = format!("use the host that the other members connect to: HOST:{}", entry.port());
         return Err(Problem::usage(what).hint(hint));
     }
@@ -142,7 +152,8 @@ mod tests {
     use super::*;
     use crate::values::{address, addresses};
 
-    /// Host `a` is this machine, also known as 10.0.0.1; `b` and `c` are others; `x` is unknown.
+    /// Treats `a`, 10.0.0.1 and loopback addresses as this machine. `x` does not resolve, and any
+    /// other host is remote.
     fn fake_host_location(host: &str) -> HostLocation {
         match host {
             "a" | "10.0.0.1" => HostLocation::Here,
@@ -179,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_clearly_absent_joins() {
+    fn a_server_that_is_not_listed_joins_later() {
         let cases = [
             (":9990,:9991,:9992", "9993"),
             (":9990,:9991", "127.0.0.1:9993"),
@@ -193,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_with_names() {
+    fn ambiguous_or_unreachable_addresses_are_named_in_the_error() {
         let cases = [
             ("127.0.0.1:9990,127.0.0.2:9990", "9990", "2 entries of -c: 127.0.0.1:9990, 127.0.0.2"),
             ("a:9990,10.0.0.1:9990,b:9990", "9990", "2 entries of -c: a:9990, 10.0.0.1:9990"),

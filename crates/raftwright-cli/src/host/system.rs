@@ -1,4 +1,4 @@
-//! What differs between operating systems.
+//! Functions that need different implementations on Linux and macOS.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -20,20 +20,21 @@ mod linux {
 
     use super::*;
 
-    /// Returns the program that opens a URL, if there is a desktop.
+    /// Returns the command that opens a URL in a browser, or `None` if there is no desktop session.
     pub fn browser_opener() -> Option<&'static str> {
         let is_set = |name| env::var_os(name).is_some();
         (is_set("DISPLAY") || is_set("WAYLAND_DISPLAY")).then_some("xdg-open")
     }
 
-    /// Returns `true` if a file system has its data only in memory.
+    /// Returns `true` if the file system keeps its data only in memory.
     pub(crate) const fn is_ram_disk(status: &StatFs) -> bool {
         const TMPFS_MAGIC: FsWord = 0x0102_1994;
         const RAMFS_MAGIC: FsWord = 0x8584_58f6;
         matches!(status.f_type, TMPFS_MAGIC | RAMFS_MAGIC)
     }
 
-    /// Returns the path of a private file with these contents. It is in memory, and lasts as long as the process.
+    /// Creates a private in-memory file with the given contents, and returns its path. The file
+    /// exists until the process exits.
     pub(crate) fn temporary_file(contents: &[u8]) -> io::Result<PathBuf> {
         let mut file = File::from(memfd_create("temporary", MemfdFlags::CLOEXEC)?);
         file.write_all(contents)?;
@@ -45,7 +46,7 @@ mod linux {
 mod macos {
     use super::*;
 
-    /// Returns the program that opens a URL.
+    /// Returns the command that opens a URL in a browser.
     pub const fn browser_opener() -> Option<&'static str> {
         Some("open")
     }
@@ -54,9 +55,11 @@ mod macos {
         status.f_fstypename.map(i8::cast_unsigned).starts_with(b"tmpfs\0")
     }
 
-    /// The file is in the user's own temporary directory, which the system cleans.
+    /// Creates a file with the given contents, and returns its path. The file is in the user's
+    /// private temporary directory, which macOS cleans up.
     pub(crate) fn temporary_file(contents: &[u8]) -> io::Result<PathBuf> {
         let (mut file, path) = tempfile::NamedTempFile::new()?.keep()?;
-        file.write_all(contents).map(|()| path)
+        file.write_all(contents)?;
+        Ok(path)
     }
 }

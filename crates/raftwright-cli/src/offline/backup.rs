@@ -1,4 +1,8 @@
-//! Continuous backups, for the commands that read them: the choice of a backup and of a point, and their descriptions.
+//! Helpers for the commands that read a continuous backup: choosing a backup and a restore point,
+//! and formatting both for output.
+//!
+//! A backup target is a directory or an S3 prefix. It can hold several backups, because every new,
+//! restored or recovered cluster starts its own.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -21,21 +25,21 @@ use crate::output::text::{format_count, format_date, format_size_or_dash};
 use crate::output::{Printer, Table};
 use crate::values::parse_time;
 
-/// Next step if the key of a backup cannot be read.
-pub(crate) const BACKUP_KEY_HINT: &str =
-    "name the key that the backup has. For a new backup: raft backup keygen FILE";
+/// The hint for a backup encryption key that cannot be read.
+pub(crate) const BACKUP_KEY_HINT: &str = "use the key that the backup was encrypted with. \
+    To create a key for a new backup: raft backup keygen FILE";
 
-/// The backup in a target, and the point of it.
+/// The options that select a backup in a target, and the point to restore.
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct PointArgs {
-    /// For a continuous backup: the state at this time, such as 2027-01-31T14:05:00Z, '2027-01-31 15:05' or '10m ago'
-    /// [default: the newest state]
+    /// For a continuous backup: use the state at this time, such as 2027-01-31T14:05:00Z,
+    /// '2027-01-31 15:05' or '10m ago' [default: the newest state]
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "to_revision")]
     to_time: Option<u64>,
-    /// For a continuous backup: the state after this entry of the log
+    /// For a continuous backup: use the state after the log entry with this index
     #[arg(long, value_name = "INDEX", conflicts_with_all = ["to_time", "to_revision"])]
     to_index: Option<u64>,
-    /// The backup to use, if the target has several; raft backup ls shows their ids
+    /// ID of the backup to use if the target holds several; `raft backup ls` lists the IDs
     #[arg(long, value_name = "ID")]
     backup_id: Option<String>,
     #[command(flatten)]
@@ -44,37 +48,40 @@ pub(crate) struct PointArgs {
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct KeyArgs {
-    /// File with the key of an encrypted backup
+    /// File that contains the key of an encrypted backup
     #[arg(long, value_name = "FILE", env = "RAFT_BACKUP_KEY")]
     pub(crate) backup_key: Option<PathBuf>,
 }
 
-/// Returns the source of a restore as text if it is a target of backups, and not a file.
+/// Returns `source` as a string if it refers to a backup target: a URL, or a directory that is not
+/// a data directory.
 pub(crate) fn as_backup_target(source: &Path) -> Option<&str> {
     source.to_str().filter(|text| text.contains("://") || source.is_dir() && !is_data_dir(source))
 }
 
+/// Opens the backup target at `location`, with the encryption key in the file `key`.
 pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTarget, Problem> {
     let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
-    let key = key.map(BackupKey::read).transpose().map_err(|failure| match failure.class {
+    let Some(key_file) = key else { return Ok(target) };
+    let key = BackupKey::read(key_file).map_err(|failure| match failure.class {
         FailureClass::TooOld => Problem::from(failure),
         _ => Problem::usage(failure.what).hint(BACKUP_KEY_HINT),
     })?;
-    Ok(key.into_iter().fold(target, BackupTarget::key))
+    Ok(target.key(key))
 }
 
-/// Returns the backups in a target, of which there is at least one.
+/// Lists the backups in a target. Fails if there are none.
 pub(crate) fn find_backups(target: &BackupTarget) -> Result<Vec<Backup>, Problem> {
     let backups = target.backups().map_err(target_problem)?;
     if backups.is_empty() {
-        return Err(Problem::new(Exit::NotFound, format!("{target}: no backup there")).hint(
-            "name exactly what the servers have as --backup, and no folder above or below it",
+        return Err(Problem::new(Exit::NotFound, format!("{target}: no backup found")).hint(
+            "use the exact value of the servers' --backup flag, not a parent or subdirectory",
         ));
     }
     Ok(backups)
 }
 
-/// Describes these backups, the one that ends last at the end.
+/// Returns a summary of each backup, sorted by the time of its last restore point, oldest first.
 pub(crate) fn summarize(backups: &[Backup]) -> Result<Vec<BackupSummary>, Problem> {
     let summaries: Result<Vec<_>, _> = backups.iter().map(Backup::summary).collect();
     let mut summaries = summaries.map_err(target_problem)?;
@@ -83,16 +90,20 @@ pub(crate) fn summarize(backups: &[Backup]) -> Result<Vec<BackupSummary>, Proble
 }
 
 fn target_problem(failure: Failure) -> Problem {
-    let is_of_s3 = failure.what.starts_with("s3://");
+    let is_s3 = failure.what.starts_with("s3://");
     let problem = Problem::new(Exit::of_server(failure.class), failure.what);
-    match is_of_s3 {
-        true => problem.hint("check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL"),
-        false => problem,
+    if !is_s3 {
+        return problem;
     }
+    problem.hint(
+        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
+         AWS_ENDPOINT_URL",
+    )
 }
 
 impl PointArgs {
-    /// Builds the state at this point, or at `revision`, for the member that `builder` describes.
+    /// Rebuilds the state at the selected point from the backup target at `location`, for the
+    /// member that `builder` describes. `revision` is the value of `--to-revision`.
     pub(crate) fn read(
         &self,
         builder: &Builder,
@@ -121,19 +132,25 @@ impl PointArgs {
         };
         let source = Source::backup(&backup, until).token(token).progress(&progress);
         let read = builder.restore(source, offline_store);
-        meters.into_inner().iter_mut().for_each(ProgressLine::clear);
+        for mut meter in meters.into_inner() {
+            meter.clear();
+        }
+
         let mut restore = read.map_err(|failure| restore_problem(failure, &target))?;
         let report = restore.report.take().expect("a continuous backup has a report");
         if report.is_newest && self.to_time.is_some_and(|ms| ms > report.point.date_ms) {
             output.write_note(
-                "warning: this backup ends before that time. Any later change is not in it, but may be in another: see raft backup ls",
+                "warning: this backup ends before the requested time. Later changes may be in \
+                 another backup: see raft backup ls",
             );
         }
         Ok((restore, report))
     }
 
-    /// Chooses the backup that ends last, unless an option names one. If the end of any is unknown, it chooses none: that
-    /// one may be the newest, and damaged.
+    /// Selects the backup with the most recent restore point, unless `--backup-id` is given.
+    ///
+    /// If any backup has no readable restore point, nothing is selected, because that backup could
+    /// be the newest one and be corrupt.
     pub(crate) fn default_to_newest(
         &mut self,
         location: &str,
@@ -147,9 +164,9 @@ impl PointArgs {
         // A backup in an older format is never the newest.
         summaries.retain(|summary| !summary.is_too_old);
         let are_dated = summaries.iter().all(|summary| !summary.ranges.is_empty());
-        if let Some(BackupSummary { id, .. }) = summaries.last().filter(|_| are_dated) {
+        if are_dated && let Some(BackupSummary { id, .. }) = summaries.last() {
             output.write_note(&format!(
-                "of {} backups, {id} ends last; for another: --backup-id ID",
+                "using {id}, the newest of {} backups; to choose another: --backup-id ID",
                 backups.len()
             ));
             self.backup_id = Some(id.clone());
@@ -157,6 +174,8 @@ impl PointArgs {
         Ok(())
     }
 
+    /// Returns the backup that `--backup-id` names, or the only backup in the target. Otherwise
+    /// prints the available backups and fails.
     fn choose(&self, target: &BackupTarget, output: &Printer) -> Result<Backup, Problem> {
         let backups = find_backups(target)?;
         let problem = match (&self.backup_id, &backups[..]) {
@@ -171,21 +190,24 @@ impl PointArgs {
             },
         };
         let table = backup_table(&summarize(&backups)?).format_aligned();
-        strip_str(&table).to_string().lines().for_each(|line| output.write_note(line));
+        for line in strip_str(&table).to_string().lines() {
+            output.write_note(line);
+        }
         Err(problem.hint("choose one of these with --backup-id ID; nothing was changed"))
     }
 
-    /// Returns an error if an option names a point, which a file does not have.
+    /// Returns an error if an option that only applies to continuous backups is given for a
+    /// snapshot file.
     pub(crate) fn refuse_for_file(&self, file: &Path) -> Result<(), Problem> {
         if self.to_time.is_none() && self.to_index.is_none() && self.backup_id.is_none() {
             return Ok(());
         }
         let what = format!(
-            "{} is no continuous backup, which --to-time, --to-index and --backup-id need",
+            "--to-time, --to-index and --backup-id require a continuous backup, but {} is not one",
             file.display()
         );
         Err(Problem::usage(what)
-            .hint("name what the servers have as --backup; a file can go back with --to-revision"))
+            .hint("pass the servers' --backup target, or use --to-revision to rewind a file"))
     }
 }
 
@@ -198,7 +220,7 @@ fn restore_problem(failure: Failure, target: &BackupTarget) -> Problem {
             point.at.index
         ),
         (FailureClass::OtherSecret, _) => {
-            "give the --backup-key that the servers had, if they had one".into()
+            "pass the same --backup-key that the servers used, or none if they used none".into()
         }
         (FailureClass::Refused | FailureClass::Damaged, _) => {
             format!("nothing was changed; {list}")
@@ -215,21 +237,23 @@ fn restore_problem(failure: Failure, target: &BackupTarget) -> Problem {
 }
 
 pub(crate) fn describe_point(Point { at, date_ms, revision, .. }: &Point) -> String {
-    format!("entry {}, revision {revision}, of {}", at.index, format_date(*date_ms))
+    format!("entry {}, revision {revision}, at {}", at.index, format_date(*date_ms))
 }
 
-/// Returns what an operator must know of a state that was built from a backup.
+/// Returns the lines that tell the operator which point was restored, followed by any warnings.
 pub(crate) fn describe_report(report: &RestoreReport) -> Vec<String> {
     let which = if report.is_newest { "the newest" } else { "an earlier" };
     let mut lines =
-        vec![format!("it is {which} state of the backup: {}", describe_point(&report.point))];
-    let faults = report.faults.iter();
-    lines.extend(
-        faults.map(|fault| format!("warning: {fault}; other objects have taken its place")),
-    );
-    if let Some(hash) = report.hash.filter(|hash| hash.recorded != hash.restored) {
+        vec![format!("this is {which} state in the backup: {}", describe_point(&report.point))];
+    for fault in &report.faults {
+        lines.push(format!("warning: {fault}; other objects in the backup were used instead"));
+    }
+    if let Some(hash) = report.hash
+        && hash.recorded != hash.restored
+    {
         lines.push(format!(
-            "warning: at entry {}, the state has another hash than the leader's had, so one of the two was wrong",
+            "warning: state hash mismatch at entry {}: the restored state differs from the hash \
+             that the leader recorded, so one of the two states is wrong",
             hash.index
         ));
     }
@@ -246,7 +270,12 @@ pub(crate) fn report_object(report: &RestoreReport) -> Value {
         let [recorded, restored] = [hash.recorded, hash.restored].map(|it| format!("{it:016x}"));
         json!({ "index": hash.index.0, "recorded": recorded, "restored": restored })
     });
-    json!({ "point": point_object(&report.point), "is_newest": report.is_newest, "hash": hash, "faults": report.faults })
+    json!({
+        "point": point_object(&report.point),
+        "is_newest": report.is_newest,
+        "hash": hash,
+        "faults": report.faults,
+    })
 }
 
 pub(crate) fn summary_object(summary: &BackupSummary) -> Value {
@@ -263,7 +292,7 @@ pub(crate) fn summary_object(summary: &BackupSummary) -> Value {
     })
 }
 
-/// Returns a table with a row for each range that can be restored.
+/// Returns a table with one row for each range of points that can be restored.
 pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
     let mut table = Table::new(&["id", "from", "to", "revisions", "size", "members"]);
     for summary in summaries {
@@ -280,7 +309,8 @@ pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
         };
         for range in &summary.ranges {
             let [first, last] = [range.start(), range.end()];
-            // The end of an object that was cut for its size has no revision.
+            // The revision is unknown (0) at the end of a log object that was split because of its
+            // size.
             let end = if last.revision > 0 { last.revision.to_string() } else { String::new() };
             add(
                 format_date(first.date_ms),

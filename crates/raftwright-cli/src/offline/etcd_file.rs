@@ -1,4 +1,5 @@
-//! Files of etcd: its snapshots, and `member/snap/db` in its data directory.
+//! Reads etcd's database files: a snapshot from `etcdctl snapshot save`, or `member/snap/db` in an
+//! etcd data directory.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -15,12 +16,14 @@ use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::format_size;
 
-/// Opens a file if it is one of etcd. Whoever opens it as something else reports any error.
+/// Opens `path` if it is an etcd database. Returns `None` on any error, because the caller then
+/// tries to open the file in another format and reports the error from that attempt.
 pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
     File::open(path).ok().filter(|file| is_database(file))
 }
 
-/// Reads and checks a whole file of etcd. The history is needed only to keep the revisions, or to go back in it.
+/// Reads and verifies a whole etcd database. `keeps_history` also imports old revisions, which is
+/// only needed to preserve the revisions or to rewind to one of them.
 pub(crate) fn read_etcd_file(
     file: File,
     path: &Path,
@@ -31,7 +34,7 @@ pub(crate) fn read_etcd_file(
 ) -> Result<Imported, Problem> {
     // etcd locks its database while it runs.
     if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
-        let what = format!("{}: etcd is using it; nothing was changed", path.display());
+        let what = format!("{}: in use by etcd; nothing was changed", path.display());
         return Err(Problem::new(Exit::Locked, what)
             .hint("stop etcd, or use a snapshot: etcdctl snapshot save FILE"));
     }
@@ -49,20 +52,21 @@ pub(crate) fn read_etcd_file(
     }
     if !imported.file.is_checked {
         output.write_note(
-            "this is no snapshot, so its values have no checksum. It has the last writes only if its member was \
-             up to date, and was stopped and not killed",
+            "this file is not a snapshot, so its values have no checksum. It contains the latest \
+             writes only if its member was up to date and was shut down cleanly",
         );
     }
     Ok(imported)
 }
 
-/// Describes why a database of etcd cannot be imported.
+/// Creates the error message for an etcd database that cannot be imported.
 pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
     let (exit, what, hint) = match error.kind() {
         ErrorKind::InvalidData => (
             Exit::Damaged,
-            "is damaged",
-            "use another copy, or take a new one, best from another member: etcdctl snapshot save FILE",
+            "is corrupt",
+            "use another copy, or take a new snapshot, preferably from another member: etcdctl \
+             snapshot save FILE",
         ),
         ErrorKind::Unsupported => {
             (Exit::TooNew, "is too new", "this version reads the files of etcd 3.4 to 3.7")
@@ -70,21 +74,22 @@ pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
         ErrorKind::QuotaExceeded => (
             Exit::Refused,
             "is too large",
-            "give this command and the servers a higher --quota, if their disks have room",
+            "raise --quota for this command and for the servers, if their disks have enough space",
         ),
         ErrorKind::InvalidInput => (
             Exit::Refused,
-            "is above a limit",
-            "change that in etcd, compact its history if it is a key, and take a new snapshot",
+            "exceeds a limit",
+            "fix that item in etcd (if it is a key, also compact the history), then take a new \
+             snapshot",
         ),
         ErrorKind::StorageFull | ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => (
             Exit::Io,
             "needs temporary files",
-            "make room in a writable data directory; raft backup inspect uses TMPDIR instead",
+            "check that the data directory is writable and has free space (for raft backup \
+             inspect, check TMPDIR)",
         ),
         _ => (Exit::Io, "cannot be read", "check the disk, or use another copy"),
     };
-    let what =
-        format!("{}: this file of etcd {what}: {error}; nothing was changed", path.display());
+    let what = format!("{}: this etcd file {what}: {error}; nothing was changed", path.display());
     Problem::new(exit, what).hint(hint)
 }

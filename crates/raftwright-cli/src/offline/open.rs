@@ -1,4 +1,5 @@
-//! Opens logs and snapshots read-only, and describes why that fails.
+//! Opens the log and the snapshots in a data directory read-only, and turns failures into error
+//! messages with hints.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,12 +29,12 @@ fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
     let disk = RealDisk::open_data_dir_read_only(dir).map_err(|error| {
         let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };
-        Problem::new(exit, format!("{}: no log there: {error}", dir.display()))
+        Problem::new(exit, format!("{}: cannot open the log: {error}", dir.display()))
     })?;
     Ok(Arc::new(disk))
 }
 
-/// Returns the address of the member in a data directory; `None` if there is none, or it cannot be read.
+/// Returns the member address stored in a data directory, or `None` if it is missing or unreadable.
 pub(crate) fn member_address(dir: &Path) -> Option<Address> {
     let (identity, _) = snapshots_of(&open_dir_read_only(dir).ok()?).ok()?;
     identity.address.parse().ok()
@@ -48,7 +49,7 @@ pub(crate) fn inspect_log(dir: &Path) -> Result<Inspection, Problem> {
     inspected.map_err(|error| missing_log_problem(dir, &error))
 }
 
-/// Describes why a directory has no log to read, with a hint where one may be.
+/// Creates the error message for a directory whose log is missing or cannot be read.
 pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
     match error {
         InspectError::Refused(refusal) => Problem::of_log(refusal),
@@ -59,19 +60,20 @@ pub(crate) fn missing_log_problem(dir: &Path, error: &InspectError) -> Problem {
     }
 }
 
-/// Says where a data directory may be, if `dir` was not found to be one.
+/// If `problem` is a "not found" error and `dir` is not a data directory, adds a hint about where
+/// the data directory might be.
 pub(crate) fn with_data_dirs(problem: Problem, dir: &Path) -> Problem {
     if problem.exit != Exit::NotFound || is_data_dir(dir) {
         return problem;
     }
     match data_dirs_in(dir) {
         None => problem.hint("the default data directory is ~/.goraft/HOSTNAME_PORT"),
-        Some(dirs) => problem.hint(format!("data directories in it: {dirs}")),
+        Some(dirs) => problem.hint(format!("it contains these data directories: {dirs}")),
     }
 }
 
-/// Returns the data directories in `dir`, because a user may name `~/.goraft` instead of one of
-/// them.
+/// Returns the data directories directly under `dir` as a comma-separated list. This helps a user
+/// who passed `~/.goraft` instead of one of its subdirectories.
 fn data_dirs_in(dir: &Path) -> Option<String> {
     let mut found: Vec<String> = fs::read_dir(dir)
         .ok()?
@@ -95,29 +97,31 @@ pub(crate) fn no_snapshot_problem(dir: &Path) -> Problem {
         .hint("to take one: raft backup snapshot --endpoints 'ITS ADDRESS'")
 }
 
-/// Describes an error of a snapshot file, with the next step.
+/// Creates the error message and hint for a snapshot file that cannot be read.
 pub(crate) fn snapshot_problem(error: SnapshotError) -> Problem {
     Failure::from(error).into()
 }
 
-/// Describes why work with a backup or a data directory failed. Commands add the hints that only they know.
+/// Converts the failure of an offline operation on a backup or a data directory. The hints here are
+/// generic, and commands replace them when they know better.
 impl From<Failure> for Problem {
     fn from(Failure { class, what, .. }: Failure) -> Self {
         let problem = Self::new(Exit::of_server(class), what);
         let hint = match class {
             FailureClass::Damaged => {
-                "use another copy of the snapshot; to list those in a data directory: raft backup ls DIR"
+                "use another copy of the snapshot; to list the snapshots in a data directory: \
+                 raft backup ls DIR"
             }
             FailureClass::TooOld => TOO_OLD_HINT,
             FailureClass::TooNew | FailureClass::StateMachine => {
-                "nothing was changed; use the program version that wrote the data, or a newer one"
+                "nothing was changed; use the version that wrote the data, or a newer one"
             }
             FailureClass::OtherStateMachine => OTHER_STATE_MACHINE_HINT,
             FailureClass::Disk => {
                 "check the permissions, the disk and its free space, then try again"
             }
             FailureClass::Directory => {
-                "check the owner and permissions of the directory, and of its parent"
+                "check the owner and permissions of the directory and its parent"
             }
             _ => return problem,
         };
@@ -130,13 +134,15 @@ pub(crate) fn load_state_machine(reader: &SnapshotReader) -> Result<Machine, Pro
     let mut machine = empty_machine(Membership::default());
     restore_from_reader(reader, &mut machine).map_err(snapshot_problem)?;
     if reader.lists_files() {
-        // The state machine only opens them.
+        // Restoring only opens the files that the snapshot lists, so verify their contents
+        // separately.
         reader.verify().map_err(snapshot_problem)?;
     }
     Ok(machine)
 }
 
-/// Returns the state at the end of a directory's log, as `raft backup recover` would find it.
+/// Applies the whole log in a data directory and returns the resulting state, which is the state
+/// that `raft backup recover` would recover.
 pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
     let mut inspection = inspect_log(dir)?;
     let snapshots = open_snapshots(dir)?;
@@ -146,7 +152,7 @@ pub(crate) fn load_whole_log(dir: &Path) -> Result<Machine, Problem> {
         return Err(Failure::from(damage).into());
     }
     if inspection.removed_at.is_some() {
-        return Err(Problem::new(Exit::Identity, "its member was removed from the cluster"));
+        return Err(Problem::new(Exit::Identity, "this member was removed from the cluster"));
     }
     let mut machine = empty_machine(initial_membership(&inspection.identity));
     machine.set_files(temporary_files()?);

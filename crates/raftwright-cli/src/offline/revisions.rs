@@ -1,4 +1,5 @@
-//! The revisions with which a restored or recovered cluster continues.
+//! The options `--keep-revisions` and `--to-revision`, which control the revision at which a
+//! restored or recovered cluster continues.
 
 use std::ops::RangeInclusive;
 
@@ -13,21 +14,26 @@ use crate::output::text::format_count;
 
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct RevisionArgs {
-    /// Continue at the same revision, with the history; only if no write is missing, as in a planned move
-    /// [default: continue at a much higher revision, and compact all older ones]
+    /// Continue at the same revision and keep the history. Use this only if no write is missing, as
+    /// in a planned migration [default: jump to a much higher revision and compact all older
+    /// revisions]
     #[arg(long)]
     pub(crate) keep_revisions: bool,
-    /// Begin with the keys as they were at this revision; raft backup inspect or raft backup ls shows the possible ones
+    /// Rewind the keys to their state at this revision; `raft backup inspect` and `raft backup ls`
+    /// show the available revisions
     #[arg(long, value_name = "REVISION", conflicts_with = "keep_revisions")]
     pub(crate) to_revision: Option<u64>,
 }
 
 impl RevisionArgs {
-    /// Takes the keys back to `--to-revision`, if it is given, and says what that means.
+    /// Rewinds the keys to `--to-revision`, if it is given, and prints notes about the
+    /// consequences.
     pub(crate) fn rewind(&self, store: &mut Store, output: &Printer) -> Result<(), Problem> {
         let is_standby = store.is_standby();
         if is_standby && self.keep_revisions {
-            // A standby keeps its revisions anyway. This ends its cutover, whose fence may have been lifted since.
+            // For a standby, this call does not change the revision. It aborts any cutover in
+            // progress, because the fence that stopped writes at the source may have been lifted
+            // since the backup was taken.
             store.bump_revision(0);
         }
         let Some(revision) = self.to_revision else { return Ok(()) };
@@ -36,24 +42,30 @@ impl RevisionArgs {
             if let ReadError::Failed(why) = error {
                 return Problem::new(
                     Exit::Damaged,
-                    format!("cannot go back to revision {revision}: {why}"),
+                    format!("cannot rewind to revision {revision}: {why}"),
                 );
             }
             let what =
                 format!("the history has only {possible}, not {revision}; nothing was changed");
             Problem::new(Exit::Refused, what)
-                .hint("choose one of these, or use a backup from another time")
+                .hint("choose one of these revisions, or use a backup from another time")
         })?;
+
         output.write_note(&format!(
-            "the keys go back to revision {revision}: all later changes of keys are undone. Users, leases and \
-             messages stay as they are"
+            "rewinding the keys to revision {revision}: all later changes to keys are undone. \
+             Users, leases and messages are not affected"
         ));
         if is_standby {
-            output.write_note("this was a standby. The new cluster is none, and accepts writes; nothing fences its source");
+            output.write_note(
+                "the data came from a standby, but the new cluster is not a standby and accepts \
+                 writes. Its former source is not fenced by this command",
+            );
         }
         if left_out > 0 {
             let keys = format_count(left_out, "key");
-            output.write_note(&format!("left out: {keys} whose lease has ended since then"));
+            output.write_note(&format!(
+                "dropped {keys} whose lease has since expired or been revoked"
+            ));
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Snapshots of a log, and the consequences of damaged ones.
+//! Checks and lists the snapshots in a data directory, and explains what a corrupt snapshot means
+//! for the member.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use crate::output::Table;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text;
 
-/// Reads all snapshots of the log completely, to find damage.
+/// Reads every snapshot in full to check it for corruption.
 pub(crate) fn check_snapshots(inspection: &mut Inspection, dir: &Path) -> Result<(), Problem> {
     let mut meter = ProgressLine::new("reading");
     let read = inspection.read_snapshots(&mut |progress| meter.show(progress));
@@ -36,7 +37,7 @@ pub(crate) fn snapshot_table(snapshots: &[InspectedSnapshot]) -> Table {
 fn snapshot_state(row: &InspectedSnapshot) -> String {
     match &row.fault {
         Some(fault) => fault.to_string(),
-        // Only the beginning and the end of the file were checked for this table.
+        // This listing only checks the header and the end of each file.
         None if row.held => "header and end are intact".into(),
         None => "not installed".into(),
     }
@@ -66,33 +67,34 @@ pub(crate) fn describe_intact_snapshots(inspection: &Inspection) -> String {
     }
 }
 
-/// Describes each damaged snapshot and its consequences.
+/// Returns a message for each corrupt snapshot, which includes whether data is lost.
 pub(crate) fn describe_damaged_snapshots(inspection: &Inspection) -> Vec<String> {
-    let damaged = inspection.snapshots.iter().filter_map(|row| Some((row, row.fault.as_ref()?)));
-    let fact = |(row, fault): (&InspectedSnapshot, _)| {
-        format!(
-            "snapshot {} is unusable: {fault}. {}",
-            row.id,
-            describe_consequence(inspection, row)
-        )
-    };
-    damaged.map(fact).collect()
+    let mut messages = Vec::new();
+    for row in &inspection.snapshots {
+        if let Some(fault) = &row.fault {
+            let consequence = describe_consequence(inspection, row);
+            messages.push(format!("snapshot {} is unusable: {fault}. {consequence}", row.id));
+        }
+    }
+    messages
 }
 
 fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) -> String {
     let serving = inspection.snapshots.iter().find(|row| row.is_usable());
     match serving {
         _ if !damaged.held => "It was never installed, and nothing depends on it".into(),
-        // A new snapshot would list the damaged file again.
+        // This snapshot refers to state files, which snapshots share. Taking a new snapshot would
+        // not help, because it would refer to the same corrupt file.
         _ if damaged.lists_files && (serving.is_some() || inspection.log.start.index.0 == 0) => {
             format!(
-                "No data is lost yet, but a start may use it: stop the server and remove {}, so that the log replaces it",
+                "No data is lost yet, but the server may load this snapshot at startup. Stop the \
+                 server and remove {}, so that the state is rebuilt from the log",
                 damaged.file.display()
             )
         }
         _ if damaged.lists_files => {
-            "A server cannot read that data. If the other members are a majority, it \
-            fetches it from them; if not, restore a backup"
+            "The server cannot read this data. If the other members have a quorum, it fetches the \
+             data from them; otherwise, restore a backup"
                 .into()
         }
         Some(other) => format!(
@@ -103,19 +105,20 @@ fn describe_consequence(inspection: &Inspection, damaged: &InspectedSnapshot) ->
             "No data is lost: the log still has all entries".into()
         }
         None => {
-            "No other snapshot can replace it: a server does not start with this directory".into()
+            "No other snapshot can replace it, so a server cannot start from this directory".into()
         }
     }
 }
 
-/// Returns an error if a snapshot is damaged. The log is intact, but the disk may be faulty.
+/// Returns an error if any snapshot is corrupt. Call this only if the log is intact. The server can
+/// then still start, but the disk may be failing.
 pub(crate) fn check_snapshots_intact(inspection: &Inspection) -> Result<(), Problem> {
     let damaged = inspection.snapshots.iter().filter(|row| row.fault.is_some()).count();
     if damaged == 0 {
         return Ok(());
     }
     let of = text::format_count(inspection.snapshots.len(), "snapshot");
-    let what = format!("damaged: {damaged} of {of}; the log is intact, and a server can start");
+    let what = format!("corrupt: {damaged} of {of}; the log is intact, and a server can start");
     Err(Problem::failed_check(Exit::NotFound, what)
         .hint("check the disk, then take a new snapshot: raft backup snapshot"))
 }

@@ -1,14 +1,15 @@
-//! Output of bytes from outside. On a terminal, control characters appear as escapes, so that they
-//! have no effect there. A file or a pipe receives all bytes unchanged.
+//! Prints untrusted bytes, such as stored values, safely. On a terminal, control characters are
+//! escaped so that a value cannot send commands to the terminal. A file or a pipe receives the
+//! bytes unchanged.
 
 use std::io::{self, IsTerminal, Write};
 
-/// Writer that escapes control characters and invalid UTF-8 on a terminal, and changes nothing
-/// elsewhere.
+/// A writer that escapes control characters and invalid UTF-8 if standard output is a terminal, and
+/// passes everything through otherwise.
 pub(crate) struct EscapingWriter<'a> {
     to: &'a mut dyn Write,
     is_terminal: bool,
-    /// Beginning of a character whose other bytes were not written yet.
+    /// The first bytes of a UTF-8 character that is split across two writes.
     begun: Vec<u8>,
 }
 
@@ -18,10 +19,13 @@ impl<'a> EscapingWriter<'a> {
         Self { to, is_terminal: io::stdout().is_terminal(), begun: Vec::new() }
     }
 
-    /// Writes an incomplete UTF-8 character at the end of the output as escapes.
+    /// Finishes the output. If it ends in an incomplete UTF-8 character, those bytes are written as
+    /// escapes.
     pub(crate) fn end(mut self) -> io::Result<()> {
-        let begun = std::mem::take(&mut self.begun);
-        begun.iter().try_for_each(|byte| write!(self.to, "\\x{byte:02x}"))
+        for byte in std::mem::take(&mut self.begun) {
+            write!(self.to, "\\x{byte:02x}")?;
+        }
+        Ok(())
     }
 }
 
@@ -42,7 +46,9 @@ impl Write for EscapingWriter<'_> {
                     None => self.to.write_all(part.as_bytes())?,
                 }
             }
-            chunk.invalid().iter().try_for_each(|byte| write!(self.to, "\\x{byte:02x}"))?;
+            for byte in chunk.invalid() {
+                write!(self.to, "\\x{byte:02x}")?;
+            }
         }
         self.begun.drain(..whole);
         Ok(bytes.len())
@@ -57,14 +63,15 @@ fn is_control(character: char) -> bool {
     character.is_control() && !matches!(character, '\n' | '\t')
 }
 
-/// Returns the number of bytes at the end that are the beginning of an incomplete UTF-8 character.
+/// Returns the length of the incomplete UTF-8 character at the end of `bytes`, or 0 if there is
+/// none.
 pub(crate) fn incomplete_character_length(bytes: &[u8]) -> usize {
-    let is_begun = |count: &usize| {
+    let is_incomplete = |count: &usize| {
         let last = bytes.len().checked_sub(*count).map(|from| str::from_utf8(&bytes[from..]));
-        // An error without a length means that only the end is missing.
+        // `error_len` is `None` if the input is valid but ends in the middle of a character.
         matches!(last, Some(Err(error)) if error.valid_up_to() == 0 && error.error_len().is_none())
     };
-    (1..4).find(is_begun).unwrap_or(0)
+    (1..4).find(is_incomplete).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -80,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_is_told_nothing_by_a_value() {
+    fn control_characters_are_escaped_only_on_a_terminal() {
         let value: &[&[u8]] =
             &[b"h\xc3", b"\xa9\t\x1b]0;title\x07\n\xff\xc2", b"\x9b2J", b"\xe2\x82"];
         let shown = "h\u{e9}\t\\u{1b}]0;title\\u{7}\n\\xff\\u{9b}2J\\xe2\\x82";

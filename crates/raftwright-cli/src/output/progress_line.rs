@@ -1,4 +1,5 @@
-//! Progress of long work with files, on a terminal.
+//! A progress indicator for long file operations, such as `reading 2 GiB: 40%`. It is only shown if
+//! standard error is a terminal.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -7,14 +8,16 @@ use raftwright_log::ReadProgress;
 
 use super::text;
 
-/// Time before progress is shown. Shorter work needs none.
+/// How long an operation must run before its progress is shown.
 const PROGRESS_DELAY: Duration = Duration::from_millis(500);
 
-/// Line on a terminal that shows the progress of a long command.
+/// A line on the terminal that is overwritten as an operation progresses.
 pub(crate) struct ProgressLine {
+    /// The verb at the start of the line, such as "reading".
     doing: &'static str,
     begun: Instant,
     wanted: bool,
+    /// The percentage that was last printed.
     shown: Option<u64>,
 }
 
@@ -23,7 +26,7 @@ impl ProgressLine {
         Self { doing, begun: Instant::now(), wanted: io::stderr().is_terminal(), shown: None }
     }
 
-    /// Shows the progress line only if `wanted` is true.
+    /// Disables the progress line unless `wanted` is `true`.
     pub(crate) const fn show_only_if(mut self, wanted: bool) -> Self {
         self.wanted &= wanted;
         self
@@ -33,7 +36,8 @@ impl ProgressLine {
         self.show_count(progress.done, progress.total, &text::format_size(progress.total));
     }
 
-    /// Shows the progress of anything that can be counted. `size` is the total as text.
+    /// Shows that `done` out of `total` units are complete. `size` is the total as text, such as
+    /// `2 GiB`.
     pub(crate) fn show_count(&mut self, done: u64, total: u64, size: &str) {
         let percent = done.saturating_mul(100) / total.max(1);
         if !self.wanted || self.shown == Some(percent) {

@@ -1,7 +1,7 @@
-//! Interactive use of the terminal: single keys without Enter, and a full-screen display.
+//! Interactive terminal modes: reading single key presses without Enter, and a full-screen display.
 //!
-//! The previous state is restored when [`Interactive`] is dropped, also by a panic. A process that
-//! exits without unwinding calls [`restore_terminal`] first.
+//! The terminal is restored when [`Interactive`] is dropped, including during a panic. Code that
+//! exits the process without unwinding must call [`restore_terminal`] first.
 
 use std::io::{self, Read, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,30 +12,32 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcsetattr,
 };
 
-/// Escape sequences that switch to the terminal's alternate screen without a cursor, and back.
+/// The escape sequences that enter and leave the alternate screen, which has a hidden cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
-/// Changes to undo. They are global, because a signal may end the process from another thread.
+/// The changes to undo. This is a global because the signal thread must be able to restore the
+/// terminal before it exits the process.
 static CHANGES: Mutex<TerminalChanges> =
     Mutex::new(TerminalChanges { settings: None, full_screen: false });
 
-/// Changes to the terminal that must be undone when the program ends.
+/// The changes to the terminal that must be undone before the process exits.
 struct TerminalChanges {
-    /// Previous settings of the terminal on standard input.
+    /// The original settings of the terminal on standard input.
     settings: Option<Termios>,
     full_screen: bool,
 }
 
-/// Interactive use of the terminal: single keys without Enter, and a full screen if wanted.
-/// Dropping this value restores the previous state.
+/// A guard that keeps the terminal in interactive mode, and restores it when dropped.
 #[derive(Debug)]
 pub struct Interactive(());
 
 impl Interactive {
-    /// Calls `on_key` for each key, and with `None` at the end of the input. Returns `None` if
-    /// standard input is no terminal, and in the background, where the system would stop the
-    /// process for changing the settings.
+    /// Starts a thread that calls `on_key` for each key press, and with `None` at end of input.
+    ///
+    /// Returns `None` if standard input is not a terminal. Also returns `None` if the process is
+    /// running in the background, because changing the terminal settings would then suspend the
+    /// process.
     pub fn keys(on_key: impl Fn(Option<u8>) + Send + 'static) -> Option<Self> {
         let in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != getpgrp());
         let terminal = Self(());
@@ -45,7 +47,7 @@ impl Interactive {
     /// Switches standard output to the alternate screen, and calls `on_key` like [`Self::keys`].
     pub(crate) fn full_screen(on_key: impl Fn(Option<u8>) + Send + 'static) -> Self {
         let terminal = Self(());
-        // Without keys, Ctrl-C still works.
+        // If keys cannot be read, the user can still quit with Ctrl-C.
         let _has_keys = read_keys(true, on_key);
         lock_terminal_changes().full_screen = true;
         send_escape_sequence(ENTER);
@@ -70,14 +72,14 @@ pub fn restore_terminal() {
     }
 }
 
-/// Switches off echo and line editing, and reads the keys on a new thread. Ctrl-C and the layout of
-/// the output stay the same. Returns `false` if this is not possible.
+/// Disables echo and line editing, and starts a thread that reads key presses. Ctrl-C and output
+/// processing keep working as usual. Returns `false` on failure.
 fn read_keys(full_screen: bool, on_key: impl Fn(Option<u8>) + Send + 'static) -> bool {
     let Ok(before) = tcgetattr(io::stdin()) else { return false };
     let mut settings = before.clone();
     settings.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
     if full_screen {
-        // Ctrl-Z would leave the shell with this screen.
+        // Disable Ctrl-Z, which would return to the shell with the alternate screen still active.
         settings.special_codes[SpecialCodeIndex::VSUSP] = 0;
     }
     lock_terminal_changes().settings = Some(before);
@@ -94,7 +96,8 @@ fn read_keys(full_screen: bool, on_key: impl Fn(Option<u8>) + Send + 'static) ->
     thread::Builder::new().name("keys".into()).spawn(read).is_ok()
 }
 
-/// Sends an escape sequence to the terminal. Standard output may be closed.
+/// Sends an escape sequence to the terminal. Errors are ignored because standard output may be
+/// closed.
 fn send_escape_sequence(sequence: &str) {
     let mut stdout = io::stdout();
     let _sent = stdout.write_all(sequence.as_bytes()).and_then(|()| stdout.flush());

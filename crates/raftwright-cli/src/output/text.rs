@@ -1,8 +1,8 @@
-//! Formatting of bytes, sizes and members for people.
+//! Formats sizes, times, members and raw bytes for human readers.
 
 use raftwright_protocol::{Membership, NodeId};
 
-/// Maximum number of characters of a host name with a port.
+/// The maximum length of a host name plus port, in characters.
 const ADDRESS_CHARACTERS_MAX: usize = 262;
 
 /// Formats a size, as in `512 B`, `64 KiB` or `1.5 MiB`.
@@ -11,7 +11,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    // In tenths, rounded down, so that the result is never `1024.0 KiB`.
+    // Compute in tenths and round down, so that the result is never `1024.0 KiB`.
     let mut tenths = bytes.saturating_mul(10) / 1024;
     let mut unit = 0;
     while tenths >= 10_240 && unit + 1 < units.len() {
@@ -25,7 +25,8 @@ pub(crate) fn format_size(bytes: u64) -> String {
     }
 }
 
-/// Formats bytes, with a dash for 0, which means that nothing was measured.
+/// Formats a size for a table column, as in `1.5 MiB` or `64 MiB`. Prints a dash for 0, which means
+/// that nothing was measured.
 pub(crate) fn format_size_or_dash(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     match units.iter().find(|(shift, _)| bytes >> shift > 0) {
@@ -39,7 +40,7 @@ pub(crate) fn format_size_or_dash(bytes: u64) -> String {
     }
 }
 
-/// Returns each member's id and address, as in `n1 :9990`.
+/// Returns each member's ID and address, as in `n1 :9990`.
 pub(crate) fn format_members(membership: &Membership) -> Vec<String> {
     let name = |id: &NodeId, address: &str| {
         let role = if membership.voters.contains(id) { "" } else { " (no vote)" };
@@ -48,16 +49,16 @@ pub(crate) fn format_members(membership: &Membership) -> Vec<String> {
     membership.members.iter().map(|(id, member)| name(id, &member.address)).collect()
 }
 
-/// Returns text that has no effect on a terminal: control characters, invisible characters and
-/// invalid UTF-8 are written as escapes, a backslash as two. The result has at most `max`
-/// characters, followed by an ellipsis if the text is longer.
+/// Converts bytes to text that is safe to print on a terminal. Control characters, invisible
+/// characters, backslashes and invalid UTF-8 are escaped. If the result is longer than `max`
+/// characters, it is truncated and an ellipsis is appended.
 pub(crate) fn escape_for_terminal(bytes: &[u8], max: usize) -> String {
     let mut text = String::new();
     let mut left = max;
     for chunk in bytes.utf8_chunks() {
         let mut valid = chunk.valid();
         while let Some(first) = valid.chars().next() {
-            // Most text is plain and may be long, so it is copied in one piece.
+            // Most text needs no escaping and may be long, so copy each plain run in one piece.
             let plain = valid.bytes().position(|byte| !is_plain(byte)).unwrap_or(valid.len());
             let (taken, piece) = match (plain, first) {
                 (0, '\'' | '"') => (1, first.to_string()),
@@ -89,7 +90,8 @@ pub(crate) fn format_seconds(ms: u64) -> String {
     format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
 }
 
-/// Formats microseconds, with a dash for 0, which means that nothing was measured.
+/// Formats microseconds with a suitable unit. Prints a dash for 0, which means that nothing was
+/// measured.
 pub(crate) fn format_duration(micros: u64) -> String {
     match micros {
         0 => "-".into(),
@@ -100,16 +102,21 @@ pub(crate) fn format_duration(micros: u64) -> String {
     }
 }
 
-/// Formats a number of things, as in `1 segment` or `2 segments`.
+/// Formats a count with a singular or plural noun, as in `1 segment` or `2 segments`.
 pub(crate) fn format_count(number: impl ToString, what: &str) -> String {
     let number = number.to_string();
     format!("{number} {what}{}", if number == "1" { "" } else { "s" })
 }
 
-/// Formats milliseconds since 1970 as `--to-time` takes them: `2027-01-31T14:05:00.250Z`.
+/// Formats milliseconds since the Unix epoch in the format that `--to-time` accepts:
+/// `2027-01-31T14:05:00.250Z`.
 pub(crate) fn format_date(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| format!("{ms} ms after 1970"), |time| format!("{time:.3}"))
+    if let Ok(signed) = i64::try_from(ms)
+        && let Ok(time) = jiff::Timestamp::from_millisecond(signed)
+    {
+        return format!("{time:.3}");
+    }
+    format!("{ms} ms after 1970")
 }
 
 /// Formats a time as Go's `log` package does: `2024/02/23 18:42:30`.
@@ -122,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_reaches_the_terminal_but_text() {
+    fn unprintable_bytes_are_escaped_and_long_text_is_truncated() {
         let cases: [(&[u8], &str); 8] = [
             (b"I like beer.", "I like beer."),
             ("Prost, Größe 🍺".as_bytes(), "Prost, Größe 🍺"),
@@ -147,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_has_the_layout_of_go() {
+    fn timestamps_use_the_format_of_the_go_log_package() {
         let time = "2025-01-02T03:04:05.999+01:00[+01:00]".parse().expect("a time");
         assert_eq!(format_timestamp(&time), "2025/01/02 03:04:05");
     }

@@ -1,41 +1,44 @@
-//! Finds the command that a user meant, anywhere in the tree of commands.
+//! Suggests the command that the user probably meant, searching the whole command tree.
 //!
-//! Everything here is computed from the names and descriptions of the commands, so it stays correct when they change:
+//! Suggestions are computed from the names and descriptions of the commands, so there is no list to
+//! maintain:
 //!
 //! | typed | suggested | because |
 //! |---|---|---|
-//! | `restore` | `backup restore` | the name is the same, in another group |
-//! | `snapshot save` | `backup save` | the first word leads to a group, which has the second word |
-//! | `backup list` | `backup ls` | the description begins with "List" |
+//! | `restore` | `backup restore` | another group has a command with this name |
+//! | `snapshot save` | `backup save` | `snapshot` is in the group `backup`, which also has `save` |
+//! | `backup list` | `backup ls` | the description of `ls` begins with "List" |
 //! | `statsu` | `status` | the spelling is similar |
 
 use clap::Command;
 use strsim::osa_distance;
 
-/// Largest number of commands in one suggestion. More than that would be a guess.
+/// The maximum number of commands to suggest. If more commands match, the hint points to the help
+/// instead.
 const SUGGESTIONS_MAX: usize = 4;
 
-/// A command in the tree, and the words of a command line that follow its name.
+/// A command in the command tree, together with the command-line words that follow its name.
 #[derive(Clone)]
 pub(crate) struct Position<'a> {
     pub(crate) command: &'a Command,
-    /// Names from the top level down to the command; empty for the root.
+    /// The command names from the top level down to this command. Empty for the root.
     path: Vec<&'a str>,
     pub(crate) rest: &'a [String],
 }
 
-/// How a word resembles a command, from best to worst.
+/// How closely a word matches a command, from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Likeness {
     SameName,
-    /// The word is a part of the name, or the description begins with it.
+    /// The word is a prefix of one part of the name, or is the first word of the description.
     SameMeaning,
-    /// This many edits turn the word into the name.
+    /// The word is this edit distance away from the name.
     Typo(usize),
 }
 
 impl<'a> Position<'a> {
-    /// Follows the words of a command line down the tree, as far as they name commands.
+    /// Walks down the command tree for as long as the words name subcommands. Global options such
+    /// as `-o json` are skipped.
     pub(crate) fn of(root: &'a Command, words: &'a [String]) -> Self {
         let mut position = Self { command: root, path: Vec::new(), rest: words };
         while let Some((word, rest)) = position.rest.split_first() {
@@ -67,11 +70,13 @@ impl<'a> Position<'a> {
             names = commands.iter().map(|it| format!("{} --{word}", it.name())).collect();
         }
         if names.is_empty() || names.len() > SUGGESTIONS_MAX {
-            return format!("for the usage: {} -h", self.name());
+            return format!("for usage, run: {} -h", self.name());
         }
         format!("did you mean {}?", names.join(" or "))
     }
 
+    /// Returns the best matches for the remaining words. The first word is matched against all
+    /// commands, and each later word narrows a single match down within its group.
     fn meant_commands(&self, root: &'a Command) -> Vec<Self> {
         let all = all_commands(root);
         let mut words = self.rest.iter().take_while(|word| !word.starts_with('-'));
@@ -82,7 +87,7 @@ impl<'a> Position<'a> {
             let group = if only.command.has_subcommands() {
                 only.path.as_slice()
             } else if only.path.len() > 1 && only.command.get_positionals().next().is_none() {
-                // The word cannot be an argument of this command, so it may name a neighbour.
+                // This command takes no positional arguments, so the word may name a sibling.
                 &only.path[..only.path.len() - 1]
             } else {
                 break;
@@ -104,7 +109,7 @@ impl<'a> Position<'a> {
     }
 }
 
-/// If `word` is an option of all commands, returns how many of the following words are its value.
+/// If `word` is a global option, returns how many of the following words (0 or 1) are its value.
 fn values_after_global_option(root: &Command, word: &str) -> Option<usize> {
     for option in root.get_arguments().filter(|option| option.is_global_set()) {
         let long = option.get_long().map(|name| format!("--{name}"));
@@ -118,7 +123,7 @@ fn values_after_global_option(root: &Command, word: &str) -> Option<usize> {
     None
 }
 
-/// Returns all commands below the root, level by level.
+/// Returns all commands below the root in breadth-first order.
 fn all_commands(root: &Command) -> Vec<Position<'_>> {
     let mut all = vec![Position { command: root, path: Vec::new(), rest: &[] }];
     let mut next = 0;
@@ -132,13 +137,14 @@ fn all_commands(root: &Command) -> Vec<Position<'_>> {
     all.split_off(1)
 }
 
-/// Returns the commands that resemble the word most. The word was typed after the name of `group`.
+/// Returns the commands that match `word` best. `group` is the path of the command after which the
+/// user typed the word.
 fn best_matches<'a>(commands: &[Position<'a>], word: &str, group: &[&str]) -> Vec<Position<'a>> {
     let word = word.to_lowercase();
     let rank = |candidate: &Position<'_>| {
         let likeness = likeness(candidate.command, &word)?;
         let is_typo = matches!(likeness, Likeness::Typo(_));
-        // The user has chosen a group, so its commands win, unless they are only spelt similarly.
+        // Prefer commands in the group that the user chose, unless they only match as a typo.
         let is_elsewhere = !group.is_empty() && !candidate.is_in(group);
         Some((is_typo, is_elsewhere, likeness))
     };
@@ -152,7 +158,7 @@ fn likeness(command: &Command, word: &str) -> Option<Likeness> {
     let name = command.get_name();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default().to_lowercase();
     let is_verb = about.replace([' ', ','], "-").starts_with(&format!("{word}-"));
-    // An abbreviation, such as `del`, counts as the word that it stands for.
+    // Treat an abbreviated name as an exact match, for example `del` for "delete".
     if name == word || is_verb && word.starts_with(name) {
         return Some(Likeness::SameName);
     }
@@ -160,7 +166,7 @@ fn likeness(command: &Command, word: &str) -> Option<Likeness> {
     if is_verb || is_part {
         return Some(Likeness::SameMeaning);
     }
-    // Two edits would turn any short word into some command.
+    // Allow only one edit for a short word, because two edits would match almost any short command.
     let edits_max = if word.len() > 4 { 2 } else { 1 };
     let edits = osa_distance(name, word);
     (edits <= edits_max).then_some(Likeness::Typo(edits))

@@ -54,7 +54,7 @@ fn reasons() -> Vec<Reason> {
         Reason::AddressTaken { address: address() },
         Reason::HasData { address: address() },
         Reason::Denied { what: "user bob may not use this server".into() },
-        Reason::Unreachable { address: address(), error: "nobody listens there".into() },
+        Reason::Unreachable { address: address(), error: "connection refused".into() },
         Reason::HostlessCluster { address: "host:9993".into() },
         Reason::Removed { at: Index(7) },
         Reason::NotReady,
@@ -113,7 +113,7 @@ fn error(outcome: Outcome, reason: Option<Reason>) -> ClientError {
         (Some(reason), Outcome::NotSent) => format!("no success within 5 s: {reason}"),
         (Some(reason), _) => reason.to_string(),
         (None, Outcome::NotSent) => {
-            "no server was reached within 5 s: :9990: nobody listens there".into()
+            "no server was reached within 5 s: :9990: connection refused".into()
         }
         (None, Outcome::NotApplied) => "no answer within 5 s".into(),
         (None, Outcome::Unknown | Outcome::Applied) => "the connection was lost".into(),
@@ -261,7 +261,7 @@ fn an_unknown_outcome_is_never_sold_as_a_refusal() {
     for reason in all_reasons() {
         let error = error(Outcome::Unknown, reason);
         let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
-        let hint = "it may have been appended, now or later: look before you repeat it";
+        let hint = "it may have been appended, or may still be; check before you retry";
         assert_eq!(problem.hint.as_deref(), Some(hint));
         assert!(problem.what.starts_with("outcome unknown: "), "{}", problem.what);
     }
@@ -274,7 +274,7 @@ fn an_unknown_outcome_has_a_name_to_ask_by() {
     let error =
         raftwright_protocol::fill!(ClientError { request, ..error(Outcome::Unknown, None) });
     let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
-    let hint = "it may have been appended, now or later; to find out: raft log result 17/1 \
+    let hint = "it may have been appended, or may still be; to find out, run: raft log result 17/1 \
                 --endpoints ':9990,:9991'";
     assert_eq!(problem.hint.as_deref(), Some(hint));
     assert_eq!(problem.object()["error"]["request"], "17/1");
@@ -286,8 +286,8 @@ fn for_programs() {
     let problem = Problem::of_request(&error, "appended", ENDPOINTS, &Route::default());
     assert_eq!(
         with_format_version(problem.object()).to_string(),
-        "{\"error\":{\"exit\":5,\"hint\":\"it may have been appended, now or later: look before \
-         you repeat it\",\"outcome\":\"unknown\",\"request\":null,\"what\":\"outcome unknown: the \
+        "{\"error\":{\"exit\":5,\"hint\":\"it may have been appended, or may still be; check \
+         before you retry\",\"outcome\":\"unknown\",\"request\":null,\"what\":\"outcome unknown: the \
          leader was lost while the request was under way\"},\"v\":1}"
     );
     let plain = Problem::usage("wrong").object();
@@ -310,9 +310,10 @@ fn a_directory_with_any_name_has_the_right_error_and_hint() {
     let node = raftwright::node(&dir).listen(":9992".parse().expect("an address"));
     let failure = node.start(Store::default).expect_err("a refusal");
     let problem = of_server(&failure, &[]);
-    let what = format!("{}: has no NODE file, but files that are not ours (wal)", member.display());
+    let what =
+        format!("{}: has no NODE file, but contains unrecognized files (wal)", member.display());
     assert_eq!((problem.exit, problem.what), (Exit::Identity, what));
-    let hint = "nothing was changed; use an empty directory with --data-dir, or put back the \
-                files that belong there";
+    let hint = "nothing was changed; use an empty directory with --data-dir, or restore the \
+                directory's original files";
     assert_eq!(problem.hint.as_deref(), Some(hint));
 }

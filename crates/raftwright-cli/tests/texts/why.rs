@@ -23,7 +23,7 @@ use serde_json::Value;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/texts/why.txt");
 
-const HANGS: &str = "a write to the log has been under way for 4.2 s";
+const HANGS: &str = "a write to the log has been in progress for 4.2 s";
 
 const OURS: u128 = 0xc1 << 64;
 
@@ -99,7 +99,7 @@ fn silent(id: u64) -> SurveyedServer {
     let port = u16::try_from(9989 + id).expect("a port");
     SurveyedServer {
         address: Address::local(port),
-        answer: Err(NoAnswer::silence("nobody listens there")),
+        answer: Err(NoAnswer::silence("connection refused")),
     }
 }
 
@@ -352,10 +352,10 @@ fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
         vec![MemberProblem::new(ProblemKind::DiskNearlyFull, "disk nearly full", "12 MiB left")];
     full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
     let mut busy = diagnosis(1);
-    let what = "the log has too much that is not committed".to_owned();
+    let what = "too much data is waiting to be committed".to_owned();
     busy.refused = vec![refused_client_request(Asked::Write, Reason::Busy { what }, 90)];
     let mut also = diagnosis(2);
-    let what = "too many reads wait for their answers".to_owned();
+    let what = "too many reads are pending".to_owned();
     also.refused = vec![
         refused_client_request(Asked::Read, Reason::Busy { what }, 1_900),
         refused_client_request(Asked::Write, Reason::NoLeader, 100),
@@ -463,7 +463,7 @@ fn for_programs() {
         (&refused["from"], &refused["term"], &refused["last_index"], &refused["times"]),
         (&2.into(), &7.into(), &12.into(), &4.into())
     );
-    assert_eq!(document["servers"][2]["error"], "nobody listens there");
+    assert_eq!(document["servers"][2]["error"], "connection refused");
     let (plain, _) = explain(&heard, Format::Plain);
     assert!(plain.starts_with("leader\t\t\t\tno leader: :9990 refused to vote"), "{plain}");
 }

@@ -10,12 +10,14 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::secret;
 
-/// Creates the file, unless it exists. It is never overwritten: the cluster may use the secret.
+/// Creates the secret file. An existing file is never overwritten, because a cluster may be using
+/// the secret in it.
 pub(crate) fn run(context: &Context) -> Result<(), Problem> {
     let file = secret::file_to_create(context.secret_file.as_deref())?;
     let output = &context.output;
-    let create = |_as_owner| Secret::create_file(&file);
-    let created = match AsOwner::of(&file, None).and_then(create) {
+
+    // When running as root, act as the owner of the directory while the file is created.
+    let created = match AsOwner::of(&file, None).and_then(|_as_owner| Secret::create_file(&file)) {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             secret::read(&file)?;
@@ -23,15 +25,17 @@ pub(crate) fn run(context: &Context) -> Result<(), Problem> {
         }
         Err(error) => return Err(secret::creation_problem(&file, &error)),
     };
+
     let path = file.display().to_string();
-    let text = match created {
-        true => format!("created the secret in {path}"),
-        false => format!("the secret in {path} exists already, and was not changed"),
+    let text = if created {
+        format!("created the cluster secret in {path}")
+    } else {
+        format!("the cluster secret in {path} already exists and was not changed")
     };
     output.write_line(&text, json!({ "file": path, "created": created }))?;
     output.write_note(
-        "next: copy this file to the same place on each machine whose servers or clients belong to \
-         the cluster. Whoever has it can use the cluster",
+        "next: copy this file to the same path on every machine that runs a server or a client of \
+         the cluster. Anyone who can read the file has full access to the cluster",
     );
     Ok(())
 }

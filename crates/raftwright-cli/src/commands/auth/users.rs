@@ -1,4 +1,5 @@
-//! `raft auth user`, `role`, `enable` and `audit`: users, their permissions, and what administrators did.
+//! `raft auth user`, `role`, `enable` and `audit`: manage users and their permissions, and show the
+//! audit log.
 
 use std::io::{self, BufRead as _};
 
@@ -30,22 +31,23 @@ pub(crate) enum UserCommand {
     List(ClientArgs),
     /// Create a user, or replace the roles of an existing one
     Set {
-        /// Name of the user; `cert:` and the name in a certificate for programs that log in with it
+        /// Name of the user; for a client that authenticates with a certificate, `cert:` followed
+        /// by the name in the certificate
         name: String,
-        /// Role of the user; may be given several times. The role `root` allows everything
+        /// Role to grant; can be repeated. The role `root` grants all permissions
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Set the password of a user, for etcd clients; it is read from standard input
+    /// Set the password that a user gives to etcd clients; it is read from standard input
     Passwd {
         /// Name of the user
         name: String,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Remove a user; logins of the user become invalid
+    /// Remove a user and invalidate the user's credentials
     Delete {
         /// Name of the user
         name: String,
@@ -62,17 +64,17 @@ pub(crate) enum RoleCommand {
     Set {
         /// Name of the role
         name: String,
-        /// Allow to read a key, all keys with a prefix (PREFIX*), or the messages (log); may be given
-        /// several times
+        /// Grant read access to one key (KEY), all keys with a prefix (PREFIX*) or the message log
+        /// (log); can be repeated
         #[arg(long = "read", value_name = "KEYS")]
         reads: Vec<Scope>,
-        /// Allow to write, in the same form as --read
+        /// Grant write access, with the same syntax as --read
         #[arg(long = "write", value_name = "KEYS")]
         writes: Vec<Scope>,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Remove a role, also from all users who have it
+    /// Remove a role, and revoke it from all users
     Delete {
         /// Name of the role
         name: String,
@@ -83,7 +85,7 @@ pub(crate) enum RoleCommand {
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct AuditArgs {
-    /// Number of changes to show; the last 10000 are kept
+    /// Number of recent changes to show; the cluster keeps the last 10000
     #[arg(long, value_name = "N", default_value_t = 20)]
     last: u32,
     #[command(flatten)]
@@ -102,7 +104,7 @@ impl UserCommand {
             }
             Self::Passwd { name, client } => {
                 let hash = hash_password(&read_password()?)
-                    .map_err(|why| Problem::usage(why).hint("use a shorter one"))?;
+                    .map_err(|why| Problem::usage(why).hint("use a shorter password"))?;
                 let config = client.load(context)?;
                 return change(&config, password_command(&config, name, hash, output)?, output);
             }
@@ -129,7 +131,7 @@ impl RoleCommand {
 }
 
 pub(super) fn enable_authentication(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    // The first login creates the key for the tokens.
+    // The key that signs authentication tokens is left empty, because the first login generates it.
     let command = AdminCommand::RequireLogins { token_key: Some(Bytes::new()) };
     change(&client.load(context)?, command, &context.output)
 }
@@ -142,7 +144,7 @@ impl AuditArgs {
     }
 }
 
-/// Returns the permissions of a role that may read and write this data.
+/// Merges the `--read` and `--write` arguments into one permission per scope.
 fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
     let mut scopes: Vec<Scope> = reads.iter().cloned().chain(writes.iter().cloned()).collect();
     scopes.sort();
@@ -155,7 +157,10 @@ fn permissions(reads: &[Scope], writes: Vec<Scope>) -> Vec<Permission> {
     scopes.into_iter().map(permission).collect()
 }
 
-/// Returns the command that sets a password. The user root always exists, but has no entry until it needs one.
+/// Returns the command that sets a user's password.
+///
+/// The user `root` always exists, but is not stored in the user table until it is first changed. If
+/// `root` is not stored yet, the returned command also adds it.
 fn password_command(
     config: &ClientConfig,
     name: String,
@@ -182,12 +187,13 @@ fn read_password() -> Result<String, Problem> {
     read.map_err(|error| Problem::new(Exit::Io, format!("cannot read the password: {error}")))?;
     match password.trim_end_matches(['\r', '\n']) {
         "" => Err(Problem::usage("the password is empty")
-            .hint("write it to standard input: raft auth user passwd NAME <FILE")),
+            .hint("pass the password on standard input: raft auth user passwd NAME <FILE")),
         password => Ok(password.to_owned()),
     }
 }
 
-/// Returns the users and roles of the cluster, and some of the last audit records.
+/// Fetches the cluster's users and roles, and up to `audit_records` of the most recent audit
+/// records.
 pub(crate) fn view(
     config: &ClientConfig,
     audit_records: u32,
@@ -196,6 +202,7 @@ pub(crate) fn view(
     config.wait(config.client(output)?.list_users(audit_records), READ)
 }
 
+/// Submits a change to users or roles, and prints the result.
 fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Result<(), Problem> {
     let text = command.to_string();
     let next = next_step(&command, &config.route);
@@ -204,32 +211,39 @@ fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Res
     client::note_forwarded(&served, output);
     result.map_err(|why| {
         Problem::new(Exit::Refused, format!("nothing was changed: {why}"))
-            .hint("see the users and roles: raft auth user list, raft auth role list")
+            .hint("to list the users and roles: raft auth user list, raft auth role list")
     })?;
+
     output.write_line(&format!("done: {text}"), json!({ "done": text }))?;
-    next.into_iter().for_each(|next| output.write_note(&next));
+    if let Some(next) = next {
+        output.write_note(&next);
+    }
     if let Ok(Some(standby)) = read_standby(config, output, Consistency::Local)
         && standby.phase != Phase::Promoted
     {
-        output.write_note("warning: this cluster is a standby, so the users of its source will replace this change");
+        output.write_note(
+            "warning: this cluster is a standby, so this change will be overwritten with the \
+             source's users and roles",
+        );
     }
     Ok(())
 }
 
+/// Returns a note about the usual next step after `command`, if there is one.
 fn next_step(command: &AdminCommand, route: &Route) -> Option<String> {
     match command {
         AdminCommand::SetUser { name, .. } => Some(match name.strip_prefix(CERTIFICATE_PREFIX) {
-            Some(name) => format!("programs with a certificate for {name} have these roles now"),
+            Some(name) => format!("clients with a certificate for {name} now have these roles"),
             None if route.uses_client_urls() => {
                 format!("to let {name} log in, set a password: raft auth user passwd '{name}'")
             }
             None => format!(
-                "to let {name} log in, create a join token on a server: raft member join-token --user '{name}'; for \
-                 etcd clients, set a password: raft auth user passwd '{name}'"
+                "to let {name} log in, create a join token on a server: raft member join-token \
+                 --user '{name}'; for etcd clients, set a password: raft auth user passwd '{name}'"
             ),
         }),
         AdminCommand::SetRole { name, .. } => {
-            Some(format!("to give it to a user: raft auth user set USER --role '{name}'"))
+            Some(format!("to grant the role to a user: raft auth user set USER --role '{name}'"))
         }
         _ => None,
     }
@@ -250,9 +264,11 @@ fn list_roles(view: &UsersView, output: &Printer) -> Result<(), Problem> {
     let mut objects = Vec::new();
     for (name, Permissions(permissions)) in &view.roles {
         let texts = |allows: fn(&Permission) -> bool| -> Vec<String> {
-            permissions.iter().filter(|one| allows(one)).map(|one| one.scope.to_string()).collect()
+            let granted = permissions.iter().filter(|permission| allows(permission));
+            granted.map(|permission| permission.scope.to_string()).collect()
         };
-        let [read, write] = [texts(|one| one.read), texts(|one| one.write)];
+        let read = texts(|permission| permission.read);
+        let write = texts(|permission| permission.write);
         table.add_row(vec![name.clone(), or_dash(&read), or_dash(&write)]);
         objects.push(json!({ "role": name, "read": read, "write": write }));
     }

@@ -1,5 +1,7 @@
-//! `raft backup export`: downloads a snapshot in etcd's format. Unlike `etcdctl snapshot save`, it never gets the
-//! state of a member that is cut off.
+//! `raft backup export`: downloads a snapshot in etcd's format.
+//!
+//! Unlike `etcdctl snapshot save`, this command requires a quorum, so it never saves the stale
+//! state of a partitioned member.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,7 +23,7 @@ use crate::exit::Exit;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ExportArgs {
-    /// File to create; it gets this name when it is complete
+    /// File to create; it appears under this name only once it is complete
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
@@ -32,14 +34,15 @@ impl ExportArgs {
     pub(super) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = self.client.load(context)?;
         let tunnel = config.route.tunnel().ok_or_else(|| {
-            Problem::usage("only a client URL gives snapshots in etcd's format")
-                .hint("name one, such as --endpoints http://127.0.0.1:2379")
+            Problem::usage("a snapshot in etcd's format can only be downloaded from a client URL")
+                .hint("pass a client URL, for example --endpoints http://127.0.0.1:2379")
         })?;
         let file = self.file.display();
         if self.file.symlink_metadata().is_ok() {
             return Err(Problem::new(Exit::Refused, format!("{file} already exists"))
                 .hint("use another file name"));
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let revision = runtime.map_err(|error| Problem::of_thread(&error))?.block_on(async {
             let download = begin(tunnel, config.timeout.unwrap_or(TIMEOUT)).await;
@@ -50,25 +53,26 @@ impl ExportArgs {
     }
 }
 
-/// Begins the download at the first URL whose server accepts the call within the time limit.
+/// Tries each client URL in turn, and starts the download from the first server that accepts the
+/// request within `limit`. If a server explicitly rejects the request, no further URL is tried.
 async fn begin(tunnel: &AdminTunnel, limit: Duration) -> Result<SnapshotDownload, DialError> {
     let mut failures = Vec::new();
     for url in tunnel.urls() {
         let why = match timeout(limit, tunnel.snapshot(url)).await {
             Ok(Err(DialError::Failed(why) | DialError::NoTunnel(why))) => why,
             Ok(accepted_or_denied) => return accepted_or_denied,
-            Err(_) => "no answer in time".into(),
+            Err(_) => "timed out waiting for a response".into(),
         };
         failures.push(format!("{url}: {why}"));
     }
     Err(DialError::Failed(failures.join("; ")))
 }
 
-/// Writes a snapshot durably to a new file, and returns its revision.
+/// Writes the downloaded snapshot durably to a new file, and returns the snapshot's revision.
 async fn save(mut download: SnapshotDownload, file: &Path) -> Result<i64, Problem> {
     let failed = |error: io::Error| {
         Problem::new(Exit::Io, format!("cannot write {}: {error}", file.display()))
-            .hint("choose a directory that exists, and has room for the whole store")
+            .hint("choose an existing directory with enough free space for the whole store")
     };
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut partial = NamedTempFile::new_in(dir).map_err(failed)?;
@@ -77,6 +81,8 @@ async fn save(mut download: SnapshotDownload, file: &Path) -> Result<i64, Proble
         revision = part.header.map_or(revision, |header| header.revision);
         partial.write_all(&part.blob).map_err(failed)?;
     }
+
+    // Fsync before renaming, so that a crash cannot leave an incomplete file under the final name.
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist_noclobber(file).map_err(|error| failed(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
@@ -86,11 +92,15 @@ async fn save(mut download: SnapshotDownload, file: &Path) -> Result<i64, Proble
 fn server_problem(error: DialError) -> Problem {
     let problem = |exit, why| Problem::new(exit, format!("nothing was exported: {why}"));
     match error {
-        DialError::Denied(reason @ Reason::Denied { .. }) => problem(Exit::Denied, reason.to_string())
-            .hint("a snapshot needs the role root: give --user, or --cert and --key"),
+        DialError::Denied(reason @ Reason::Denied { .. }) => {
+            problem(Exit::Denied, reason.to_string())
+                .hint("exporting requires the role root: pass --user, or --cert and --key")
+        }
         DialError::Denied(reason) => problem(Exit::Refused, reason.to_string())
-            .hint("name the client URL of another member in --endpoints"),
-        DialError::Failed(why) | DialError::NoTunnel(why) => problem(Exit::NotSent, why)
-            .hint("see: raft why. If the quorum is lost for good, etcdctl snapshot save gives the state of one member"),
+            .hint("pass the client URL of another member in --endpoints"),
+        DialError::Failed(why) | DialError::NoTunnel(why) => problem(Exit::NotSent, why).hint(
+            "to find the cause, run raft why. After permanent quorum loss, use etcdctl \
+                 snapshot save to get the state of a single member",
+        ),
     }
 }

@@ -1,4 +1,4 @@
-//! `raft backup inspect`: reads a whole snapshot and shows its content.
+//! `raft backup inspect`: reads a whole snapshot or data directory, and shows what it contains.
 
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
@@ -30,8 +30,10 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         let imported = read_etcd_file(file, path, true, u64::MAX, temporary_files()?, output)?;
         return show_etcd_file(path, &imported, output);
     }
+
     let (reader, machine, revisions) = if path.is_dir() {
-        // The log is read first, so that only one state is in memory.
+        // Replay the log first and drop the result, so that only one copy of the state is in memory
+        // at a time.
         let revisions = load_whole_log(path).map(|mut machine| restorable(&mut machine));
         let (reader, machine) = match (open_newest_snapshot(path, output), &revisions) {
             (Err(problem), Ok(revisions)) if problem.exit == Exit::NotFound => {
@@ -41,18 +43,20 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
             }
             (opened, _) => opened?,
         };
-        let tell = |problem: &Problem| {
-            output.write_note(&format!("the log is unusable: {}", problem.what))
-        };
-        (reader, machine, revisions.inspect_err(tell).ok().flatten())
+        let revisions = revisions.unwrap_or_else(|problem| {
+            output.write_note(&format!("the log is unusable: {}", problem.what));
+            None
+        });
+        (reader, machine, revisions)
     } else {
         let reader = open_saved(path)?;
         let mut machine = load_state_machine(&reader)?;
         let revisions = restorable(&mut machine);
         (reader, machine, revisions)
     };
+
     let info = reader.info();
-    let holding = ItemCounts::of(|query| machine.query(query));
+    let counts = ItemCounts::of(|query| machine.query(query));
     let cluster = format!("{:032x}", reader.cluster());
     let members = machine.restored_snapshot().map(|base| format_members(&base.membership));
     let members = members.unwrap_or_default();
@@ -64,9 +68,9 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         "index": info.id.index.0,
         "term": info.id.term.0,
         "members": members,
-        "messages": holding.messages,
-        "keys": holding.keys,
-        "revision": holding.revision,
+        "messages": counts.messages,
+        "keys": counts.keys,
+        "revision": counts.revision,
         "restorable": revisions,
         "sessions": sessions,
         "bytes": info.bytes,
@@ -77,14 +81,14 @@ pub(super) fn run(path: &Path, output: &Printer) -> Result<(), Problem> {
         ("cluster", cluster),
         ("last entry", info.id.to_string()),
         ("members", members.join(", ")),
-        ("messages", holding.messages.to_string()),
-        ("keys", format!("{}, revision {}", holding.keys, holding.revision)),
+        ("messages", counts.messages.to_string()),
+        ("keys", format!("{}, revision {}", counts.keys, counts.revision)),
         restorable_fact(revisions.as_ref()),
         ("sessions", sessions.to_string()),
         ("size", format!("{} bytes", info.bytes)),
         ("checksums", "ok for the whole file".into()),
     ];
-    if let Some(phase) = holding.standby {
+    if let Some(phase) = counts.standby {
         object["standby"] = phase.name().into();
         facts.push(("standby", phase.name().into()));
     }
@@ -95,7 +99,7 @@ fn restorable(machine: &mut Machine) -> Option<RangeInclusive<u64>> {
     machine.edit(|store: &mut Store| store.restorable_revisions())
 }
 
-/// Describes the values that `--to-revision` accepts.
+/// Returns the output line with the range of revisions that `--to-revision` accepts.
 fn restorable_fact(revisions: Option<&RangeInclusive<u64>>) -> (&'static str, String) {
     ("restorable", revisions.map_or_else(|| "unknown".into(), describe_range))
 }
@@ -122,7 +126,8 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
         "map_bytes": bytes,
         "has_checksum": file.is_checked,
     });
-    let logins = if token_key.is_some() { "required" } else { "not required" };
+    let auth = if token_key.is_some() { "enabled" } else { "disabled" };
+    let roles = format_count(roles.len(), "role");
     let facts = [
         ("snapshot", path.display().to_string()),
         ("data of", "etcd".into()),
@@ -130,16 +135,14 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
         ("history", format!("after revision {oldest}")),
         restorable_fact(Some(&store.restorable_revisions())),
         ("leases", leases.to_string()),
-        (
-            "users",
-            format!("{}, {}, logins {logins}", users.len(), format_count(roles.len(), "role")),
-        ),
-        ("size", format!("{} of the quota, with the history", format_size(bytes))),
+        ("users", format!("{}, {roles}, authentication {auth}", users.len())),
+        ("size", format!("{} counted toward the quota, including history", format_size(bytes))),
         ("checksums", if file.is_checked { "ok for the whole file" } else { "none" }.into()),
     ];
     write_facts(&facts, object, output)
 }
 
+/// Prints `facts` as one name and value per line, or `object` if the output format is JSON.
 fn write_facts(facts: &[(&str, String)], object: Value, output: &Printer) -> Result<(), Problem> {
     let mut text = String::new();
     for (name, value) in facts {
@@ -151,7 +154,8 @@ fn write_facts(facts: &[(&str, String)], object: Value, output: &Printer) -> Res
     output.write_line(text.trim_end(), object)
 }
 
-/// Returns the newest usable snapshot of a data directory.
+/// Loads the newest usable snapshot in a data directory, and prints a note for each snapshot that
+/// it skips. If no snapshot is usable, returns the error for the newest snapshot.
 fn open_newest_snapshot(
     dir: &Path,
     output: &Printer,

@@ -1,5 +1,5 @@
-//! `raft backup recover`: creates a new cluster from one member of a cluster that lost its majority for
-//! good.
+//! `raft backup recover`: creates a new cluster from one surviving member after permanent quorum
+//! loss.
 
 use std::cell::RefCell;
 use std::io::{self, BufRead, IsTerminal, Write as _};
@@ -21,7 +21,7 @@ use crate::offline::storage::offline_store;
 use crate::output::Printer;
 use crate::output::progress_line::ProgressLine;
 
-/// Returns the command line of `raft backup recover` for this data directory.
+/// Returns the shell command that recovers the data directory `dir`, for use in hints.
 pub(crate) fn recover_command_line(dir: &str) -> String {
     format!("raft backup recover '{}' --force-new-cluster", dir.replace('\'', r"'\''"))
 }
@@ -47,6 +47,7 @@ impl RecoverArgs {
         let builder = raftwright::node(&self.dir)
             .commands_version(COMMANDS_VERSION)
             .keep_revisions(self.revisions.keep_revisions);
+
         let meter = RefCell::new(ProgressLine::new("reading"));
         let progress = |step| {
             if let Progress::Reading(bytes) = step {
@@ -56,9 +57,14 @@ impl RecoverArgs {
         let read = builder.restore(Source::survivor().progress(&progress), offline_store);
         meter.borrow_mut().clear();
         let mut recovery = read.map_err(|failure| survivor_problem(failure, &self.dir))?;
-        recovery.edit(|store| self.revisions.rewind(store, output)).transpose()?;
+        if let Some(rewound) = recovery.edit(|store| self.revisions.rewind(store, output)) {
+            rewound?;
+        }
+
         let survivor = recovery.survivor.clone().expect("the source is a survivor");
-        describe_recovery(&recovery, &survivor).iter().for_each(|fact| output.write_note(fact));
+        for fact in describe_recovery(&recovery, &survivor) {
+            output.write_note(&fact);
+        }
         let Survivor { old_id, other_voters: others, committed, has_diverged, .. } = survivor;
         confirm_recovery(&self, output)?;
 
@@ -80,13 +86,15 @@ impl RecoverArgs {
         });
         output
             .write_line(&format!("recovered {} in {}: {new}", new.at, new.dir.display()), object)?;
-        output.write_note(&format!("the old directory is now {}", kept.display()));
+        output.write_note(&format!("the old directory was moved to {}", kept.display()));
+
         let address = &new.address;
         let dir = new.dir.display();
         if has_diverged {
+            // The old cluster may still be running, and nobody must mistake this copy for it.
             output.write_note(&format!(
-                "next, with a port that no client or member knows: raft server --listen '{address}' \
-                 --bind ':PORT' --data-dir '{dir}'"
+                "next, start the server on a port that no client or member knows: raft server \
+                 --listen '{address}' --bind ':PORT' --data-dir '{dir}'"
             ));
             return Ok(());
         }
@@ -101,7 +109,7 @@ impl RecoverArgs {
     }
 }
 
-/// Describes why the member in `dir` cannot be recovered.
+/// Converts a failure to read the surviving member in `dir` into an error with a hint.
 pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
     let class = failure.class;
     let problem = Problem::from(failure);
@@ -111,7 +119,7 @@ pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
         ),
         FailureClass::Identity => problem.hint("recover from another member"),
         FailureClass::Damaged => problem.hint(format!(
-            "recover from another member, or restore the last snapshot of this one: raft backup \
+            "recover from another member, or restore this member's last snapshot: raft backup \
              save '{}' FILE, then raft backup restore FILE",
             dir.display()
         )),
@@ -119,6 +127,8 @@ pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
     }
 }
 
+/// Asks the user to confirm the recovery, unless `--yes` was given. Fails if there is no terminal
+/// to ask on.
 fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem> {
     if args.yes {
         return Ok(());
@@ -129,13 +139,12 @@ fn confirm_recovery(args: &RecoverArgs, output: &Printer) -> Result<(), Problem>
             None if args.revisions.keep_revisions => " --keep-revisions".into(),
             None => String::new(),
         };
-        return Err(Problem::usage("only a terminal can confirm this; nothing was changed").hint(
-            format!(
-                "to confirm it on the command line: {}{revisions} --yes",
-                recover_command_line(&args.dir.display().to_string())
-            ),
-        ));
+        let what = "cannot ask for confirmation in non-interactive mode; nothing was changed";
+        let command = recover_command_line(&args.dir.display().to_string());
+        return Err(Problem::usage(what)
+            .hint(format!("to confirm on the command line: {command}{revisions} --yes")));
     }
+
     let cannot = |error| Problem::new(Exit::Io, format!("cannot ask for confirmation: {error}"));
     let mut answer = String::new();
     write!(io::stderr(), "Start a new cluster from this member? Type yes: ").map_err(cannot)?;

@@ -1,4 +1,5 @@
-//! `raft backup restore`: creates the data directory of a new cluster from a continuous backup or a saved snapshot.
+//! `raft backup restore`: creates the data directory of a new cluster from a continuous backup, a
+//! saved snapshot or an etcd snapshot.
 
 use std::path::PathBuf;
 
@@ -27,23 +28,26 @@ use crate::values::{Addresses, address, addresses, named, parse_byte_size};
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct RestoreArgs {
-    /// The --backup of the servers (a directory or s3://BUCKET/PREFIX), a saved snapshot, or etcd's snapshot or
-    /// member/snap/db
+    /// Backup target, as in the servers' --backup (a directory or s3://BUCKET/PREFIX), saved
+    /// snapshot, etcd snapshot or etcd's member/snap/db file
     #[arg(value_name = "SOURCE")]
     file: PathBuf,
-    /// Data directory to restore into; it must have no member/
+    /// Data directory to restore into; it must not contain a member/ subdirectory
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// Address of the server that will use the directory
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: Address,
-    /// Addresses of all members of the new cluster, including this one [default: this one alone]
+    /// Addresses of all members of the new cluster, including this member [default: a single-member
+    /// cluster]
     #[arg(long, value_name = "ADDRESSES", value_parser = named("--cluster", addresses))]
     cluster: Option<Addresses>,
-    /// With --cluster: a new, unique word, the same for all members of the new cluster
+    /// Unique token that identifies the new cluster; required with --cluster, and the same for all
+    /// members
     #[arg(long, value_name = "WORD", requires = "cluster")]
     token: Option<String>,
-    /// For a file of etcd: the --quota of the servers; a file with more data is refused [default: that of a server]
+    /// When restoring an etcd file: the servers' --quota; a file with more data is rejected
+    /// [default: the server's default]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size, env = "RAFT_QUOTA")]
     quota: Option<u64>,
     #[command(flatten)]
@@ -56,19 +60,25 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     let (mut restore, report) =
         read(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
             (Exit::Identity, None) => {
-                problem.hint("a restored cluster needs an empty directory: --data-dir DIR")
+                problem.hint("restore into an empty directory: --data-dir DIR")
             }
             _ => problem,
         })?;
+
     let rewind = |store: &mut Store| {
-        // A backup has stopped at that revision, unless its entry has made several. Only a rewind ends a standby.
+        // Replaying a continuous backup already stops at the requested revision, unless a single
+        // log entry created several revisions. A standby always needs the rewind, because only the
+        // rewind turns it into an ordinary cluster.
         let is_needed =
             |revision: &u64| report.is_none() || store.revision() > *revision || store.is_standby();
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
     };
-    restore.edit(rewind).transpose()?;
-    let holding = ItemCounts::of(|query| restore.query(query));
+    if let Some(rewound) = restore.edit(rewind) {
+        rewound?;
+    }
+
+    let counts = ItemCounts::of(|query| restore.query(query));
     let new = restore.create()?;
     let object = json!({
         "directory": new.dir.display().to_string(),
@@ -82,10 +92,15 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         "to_revision": args.revisions.to_revision,
         "backup": report.as_ref().map(report_object),
     });
-    let text = format!("restored {} into {}: {holding}, {new}", new.at, new.dir.display());
+    let text = format!("restored {} into {}: {counts}, {new}", new.at, new.dir.display());
     output.write_line(&text, object)?;
-    report.iter().flat_map(describe_report).for_each(|line| output.write_note(&line));
-    output.write_note(&describe_revisions(&new, holding));
+    if let Some(report) = &report {
+        for line in describe_report(report) {
+            output.write_note(&line);
+        }
+    }
+    output.write_note(&describe_revisions(&new, counts));
+
     let source = match (&report, args.revisions.to_revision) {
         (None, _) => "the same file".into(),
         (Some(_), Some(revision)) => format!("the same backup with --to-revision {revision}"),
@@ -97,7 +112,7 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Reads and checks the whole source. Only a continuous backup gives a report.
+/// Reads and verifies the whole source. The report is `Some` only for a continuous backup.
 fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<RestoreReport>), Problem> {
     let keep = args.revisions.keep_revisions;
     let builder = raftwright::node(&args.data_dir)
@@ -106,20 +121,27 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<Restore
         .commands_version(COMMANDS_VERSION)
         .keep_revisions(keep);
     let to_revision = args.revisions.to_revision;
-    // Members that go back to different revisions must refuse each other.
-    let token = token(args)?;
-    let token =
-        &to_revision.map_or_else(|| token.to_owned(), |revision| format!("{token}\0{revision}"));
+
+    // The revision becomes part of the token, and therefore of the cluster ID. Members that were
+    // restored to different revisions then reject each other.
+    let given_token = token(args)?;
+    let token = &match to_revision {
+        Some(revision) => format!("{given_token}\0{revision}"),
+        None => given_token.to_owned(),
+    };
+
     if let Some(target) = as_backup_target(&args.file) {
         let (restore, report) = args.backup.read(&builder, target, to_revision, token, output)?;
         if keep && !report.is_newest {
             return Err(Problem::usage(
-                "--keep-revisions would use the revisions after that point a second time",
+                "cannot use --keep-revisions when restoring an earlier point, because the \
+                 revision numbers after that point would be reused",
             )
-            .hint("leave it out; nothing was changed"));
+            .hint("omit --keep-revisions; nothing was changed"));
         }
         return Ok((restore, Some(report)));
     }
+
     args.backup.refuse_for_file(&args.file)?;
     let Some(file) = open_etcd_file(&args.file) else {
         return Ok((builder.restore(Source::file(&args.file).token(token), offline_store)?, None));
@@ -140,10 +162,13 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<Restore
     Ok((restore?, None))
 }
 
+/// Tells the user how to start the new cluster. `source` describes what the other members must be
+/// restored from.
 fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
     let NewCluster { dir, address: own, members, .. } = new;
     output.write_note(&format!(
-        "next: raft server --listen '{own}' --data-dir '{}'; or start it with its usual etcd flags",
+        "next: raft server --listen '{own}' --data-dir '{}'; or start the server with its usual \
+         etcd flags",
         dir.display()
     ));
     output.write_note(&if members.len() == 1 {
@@ -153,33 +178,34 @@ fn write_next_steps(new: &NewCluster, source: &str, output: &Printer) {
     } else {
         format!(
             "restore {source} for each of {}, changing only --listen and --data-dir, and start \
-             them. The cluster works as soon as a majority runs",
+             them. The cluster is available as soon as a majority is running",
             members.join(", ")
         )
     });
 }
 
-/// Returns the address by which the other members reach the server that is restored.
+/// Returns the address at which the other members will reach the restored server.
 fn own_address(args: &RestoreArgs) -> Result<Address, Problem> {
     let Some(cluster) = &args.cluster else { return Ok(args.listen.clone()) };
     match find_own_address(cluster, &args.listen, MODERN, locate_host)? {
         Selection::InitialMember(address) => Ok(address),
-        Selection::Joiner(address) => {
-            Err(Problem::usage(format!("--listen '{address}' is not one of --cluster"))
-                .hint("start it with an empty directory, and add it later: raft member add"))
-        }
+        Selection::Joiner(address) => Err(Problem::usage(format!(
+            "--listen '{address}' is not one of --cluster"
+        ))
+        .hint("start that server with an empty directory, and add it later: raft member add")),
     }
 }
 
-/// Returns the word from which the members derive the id of their cluster.
+/// Returns the token from which the members derive their cluster ID. Fails if `--cluster` is given
+/// without `--token`.
 fn token(args: &RestoreArgs) -> Result<&str, Problem> {
     let token = args.token.as_deref().unwrap_or_default();
     if args.cluster.is_none() || !token.is_empty() {
         return Ok(token);
     }
-    let what = "--cluster needs --token, which distinguishes this cluster from others that are \
+    let what = "--cluster needs --token, which distinguishes this cluster from other clusters \
                 restored from the same snapshot";
     let new = Timestamp::now().as_second();
     Err(Problem::usage(what)
-        .hint(format!("use a new, unique word, the same for all members: --token {new}")))
+        .hint(format!("use the same new, unique token for all members, such as --token {new}")))
 }

@@ -1,4 +1,5 @@
-//! The snapshots of a member: `raft backup snapshot` takes one, `ls` lists them, and `save` copies one to a file.
+//! Commands for a member's own snapshots: `raft backup snapshot` takes a snapshot, `raft backup ls`
+//! lists the snapshots, and `raft backup save` copies the newest snapshot to a file.
 
 use std::path::Path;
 
@@ -25,15 +26,15 @@ pub(super) fn take(config: &ClientConfig, output: &Printer) -> Result<(), Proble
     });
     let text = match bytes {
         0 => format!("the snapshot at {at} is already up to date"),
-        _ => format!("snapshot at {at}, {} bytes", bytes),
+        _ => format!("snapshot at {at}, {bytes} bytes"),
     };
     output.write_line(&text, object)
 }
 
 pub(super) fn list(dir: &Path, output: &Printer) -> Result<(), Problem> {
     let snapshots = open_snapshots(dir)?;
-    // The listing includes all snapshots, because only an inspection of the log shows which one it
-    // continues from.
+    // List every snapshot, because finding out which snapshot the log continues from would require
+    // reading the log.
     let found = snapshots.inspect_all(|_| true).map_err(snapshot_problem)?;
     if found.is_empty() {
         return Err(no_snapshot_problem(dir));
@@ -54,8 +55,9 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
     });
     let Saved { at: id, skipped, .. } = saved?.ok_or_else(|| no_snapshot_problem(dir))?;
     for fault in &skipped {
-        output.write_note(&format!("skipped a newer snapshot, which is unusable: {fault}"));
+        output.write_note(&format!("skipped a newer snapshot that is unusable: {fault}"));
     }
+
     let bytes = file.metadata().map_or(0, |file| file.len());
     let object = json!({
         "file": file.display().to_string(),
@@ -66,7 +68,8 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
     let size = format_size(bytes);
     output.write_line(&format!("saved {id} as {}, {size}", file.display()), object)?;
     output.write_note(&format!(
-        "it does not include writes after index {}; to take a newer one: raft backup snapshot",
+        "the file does not include writes after index {}; to take a newer snapshot, run raft \
+         backup snapshot",
         id.index
     ));
     Ok(())

@@ -1,4 +1,5 @@
-//! Translates the flags for tokens, passwords and requests.
+//! Translates the etcd flags that configure the client API: request limits, authentication tokens,
+//! password hashing and the HTTP request filter.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,17 +13,20 @@ use raftwright_service::http::RequestFilter;
 use super::settings::{Settings, invalid, number};
 use crate::errors::Problem;
 
-/// Validity of a JSON Web Token without the option `ttl`, as in etcd.
+/// How long a JSON Web Token is valid if `--auth-token` has no `ttl` option. etcd has the same
+/// default.
 const JWT_TTL: Duration = Duration::from_secs(300);
 
-/// `client_memory` is the memory for clients, if the operator has chosen it.
+/// Builds the options for the etcd API. `client_memory` is the memory budget for clients in bytes,
+/// if the operator has set one.
 pub(super) fn api_options(
     settings: &mut Settings,
     client_memory: Option<usize>,
 ) -> Result<ApiOptions, Problem> {
     let default = ApiOptions::default();
     let seconds = settings.parse("auth-token-ttl", number::<u64>)?.filter(|seconds| *seconds > 0);
-    // Nobody can tell a longer time from this one, and sums with it cannot overflow.
+    // Cap the TTL at `u32::MAX` seconds (136 years), so that adding it to a timestamp cannot
+    // overflow.
     let token_ttl = seconds.map(|seconds| Duration::from_secs(seconds.min(u32::MAX.into())));
     Ok(ApiOptions {
         limits: limits(settings, client_memory)?,
@@ -33,6 +37,7 @@ pub(super) fn api_options(
     })
 }
 
+/// Builds the HTTP request filter from `--host-whitelist` and `--enable-grpc-gateway`.
 pub(super) fn request_filter(settings: &Settings) -> Result<RequestFilter, Problem> {
     let mut hosts = settings.list("host-whitelist", |host| Ok(host.to_owned()))?;
     if hosts.iter().any(|host| host == "*") {
@@ -41,12 +46,13 @@ pub(super) fn request_filter(settings: &Settings) -> Result<RequestFilter, Probl
     Ok(RequestFilter { hosts, refuses_json: !settings.is_on("enable-grpc-gateway") })
 }
 
+/// Reads `--max-request-bytes` and `--max-txn-ops`. Logs a warning if a value has to be capped, or
+/// if the memory budget for clients is too small for the largest allowed request.
 fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<RequestLimits, Problem> {
     let mut limit = |name, ceiling: usize| {
         let wanted = settings.parse(name, number::<usize>)?.unwrap_or_default();
         if wanted > ceiling {
-            settings
-                .warn(format!("--{name} is {wanted}, but requests above {ceiling} are refused"));
+            settings.warn(format!("--{name} is {wanted}, which is too high; using {ceiling}"));
         }
         Ok::<_, Problem>(wanted.min(ceiling))
     };
@@ -57,8 +63,8 @@ fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<Reque
     let memory = Budget::of_process(client_memory).bytes_max();
     if limits != RequestLimits::DEFAULT && limits.client_memory() > memory {
         settings.warn(format!(
-            "clients have {} MiB of memory, so the largest requests are refused; set RAFT_CLIENT_MEMORY to at \
-             least {}MiB",
+            "the largest allowed requests will be rejected because only {} MiB of memory is \
+             available for clients; set RAFT_CLIENT_MEMORY to at least {}MiB",
             memory >> 20,
             limits.client_memory().div_ceil(1 << 20)
         ));
@@ -66,35 +72,39 @@ fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<Reque
     Ok(limits)
 }
 
+/// Reads `--bcrypt-cost`, and logs a warning if a different cost has to be used.
 fn bcrypt_cost(settings: &mut Settings) -> Result<u32, Problem> {
     let wanted = settings.parse("bcrypt-cost", number::<u32>)?.unwrap_or_default();
     let cost = match wanted {
         4..=31 => wanted.min(*BCRYPT_COSTS.end()),
-        // bcrypt has no such cost, and etcd then takes its default.
+        // bcrypt only defines the costs 4 to 31. For any other value, etcd uses its default.
         _ => BCRYPT_COST,
     };
     if cost != wanted {
-        settings.warn(format!("--bcrypt-cost is {wanted}, but new passwords get the cost {cost}"));
+        settings.warn(format!("--bcrypt-cost is {wanted}, which is out of range; using {cost}"));
     }
     Ok(cost)
 }
 
-/// Reads `simple`, or `jwt` followed by options `,NAME=VALUE`.
+/// Parses `--auth-token`, which is either `simple` or `jwt` followed by `,NAME=VALUE` options.
+/// Returns `None` for `simple`.
 fn jwt_keys(settings: &mut Settings) -> Result<Option<JwtKeys>, String> {
     let text = settings.text("auth-token").unwrap_or_default().to_owned();
     let mut parts = text.split(',');
     match parts.next() {
         Some("simple") => return Ok(None),
         Some("jwt") => {}
-        _ => return Err("must be simple, or begin with jwt".into()),
+        _ => return Err("must be 'simple' or start with 'jwt'".into()),
     }
     let mut options = BTreeMap::new();
     for part in parts {
-        let (name, value) = part.split_once('=').ok_or(format!("'{part}' is not NAME=VALUE"))?;
+        let (name, value) =
+            part.split_once('=').ok_or(format!("expected NAME=VALUE, got '{part}'"))?;
         if options.insert(name, value).is_some() {
-            return Err(format!("it has {name} twice"));
+            return Err(format!("option {name} is given twice"));
         }
     }
+
     let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
     let read = |file| fs::read(file).map_err(|error| format!("cannot read {file}: {error}"));
     let private = take("priv-key").map(read).transpose()?;
@@ -107,10 +117,13 @@ fn jwt_keys(settings: &mut Settings) -> Result<Option<JwtKeys>, String> {
     JwtKeys::new(algorithm, private.as_deref(), public.as_deref(), ttl).map(Some)
 }
 
-/// Other durations end at a year, but tokens for programs often last longer.
+/// Parses the `ttl` option. Unlike our other durations it may exceed one year, because tokens
+/// issued to applications often do.
 fn ttl(text: &str) -> Result<Duration, String> {
-    let signed = text.parse::<jiff::SignedDuration>().ok();
-    signed
-        .and_then(|signed| signed.try_into().ok())
-        .ok_or("ttl must be a duration such as 10m".into())
+    if let Ok(signed) = text.parse::<jiff::SignedDuration>()
+        && let Ok(ttl) = Duration::try_from(signed)
+    {
+        return Ok(ttl);
+    }
+    Err("ttl must be a duration such as 10m".into())
 }

@@ -1,4 +1,22 @@
-//! What etcd's flags say about the members: their addresses, and how they recognise each other.
+//! Translates etcd's peer flags into this server's address, the list of initial members, and the
+//! way in which members authenticate each other.
+//!
+//! For example, on an empty data directory:
+//!
+//! ```text
+//! --name b
+//! --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
+//! --initial-advertise-peer-urls http://10.0.0.2:2380
+//! --listen-peer-urls http://10.0.0.2:2381
+//!
+//! own address      10.0.0.2:2380    (the entry named b)
+//! initial members  10.0.0.1:2380, 10.0.0.2:2380
+//! bind address     10.0.0.2:2381
+//! authentication   none, because the URLs use http
+//! ```
+//!
+//! As in etcd, a member that already has data does not need the `--initial-*` flags. Its address
+//! then comes from the data directory.
 
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
@@ -17,38 +35,40 @@ use crate::offline::open::member_address;
 use crate::route::Route;
 use crate::values::address;
 
-const NO_UNIX_SOCKETS: &str = "only a cluster of one can have unix sockets; use http or https";
+const NO_UNIX_SOCKETS: &str =
+    "Unix sockets are only supported in a single-member cluster; use http or https";
 
-/// The part of a server's configuration that is about members.
+/// The part of the server configuration that concerns the other members.
 pub(super) struct Peers {
-    /// Address that the other members dial.
+    /// The address at which the other members connect to this server.
     pub(super) own: Address,
-    /// Addresses of the initial members, if this server is one of them.
+    /// The addresses of the initial members, or `None` if this server is not one of them.
     pub(super) cluster: Option<Vec<Address>>,
+    /// See `Config::is_address_unconfirmed`. Set when the flags and the data directory may disagree
+    /// about this member's address.
     pub(super) is_address_unconfirmed: bool,
-    /// Address at which to listen, unless it is `own`.
+    /// The local address to listen on, or `None` to listen on `own`.
     pub(super) bind: Option<Address>,
     pub(super) args: PeerArgs,
-    /// Lets hints name the peer URLs with their scheme.
+    /// Lets hints print peer URLs with the right scheme.
     pub(super) route: Route,
 }
 
-/// The URLs of a member. `is_tls` holds if all of them have `https`.
+/// One or more peer URLs of the same member. `is_tls` is `true` if all of them use `https`.
 #[derive(Clone)]
 struct PeerUrl {
     address: Address,
     is_tls: bool,
 }
 
-/// This server as a member.
+/// This server's place in the cluster. The fields have the same meaning as in [`Peers`].
 struct OwnMember {
     own: PeerUrl,
-    /// Addresses of the initial members, if this server is one of them.
     cluster: Option<Vec<Address>>,
     is_address_unconfirmed: bool,
 }
 
-/// Reads the flags about members, for the server with this name and data directory.
+/// Reads the peer flags for the server with the given name and data directory.
 pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<Peers, Problem> {
     let is_new = !is_data_dir(dir) && !has_etcd_data(dir);
     let advertised = settings.list("initial-advertise-peer-urls", listen_url)?;
@@ -63,8 +83,11 @@ pub(super) fn peers(settings: &mut Settings, name: &str, dir: &Path) -> Result<P
     Ok(Peers { own: own.address, cluster, is_address_unconfirmed, bind, args, route })
 }
 
-/// Handles a peer URL with a unix socket, which tools give a temporary server that is to have no peers. The server gets
-/// a free port of this machine instead, at which only its own user and root get in.
+/// Handles a peer URL that is a Unix socket. Tools use such a URL for a temporary server that will
+/// never have peers.
+///
+/// Members cannot communicate over Unix sockets, so the server listens on a free loopback port
+/// instead. Only root and the user who runs the server may connect to that port.
 fn without_network(settings: &Settings, name: &str, is_new: bool) -> Result<Peers, Problem> {
     let listed = settings.list("initial-cluster", owned)?;
     if !listed.iter().all(|member| member.split_once('=').is_some_and(|(own, _)| own == name)) {
@@ -87,7 +110,8 @@ fn peer_url(text: &str) -> Result<PeerUrl, String> {
     Ok(PeerUrl { address: tcp.clone(), is_tls: url.needs_tls })
 }
 
-/// Parses a URL that members dial. To dial a wildcard means to dial this machine.
+/// Parses a URL that other members connect to. A wildcard host becomes `localhost`, because
+/// connecting to a wildcard address reaches the local machine.
 fn member_url(text: &str) -> Result<PeerUrl, String> {
     let mut url = peer_url(text)?;
     if url.address.host().is_none_or(is_wildcard) {
@@ -96,12 +120,14 @@ fn member_url(text: &str) -> Result<PeerUrl, String> {
     Ok(url)
 }
 
+/// Parses one `NAME=URL` entry of `--initial-cluster`.
 fn named_url(text: &str) -> Result<(String, PeerUrl), String> {
-    let (name, url) = text.split_once('=').ok_or(format!("'{text}' is not NAME=URL"))?;
+    let (name, url) = text.split_once('=').ok_or(format!("expected NAME=URL, got '{text}'"))?;
     Ok((name.to_owned(), member_url(url)?))
 }
 
-fn is_same_place(a: &Address, b: &Address) -> bool {
+/// Returns `true` if the two addresses are equal or resolve to a common socket address.
+fn is_same_endpoint(a: &Address, b: &Address) -> bool {
     let resolve = |at: &Address| {
         let found = at.alternatives().into_iter().flat_map(|one| one.to_string().to_socket_addrs());
         found.flatten()
@@ -109,13 +135,14 @@ fn is_same_place(a: &Address, b: &Address) -> bool {
     a.is_same_address(b) || resolve(a).any(|found| resolve(b).any(|other| other == found))
 }
 
-/// Joins the URLs of one member; `None` if there is none.
+/// Merges the URLs of one member into a single address. Returns `None` if `urls` is empty.
 fn join_urls(urls: &[PeerUrl]) -> Option<PeerUrl> {
     let address = Address::any_of(urls.iter().map(|url| url.address.clone()))?;
     Some(PeerUrl { address, is_tls: urls.iter().all(|url| url.is_tls) })
 }
 
-/// Joins the URLs that have the same name. Members that have not started yet have no name, and stay apart.
+/// Merges the entries of `--initial-cluster` that have the same name. Entries with an empty name
+/// are kept separate, because they are different members that have not started yet.
 fn join_by_name(listed: &[(String, PeerUrl)]) -> Vec<(String, PeerUrl)> {
     let mut members: Vec<(String, Vec<PeerUrl>)> = Vec::new();
     for (name, url) in listed {
@@ -127,17 +154,23 @@ fn join_by_name(listed: &[(String, PeerUrl)]) -> Vec<(String, PeerUrl)> {
     members.into_iter().filter_map(|(name, urls)| Some((name, join_urls(&urls)?))).collect()
 }
 
-/// Returns the address of the member in a data directory. etcd's takes long to read, so a flag has precedence there.
+/// Returns the member address that is stored in the data directory, if any.
+///
+/// Reading the address from etcd's files is slow, so that is skipped if
+/// `--initial-advertise-peer-urls` is given.
 fn stored_address(settings: &Settings, dir: &Path) -> Option<Address> {
     let wal_dir = settings.text("wal-dir").map(Path::new);
-    match settings.is_given("initial-advertise-peer-urls") {
-        true => member_address(dir),
-        false => member_address(dir).or_else(|| etcd_member_address(dir, wal_dir)),
+    if settings.is_given("initial-advertise-peer-urls") {
+        return member_address(dir);
     }
+    member_address(dir).or_else(|| etcd_member_address(dir, wal_dir))
 }
 
-/// Decides what this server is as a member. `stored` is the address of the member in its data directory. As in etcd,
-/// such a member needs no `--initial-*` flags, and the URLs at which it listens decide who gets in.
+/// Determines this server's address and the initial members. `stored` is the address in the data
+/// directory.
+///
+/// As in etcd, a member that has data needs no `--initial-*` flags, and the scheme of
+/// `--listen-peer-urls` decides whether peers must use TLS.
 fn own_member(
     settings: &Settings,
     name: &str,
@@ -148,71 +181,93 @@ fn own_member(
     if settings.is_given("listen-peer-urls") {
         let urls = settings.list("listen-peer-urls", peer_url)?;
         if is_new && urls.iter().any(|url| url.is_tls != own.is_tls) {
-            let why = "it needs the scheme of the advertised peer URL";
+            let why = "must use the same scheme as the advertised peer URL";
             return Err(invalid("listen-peer-urls", why));
         }
-        own.is_tls = urls.first().map_or(own.is_tls, |url| url.is_tls);
+        if let Some(first) = urls.first() {
+            own.is_tls = first.is_tls;
+        }
         if urls.iter().any(|url| url.is_tls != own.is_tls) {
-            let why = "all need http, or all need https: an http URL would open the others, too";
+            let why = "cannot mix http and https, because one http URL would allow \
+                       unauthenticated access on all of them";
             return Err(invalid("listen-peer-urls", why));
         }
     }
+
+    // If the flags disagree with the data directory, an explicit advertised URL wins. Otherwise
+    // keep the stored address.
     let other = stored.filter(|stored| !stored.is_same_address(&own.address));
     let is_address_unconfirmed = other.is_some();
-    if let Some(stored) = other.filter(|_| !settings.is_given("initial-advertise-peer-urls")) {
+    if let Some(stored) = other
+        && !settings.is_given("initial-advertise-peer-urls")
+    {
         own.address = stored;
         cluster = None;
     }
     Ok(OwnMember { own, cluster, is_address_unconfirmed })
 }
 
-/// Returns the URL of this member, and the addresses of the initial members if it is one of them. As in etcd, it need
-/// not be once it has data.
+/// Returns this member's URL and the addresses of the initial members.
+///
+/// The list is `None` if this member is not in `--initial-cluster`. As in etcd, that is only
+/// allowed if the member already has data.
 fn members(
     settings: &Settings,
     name: &str,
     is_new: bool,
 ) -> Result<(PeerUrl, Option<Vec<Address>>), Problem> {
     if is_new && !settings.is_given("initial-cluster") {
-        // Each server would found a cluster of its own.
+        // Discovery is not supported. If these flags were ignored, each server would bootstrap its
+        // own single-member cluster.
         let names = ["discovery", "discovery-srv", "discovery-endpoints", "discovery-token"];
         refuse_any(
             settings,
             &names,
-            "there is no discovery; list the members in --initial-cluster",
+            "discovery is not supported; list the members in --initial-cluster",
         )?;
     }
+
     let advertised = settings.list("initial-advertise-peer-urls", member_url)?;
     let mut listed = settings.list("initial-cluster", named_url)?;
     if listed.is_empty() {
         listed.extend(advertised.iter().map(|url| (name.to_owned(), url.clone())));
     }
-    // The others may be on their way from http to https when a member joins them.
-    let founds = is_new && settings.text("initial-cluster-state") != Some("existing");
-    if founds
+    // Mixed schemes are allowed when joining, because the existing cluster may be in the middle of
+    // a migration from http to https.
+    let is_bootstrap = is_new && settings.text("initial-cluster-state") != Some("existing");
+    if is_bootstrap
         && listed.iter().any(|(_, url)| url.is_tls)
         && listed.iter().any(|(_, url)| !url.is_tls)
     {
-        return Err(invalid("initial-cluster", "all members need http, or all need https"));
+        return Err(invalid("initial-cluster", "cannot mix http and https in a new cluster"));
     }
+
     let listed = join_by_name(&listed);
     let is_advertised = |url: &PeerUrl| {
         !settings.is_given("initial-advertise-peer-urls")
-            || advertised.iter().any(|own| is_same_place(&own.address, &url.address))
+            || advertised.iter().any(|own| is_same_endpoint(&own.address, &url.address))
     };
     let entry = listed.iter().find(|(other, url)| other == name && is_advertised(url));
-    let own = entry.map(|(_, url)| url.clone()).or(join_urls(&advertised).filter(|_| !is_new));
-    let missing = format!("it needs {name}=URL, with the URL of --initial-advertise-peer-urls");
-    let own = own.ok_or_else(|| invalid("initial-cluster", missing))?;
-    Ok((own, entry.map(|_| listed.iter().map(|(_, url)| url.address.clone()).collect())))
+    if let Some((_, own)) = entry {
+        let cluster = listed.iter().map(|(_, url)| url.address.clone()).collect();
+        return Ok((own.clone(), Some(cluster)));
+    }
+    if !is_new && let Some(own) = join_urls(&advertised) {
+        return Ok((own, None));
+    }
+    let why = format!("must contain {name}=URL, where URL matches --initial-advertise-peer-urls");
+    Err(invalid("initial-cluster", why))
 }
 
-/// Returns the address at which to listen for members, unless it is the one that they dial.
+/// Returns the local address on which to listen for peers, or `None` if it is the same as the
+/// advertised address.
 fn peer_bind(settings: &Settings, own: &PeerUrl) -> Result<Option<Address>, Problem> {
     let urls = settings.list("listen-peer-urls", peer_url)?;
     Ok(join_urls(&urls).map(|urls| urls.address).filter(|at| *at != own.address))
 }
 
+/// Translates the peer TLS flags and `--initial-cluster-state`. `is_listed` says whether this
+/// server is one of the initial members.
 fn peer_args(
     settings: &mut Settings,
     own: &PeerUrl,
@@ -221,21 +276,32 @@ fn peer_args(
 ) -> Result<PeerArgs, Problem> {
     let state = settings.parse("initial-cluster-state", cluster_state)?;
     let cluster_state = if is_listed { state } else { Some(ClusterState::Existing) };
-    // A member with data and certificates may keep an http URL, while its cluster moves to https.
+    // While a cluster migrates to https, an existing member may already have certificates but still
+    // use an http URL.
     let files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
     let moves_to_tls = !own.is_tls && !is_new && files.iter().all(|name| settings.is_given(name));
     if !checks_peers(settings, own.is_tls || moves_to_tls)? {
         return Ok(PeerArgs { peer_plaintext: true, cluster_state, ..PeerArgs::default() });
     }
+
     let path = |name| settings.text(name).map(PathBuf::from);
     let for_dials = match (path("peer-client-cert-file"), path("peer-client-key-file")) {
         (None, None) => None,
         (Some(cert), Some(key)) => Some((cert, key)),
-        _ => return Err(invalid("peer-client-cert-file", "give it and --peer-client-key-file")),
+        _ => {
+            return Err(invalid(
+                "peer-client-cert-file",
+                "must be used together with --peer-client-key-file",
+            ));
+        }
     };
     let peer_allowed_name = settings.list("peer-cert-allowed-cn", owned)?;
     if !peer_allowed_name.is_empty() {
-        refuse_any(settings, &["peer-cert-allowed-hostname"], "give it or --peer-cert-allowed-cn")?;
+        refuse_any(
+            settings,
+            &["peer-cert-allowed-hostname"],
+            "cannot be used with --peer-cert-allowed-cn",
+        )?;
     }
     Ok(PeerArgs {
         peer_cert: path("peer-cert-file"),
@@ -252,7 +318,10 @@ fn peer_args(
     })
 }
 
-/// Returns `true` if members need certificates. If not, everybody can act as a member, in etcd too.
+/// Returns `true` if peers must present a certificate.
+///
+/// If they need not, anyone who can reach the peer port can act as a member, as in etcd. In that
+/// case, each peer TLS flag is dropped with a warning.
 fn checks_peers(settings: &mut Settings, is_tls: bool) -> Result<bool, Problem> {
     const CHECKS: [&str; 3] =
         ["peer-client-cert-auth", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
@@ -266,20 +335,24 @@ fn checks_peers(settings: &mut Settings, is_tls: bool) -> Result<bool, Problem> 
     ];
     let has_cert = settings.is_given("peer-cert-file");
     let why = if !is_tls {
-        settings.ignore_any(&["peer-auto-tls"], "the peer URL has no https");
-        "the peer URL has no https"
+        settings.ignore_any(&["peer-auto-tls"], "the peer URL does not use https");
+        "the peer URL does not use https"
     } else if settings.is_on("peer-auto-tls") && !has_cert {
-        "--peer-auto-tls checks no certificates"
+        "--peer-auto-tls does not verify certificates"
     } else if !has_cert || !settings.is_given("peer-key-file") {
-        return Err(invalid("peer-cert-file", "an https peer URL needs it and --peer-key-file"));
+        return Err(invalid(
+            "peer-cert-file",
+            "required for an https peer URL, along with --peer-key-file",
+        ));
     } else if settings.is_given("peer-trusted-ca-file") {
         return Ok(true);
     } else {
-        // etcd would accept the certificates of all public CAs.
-        refuse_any(settings, &CHECKS, "it needs the issuers of members in --peer-trusted-ca-file")?;
-        "there is no --peer-trusted-ca-file"
+        // Without a CA file, etcd would accept a certificate from any public CA. We do not support
+        // that, so fail if the operator asked for certificate checks.
+        refuse_any(settings, &CHECKS, "requires --peer-trusted-ca-file")?;
+        "--peer-trusted-ca-file is not set"
     };
-    let why = format!("{why}, so everybody can act as a member");
+    let why = format!("{why}, so anyone can act as a member");
     settings.ignore_any(&[&FILES[..], &CHECKS].concat(), &why);
     Ok(false)
 }

@@ -1,4 +1,17 @@
-//! Reads etcd's flags as etcd does: from the command line in the syntax of Go, from variables, or from a file.
+//! Reads etcd's flags from the same sources as etcd: the command line (in Go's flag syntax),
+//! `ETCD_*` environment variables, or a YAML file.
+//!
+//! For example, these three are equivalent:
+//!
+//! ```text
+//! command line   --peer-cert-file=a.pem
+//! environment    ETCD_PEER_CERT_FILE=a.pem
+//! YAML file      peer-transport-security:
+//!                  cert-file: a.pem
+//! ```
+//!
+//! If a file is given, all other flags and variables are ignored with a warning. Otherwise flags
+//! and variables are combined, and it is an error to set a supported flag in both ways.
 
 use std::collections::BTreeMap;
 use std::{fs, mem};
@@ -8,7 +21,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 use super::table::{self, Treatment};
 use crate::errors::Problem;
 
-/// Sections of the file, and the beginning of the names of their flags.
+/// The sections of the YAML file, each with the prefix that turns its keys into flag names.
 const SECTIONS: [(&str, &str); 4] = [
     ("client-transport-security", ""),
     ("peer-transport-security", "peer-"),
@@ -18,23 +31,24 @@ const SECTIONS: [(&str, &str); 4] = [
 
 const EXPERIMENTAL: &str = "ETCD_EXPERIMENTAL_";
 
-const ONLY_THE_FILE: &str = "only the file of --config-file counts";
+const ONLY_THE_FILE: &str = "--config-file overrides all other flags and variables";
 
-/// The flags that are given, by their names in the table.
+/// The flags that the operator has set, keyed by their names in the flag table.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     given: BTreeMap<&'static str, String>,
-    /// Lines for the log.
+    /// Messages about the flags, which are logged when the server starts.
     pub(super) notes: Vec<String>,
 }
 
+/// Returns `true` if a flag with these values in the flag table is a boolean.
 fn is_boolean(values: &str) -> bool {
     values.starts_with("true") || values.starts_with("false")
 }
 
-/// Returns the error for the value of a flag.
+/// Returns a usage error for the flag `name`.
 pub(super) fn invalid(name: &str, why: impl std::fmt::Display) -> Problem {
-    Problem::usage(format!("--{name}: {why}")).hint("etcd --help describes the flags")
+    Problem::usage(format!("--{name}: {why}")).hint("for usage, run: etcd --help")
 }
 
 pub(super) fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
@@ -42,11 +56,12 @@ pub(super) fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 }
 
 impl Settings {
-    /// Reads `-flag`, `--flag`, `--flag=VALUE` and `--flag VALUE`. A boolean never takes the next argument.
+    /// Parses the command line. Accepts `-flag`, `--flag`, `--flag=VALUE` and `--flag VALUE`. As in
+    /// Go, a boolean flag never consumes the next argument.
     pub(super) fn of_arguments(arguments: Vec<String>) -> Result<Self, Problem> {
         if let Some(name @ ("grpc-proxy" | "gateway")) = arguments.first().map(String::as_str) {
             return Err(Problem::usage(format!(
-                "this program is only the server, and has no {name}"
+                "{name} is not supported: this binary only implements the etcd server"
             ))
             .hint(format!("run {name} with etcd's own binary; it works in front of this server")));
         }
@@ -55,13 +70,16 @@ impl Settings {
         while let Some(argument) = arguments.next() {
             let Some(flag) = argument.strip_prefix("--").or(argument.strip_prefix('-')) else {
                 return Err(Problem::usage(format!("'{argument}' is not a flag"))
-                    .hint("the value of a boolean needs an equals sign: --flag=false"));
+                    .hint("use an equals sign to set a boolean flag: --flag=false"));
             };
-            let (name, value) = flag.split_once('=').map_or((flag, None), |(n, v)| (n, Some(v)));
+            let (name, value) = match flag.split_once('=') {
+                Some((name, value)) => (name, Some(value)),
+                None => (flag, None),
+            };
             let value = match (value, table::find(name)) {
                 (Some(value), _) => value.to_owned(),
                 (None, Some((_, values, _))) if !is_boolean(values) => {
-                    arguments.next().ok_or_else(|| invalid(name, "it needs a value"))?
+                    arguments.next().ok_or_else(|| invalid(name, "requires a value"))?
                 }
                 (None, _) => "true".to_owned(),
             };
@@ -70,8 +88,9 @@ impl Settings {
         Ok(settings)
     }
 
+    /// Stores the value of a flag. Boolean values are normalized to `true` or `false`.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Problem> {
-        let unknown = || invalid(name, "etcd 3.5 to 3.7 has no such flag");
+        let unknown = || invalid(name, "unknown flag (not in etcd 3.5 to 3.7)");
         let (name, values, _) = table::find(name).ok_or_else(unknown)?;
         let value = match &*value.to_ascii_lowercase() {
             _ if !is_boolean(values) => value,
@@ -83,7 +102,9 @@ impl Settings {
         Ok(())
     }
 
-    /// Adds the variables, reads the file if one is named, and refuses or notes the flags that are not supported.
+    /// Adds the settings from the environment, or replaces all settings with those in the
+    /// configuration file if one is given. Then checks for unsupported flags, which cause an error
+    /// or a log message.
     pub(super) fn complete(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
@@ -91,11 +112,12 @@ impl Settings {
         let mut variables: Vec<_> = variables
             .filter(|(name, value)| name.starts_with("ETCD_") && !value.is_empty())
             .collect();
-        // The stable name of a setting wins over its experimental one.
+        // Process experimental names last, so that the stable name of a setting takes precedence.
         variables.sort_by_key(|(name, _)| name.starts_with(EXPERIMENTAL));
-        let named = variables.iter().position(|(name, _)| name == "ETCD_CONFIG_FILE");
-        let named = named.map(|at| variables.remove(at).1);
-        match self.text("config-file").map(str::to_owned).or(named) {
+        let position = variables.iter().position(|(name, _)| name == "ETCD_CONFIG_FILE");
+        let file_from_variable = position.map(|at| variables.remove(at).1);
+
+        match self.text("config-file").map(str::to_owned).or(file_from_variable) {
             Some(file) => {
                 self.replace_by_file(&file)?;
                 for (variable, _) in variables {
@@ -103,18 +125,21 @@ impl Settings {
                 }
             }
             None => {
-                variables.iter().try_for_each(|(name, value)| self.add_variable(name, value))?
+                for (name, value) in &variables {
+                    self.add_variable(name, value)?;
+                }
             }
         }
         self.check_treatments()
     }
 
-    /// A variable that etcd 3.7 does not read never keeps the server from starting.
+    /// Adds one `ETCD_*` variable. A variable that etcd 3.7 does not read is never an error.
     fn add_variable(&mut self, variable: &str, value: &str) -> Result<(), Problem> {
         let flag = variable["ETCD_".len()..].to_ascii_lowercase().replace('_', "-");
         let is_upper_case = !variable.contains(|c: char| c.is_ascii_lowercase() || c == '-');
         match table::find(&flag).filter(|_| is_upper_case) {
-            // Images of etcd set ETCD_VERSION for other purposes. The proxy has left etcd with the v2 API.
+            // etcd's container images set ETCD_VERSION for unrelated purposes. The proxy was
+            // removed from etcd along with the v2 API.
             None | Some(("version" | "help" | "h" | "proxy", ..)) => {
                 self.ignore(variable, "etcd has no such setting")
             }
@@ -123,10 +148,10 @@ impl Settings {
             }
             Some((name, ..)) if !self.given.contains_key(name) => self.set(name, value)?,
             Some((name, ..)) if variable.starts_with(EXPERIMENTAL) => {
-                self.ignore(variable, &format!("--{name} is set too"));
+                self.ignore(variable, &format!("--{name} is also set"));
             }
             Some((name, ..)) => {
-                return Err(invalid(name, format!("{variable} is set too; remove one of them")));
+                return Err(invalid(name, format!("{variable} is also set; remove one of them")));
             }
         }
         Ok(())
@@ -144,7 +169,7 @@ impl Settings {
         self.warn(format!("--{name} is ignored: {why}"));
     }
 
-    /// Forgets those of these flags that are given, with a warning for each.
+    /// Unsets each of the given flags that is set, and logs a warning with the reason.
     pub(super) fn ignore_any(&mut self, names: &[&str], why: &str) {
         for name in names {
             if self.is_given(name) {
@@ -154,6 +179,7 @@ impl Settings {
         }
     }
 
+    /// Logs each ignored flag, and returns an error for the first refused flag.
     fn check_treatments(&mut self) -> Result<(), Problem> {
         for (name, value) in self.given.clone() {
             let Some((_, values, row)) = table::find(name) else { continue };
@@ -165,7 +191,7 @@ impl Settings {
                 Treatment::Ignored => self.ignore(&format!("--{name}"), row.text),
                 Treatment::Refused if !is_harmless => {
                     let or = if values.is_empty() { "" } else { ", or set it to " };
-                    return Err(Problem::usage(format!("--{name} is refused: {}", row.text))
+                    return Err(Problem::usage(format!("--{name} is not supported: {}", row.text))
                         .hint(format!("remove the flag{or}{values}")));
                 }
                 Treatment::Supported | Treatment::Refused => {}
@@ -174,6 +200,7 @@ impl Settings {
         Ok(())
     }
 
+    /// Discards the command-line flags and reads the settings from a YAML file instead.
     fn replace_by_file(&mut self, file: &str) -> Result<(), Problem> {
         let others = mem::take(&mut self.given);
         let failed = |why: &dyn std::fmt::Display| invalid("config-file", format!("{file}: {why}"));
@@ -188,15 +215,22 @@ impl Settings {
         Ok(())
     }
 
+    /// Reads one YAML mapping. `prefix` comes from [`SECTIONS`], and is `None` at the top level of
+    /// the file.
     fn read_section(&mut self, section: &Yaml, prefix: Option<&str>) -> Result<(), Problem> {
-        let keys = section.as_hash().ok_or_else(|| Problem::usage("expected lines KEY: VALUE"))?;
+        let keys = section
+            .as_hash()
+            .ok_or_else(|| Problem::usage("expected lines of the form KEY: VALUE"))?;
         for (key, value) in keys.iter().filter(|(_, value)| !value.is_null()) {
-            // etcd finds a key in any case of letters.
+            // etcd matches keys case-insensitively.
             let key = &*key.as_str().unwrap_or_default().to_ascii_lowercase();
             if key == "<<" {
-                // YAML's merge key may bring settings about security. Of a list, the first mapping has precedence.
+                // YAML's merge key must be supported, because it may pull in security settings. In
+                // a list of mappings the first has precedence, so read it last.
                 let merged = value.as_vec().map_or(std::slice::from_ref(value), Vec::as_slice);
-                merged.iter().rev().try_for_each(|mapping| self.read_section(mapping, prefix))?;
+                for mapping in merged.iter().rev() {
+                    self.read_section(mapping, prefix)?;
+                }
                 continue;
             }
             let name = match (prefix.unwrap_or_default(), key) {
@@ -210,28 +244,37 @@ impl Settings {
                 _ if table::find(&name).is_none() => {
                     self.warn(format!("{key} in the file is ignored: etcd has no such setting"));
                 }
-                (_, text) => {
-                    self.set(&name, &text.ok_or_else(|| invalid(&name, "not a value"))?)?
-                }
+                (_, Some(text)) => self.set(&name, &text)?,
+                (_, None) => return Err(invalid(&name, "expected a single value or a list")),
             }
         }
         Ok(())
     }
 
+    /// Returns `true` if the operator has set the flag to something other than `false` or the empty
+    /// string.
     pub(super) fn is_given(&self, name: &str) -> bool {
         self.given.get(name).is_some_and(|value| !value.is_empty() && value != "false")
     }
 
-    /// Returns the value of a flag, or else its default.
+    /// Returns the value of a flag, or its default if it is not set. Returns `None` if both are
+    /// empty.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
-        let given = self.given.get(name).map(String::as_str).filter(|text| !text.is_empty());
-        given.or_else(|| Some(table::find(name)?.1)).filter(|text| !text.is_empty())
+        if let Some(given) = self.given.get(name)
+            && !given.is_empty()
+        {
+            return Some(given.as_str());
+        }
+        let (_, default, _) = table::find(name)?;
+        if default.is_empty() { None } else { Some(default) }
     }
 
+    /// Returns `true` if a boolean flag is true, either explicitly or by default.
     pub(super) fn is_on(&self, name: &str) -> bool {
         self.text(name) == Some("true")
     }
 
+    /// Parses the value that [`Self::text`] returns. An error includes the flag's name.
     pub(super) fn parse<T>(
         &self,
         name: &str,
@@ -240,7 +283,7 @@ impl Settings {
         self.text(name).map(parse).transpose().map_err(|why| invalid(name, why))
     }
 
-    /// Parses the elements of a list, which commas separate.
+    /// Parses a comma-separated list. Returns an empty list if the flag has no value.
     pub(super) fn list<T>(
         &self,
         name: &str,
@@ -251,7 +294,8 @@ impl Settings {
     }
 }
 
-/// Returns a value of the file as that of a flag.
+/// Converts a YAML value to the text that the equivalent flag would have. A list becomes
+/// comma-separated. Returns `None` if the value has no such form.
 fn text_of(value: &Yaml) -> Option<String> {
     match value {
         Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),

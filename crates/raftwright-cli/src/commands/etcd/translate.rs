@@ -1,4 +1,7 @@
-//! Builds the configuration of a server from etcd's flags.
+//! Builds a server configuration from etcd's flags.
+//!
+//! Most flags are translated into the equivalent option of `raft server`, so that both commands
+//! share one code path. The remaining flags are applied to the resulting [`Config`].
 
 use std::io;
 use std::net::TcpListener;
@@ -25,13 +28,16 @@ use crate::host::select::FlagNames;
 use crate::host::system;
 use crate::values::{address, duration, election_timeout, parse_interval, parse_member_name};
 
-const QUOTA: u64 = 2 << 30;
+/// The storage quota if `--quota-backend-bytes` is 0. etcd also defaults to 2 GiB.
+const DEFAULT_QUOTA: u64 = 2 << 30;
 
 const FLAGS: FlagNames =
     FlagNames { cluster: "--initial-cluster", listen: "--initial-advertise-peer-urls" };
 
-/// Returns the process that etcd's flags describe, and the configuration of its server. The outer error is about a flag. The inner
-/// one arises after the format of the log is known, and belongs there.
+/// Translates etcd's flags into the process settings and the server configuration.
+///
+/// The outer error reports an invalid flag, and is printed like any other usage error. The inner
+/// error occurs once the log format is known, so the caller must write it to the server log.
 pub(super) fn translate(
     settings: &mut Settings,
     context: &Context,
@@ -80,7 +86,7 @@ pub(super) fn translate(
     let api = api_options(settings, options.client_memory)?;
     let filter = request_filter(settings)?;
 
-    // Most of etcd's flags have an equal among those of `raft server`.
+    // Most of etcd's flags have an equivalent option in `raft server`.
     let args = ServerArgs {
         cluster: cluster.or(Some(vec![own.clone()])),
         listen: own,
@@ -96,7 +102,7 @@ pub(super) fn translate(
         Err(problem) => return Ok((process, Err(problem))),
     };
 
-    // The other settings exist only with etcd's flags.
+    // The remaining settings are only available through etcd's flags.
     if let Some(tls) = &mut config.tls {
         tls.tls12_suites = tls12_suites;
         tls.client_names = client_names;
@@ -107,8 +113,9 @@ pub(super) fn translate(
         metrics_urls,
         api: ApiOptions { progress_interval: config.api.progress_interval, ..api },
         filter,
-        // Below zero etcd has no quota, so the memory is the limit.
-        default_quota: (quota == 0).then_some(QUOTA),
+        // In etcd, a negative value disables the quota. Here it selects the default of
+        // `raft server`, which depends on the disk size.
+        default_quota: (quota == 0).then_some(DEFAULT_QUOTA),
         etcd_wal_dir: settings.text("wal-dir").map(PathBuf::from),
         force_new_cluster: settings.is_on("force-new-cluster"),
         logs_readiness: true,
@@ -118,30 +125,40 @@ pub(super) fn translate(
     Ok((process, Ok(config)))
 }
 
-/// Reads the variables of `raft server`, which set what etcd's flags leave open.
+/// Reads the `RAFT_*` environment variables. They supply the settings for which etcd's flags have
+/// no value.
 fn own_variables() -> Result<ServerOptions, Problem> {
     let variables = ServerOptions::from_variables()?;
     if variables.peers != PeerArgs::default() {
-        let what = "the variables RAFT_PEER_* cannot be used with etcd's flags";
-        return Err(Problem::usage(what).hint("use the peer URL's scheme and --peer-cert-file"));
+        let what = "the RAFT_PEER_* variables cannot be used with etcd's flags";
+        return Err(Problem::usage(what)
+            .hint("configure peer TLS with https peer URLs and --peer-cert-file"));
     }
     Ok(variables)
 }
 
+/// Accepts any text. Use it with [`Settings::list`] for a list of plain strings.
 pub(super) fn owned(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a duration, which is in nanoseconds if it has no unit, as in the file. Zero stands for the default.
+/// Parses a duration. A number without a unit is in nanoseconds, as in etcd's YAML file. Returns
+/// `None` for zero, which selects the default.
 fn interval(text: &str) -> Result<Option<Duration>, String> {
+    if is_zero(text) {
+        return Ok(None);
+    }
     let unit = if number::<u64>(text).is_ok() { "ns" } else { "" };
-    (!is_zero(text)).then(|| parse_interval(&format!("{text}{unit}"))).transpose()
+    parse_interval(&format!("{text}{unit}")).map(Some)
 }
 
+/// Returns `true` for zero with or without a unit, such as `0` or `0s`.
 fn is_zero(text: &str) -> bool {
     text.starts_with('0') && !text.contains(|c| matches!(c, '1'..='9'))
 }
 
+/// Translates the `--auto-compaction-*` flags. In periodic mode, a number without a unit is in
+/// hours.
 fn history(settings: &Settings) -> Result<Retention, Problem> {
     let is_periodic = match settings.text("auto-compaction-mode") {
         Some("periodic") => true,
@@ -170,7 +187,8 @@ fn log_format(text: &str) -> Result<LogFormat, String> {
     }
 }
 
-/// Parses a URL to listen at.
+/// Parses an `http`, `https`, `unix` or `unixs` URL to listen on. Port 0 is replaced with a free
+/// port.
 pub(super) fn listen_url(text: &str) -> Result<ListenUrl, String> {
     let (scheme, rest) = text.split_once(':').unwrap_or_default();
     let scheme = &*scheme.to_ascii_lowercase();
@@ -183,21 +201,22 @@ pub(super) fn listen_url(text: &str) -> Result<ListenUrl, String> {
                 "0" => free().map_err(|error| error.to_string())?.port(),
                 port => number(port)?,
             };
-            // Here an address without a host is localhost, with IPv6 where it exists.
+            // An `Address` without a host means localhost, including IPv6 where available.
             let host = match host {
                 "" | "0.0.0.0" => all_addresses(),
                 "localhost" => "",
                 host => host,
             };
-            // A URL escapes the percent sign before the zone of an IPv6 address.
+            // In a URL, the percent sign before an IPv6 zone is escaped as `%25`.
             address(&format!("{}:{port}", host.replacen("%25", "%", 1)))?.into()
         }
-        _ => return Err(format!("'{text}' is not a URL such as https://10.0.0.1:2379")),
+        _ => return Err(format!("expected a URL such as https://10.0.0.1:2379, got '{text}'")),
     };
     Ok(ListenUrl { address, needs_tls: scheme.ends_with('s') })
 }
 
-/// Returns the host for all addresses of this machine. In Go, `0.0.0.0` includes IPv6.
+/// Returns the wildcard host that covers all addresses of this machine. In Go, and therefore in
+/// etcd, `0.0.0.0` includes IPv6.
 fn all_addresses() -> &'static str {
     if TcpListener::bind("[::]:0").is_ok() { "[::]" } else { "0.0.0.0" }
 }
@@ -205,7 +224,7 @@ fn all_addresses() -> &'static str {
 fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
     let mut urls = settings.list("listen-client-urls", listen_url)?;
     urls.extend(settings.list("listen-client-http-urls", listen_url)?);
-    // One port can be listed with http and with https. It then accepts both.
+    // The same port may be listed with both http and https, and then accepts both.
     let mut client_urls: Vec<ListenUrl> = Vec::new();
     for url in urls {
         match client_urls.iter_mut().find(|known| known.address == url.address) {
@@ -219,12 +238,14 @@ fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
 fn client_names(settings: &Settings) -> Result<AllowedNames, Problem> {
     let common_names = settings.list("client-cert-allowed-cn", owned)?;
     if !common_names.is_empty() {
-        refuse_any(settings, &["client-cert-allowed-hostname"], "give it or allowed-cn")?;
+        refuse_any(settings, &["client-cert-allowed-hostname"], "cannot be used with allowed-cn")?;
     }
     let hosts = settings.list("client-cert-allowed-hostname", owned)?;
     Ok(fill!(AllowedNames { common_names, hosts }))
 }
 
+/// Returns the cipher suites allowed with TLS 1.2. `None` allows all of them, and an empty list
+/// disables TLS 1.2.
 fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
     let suites = Some(settings.list("cipher-suites", owned)?).filter(|names| !names.is_empty());
     match settings.text("tls-min-version") {
@@ -234,11 +255,15 @@ fn tls12_suites(settings: &Settings) -> Result<Option<Vec<String>>, Problem> {
     }
 }
 
-/// Refuses the first of these flags that is given.
+/// Returns an error for the first of these flags that is set.
 pub(super) fn refuse_any(settings: &Settings, names: &[&str], why: &str) -> Result<(), Problem> {
-    names.iter().find(|name| settings.is_given(name)).map_or(Ok(()), |name| Err(invalid(name, why)))
+    match names.iter().find(|name| settings.is_given(name)) {
+        Some(name) => Err(invalid(name, why)),
+        None => Ok(()),
+    }
 }
 
+/// Translates the TLS flags for client connections into `options`.
 fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<(), Problem> {
     let mut has_tls = false;
     for name in ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"] {
@@ -255,12 +280,15 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
             "client-cert-allowed-hostname",
             "auto-tls",
         ];
-        settings.ignore_any(&names, "no client URL has https");
+        settings.ignore_any(&names, "no client URL uses https");
         return Ok(());
     }
+
     if !settings.is_given("trusted-ca-file") {
-        let why = "it needs the issuers of clients in --trusted-ca-file";
-        // With a certificate of its own, etcd would accept those of all public CAs. With --auto-tls, it asks for none.
+        let why = "requires --trusted-ca-file";
+        // With --cert-file but no CA file, etcd would accept a client certificate from any public
+        // CA, which we do not support. With --auto-tls, etcd does not ask for a client certificate,
+        // so the flag is safe to ignore.
         if settings.is_given("cert-file") {
             refuse_any(settings, &["client-cert-auth"], why)?;
         }
@@ -272,15 +300,17 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
         ];
         settings.ignore_any(&names, why);
     }
+
     let path = |name| settings.text(name).map(PathBuf::from);
     let (cert, key) = match (path("cert-file"), path("key-file")) {
         (Some(cert), Some(key)) => (cert, key),
         (None, None) if settings.is_on("auto-tls") => {
             let years = settings.parse("self-signed-cert-validity", number::<u8>)?;
-            let file = self_signed(years.unwrap_or_default().max(1));
-            file.map(|file| (file.clone(), file)).map_err(|error| invalid("auto-tls", error))?
+            let file = self_signed(years.unwrap_or_default().max(1))
+                .map_err(|error| invalid("auto-tls", error))?;
+            (file.clone(), file)
         }
-        _ => return Err(invalid("cert-file", "https URLs need it, together with --key-file")),
+        _ => return Err(invalid("cert-file", "required for https URLs, along with --key-file")),
     };
     options.cert = Some(cert);
     options.key = Some(key);
@@ -290,7 +320,8 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
     Ok(())
 }
 
-/// Creates a certificate with its key. Returns the path of a temporary file with both.
+/// Creates a self-signed certificate and its private key. Returns the path of a temporary PEM file
+/// that contains both.
 fn self_signed(years: u8) -> io::Result<PathBuf> {
     let create = || {
         let today = jiff::Zoned::now().date();

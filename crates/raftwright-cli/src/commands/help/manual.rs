@@ -1,5 +1,5 @@
-//! Shell completions and manual pages, for packagers. Both are generated from the definition that
-//! parses the command line.
+//! Generates shell completions and manual pages for packagers. Both come from the clap definition
+//! of the command line, so they always match the binary.
 
 use std::fs;
 use std::io;
@@ -16,7 +16,7 @@ use crate::output::Printer;
 
 const NAME: &str = "raft";
 
-/// A shell that can complete command lines.
+/// A shell for which a completion script can be generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Shell {
     Bash,
@@ -42,7 +42,8 @@ fn completion_script(shell: Shell, mut command: Command) -> Vec<u8> {
     script
 }
 
-/// Writes all pages into `dir`, as `raft.1`, `raft-member-add.1` and so on. Without `dir`, it prints the main page.
+/// Writes all manual pages to `dir`, as `raft.1`, `raft-member-add.1` and so on. If `dir` is
+/// `None`, prints the main page instead.
 pub(super) fn write_man_pages(
     root: Command,
     dir: Option<&Path>,
@@ -55,7 +56,7 @@ pub(super) fn write_man_pages(
         return output.write_text(&String::from_utf8_lossy(main));
     };
     let count = write_pages_to_dir(&pages, dir)?;
-    let text = format!("{count} pages in {}", dir.display());
+    let text = format!("wrote {count} pages to {}", dir.display());
     output.write_line(&text, json!({ "pages": count, "dir": dir.display().to_string() }))
 }
 
@@ -71,7 +72,7 @@ fn write_pages_to_dir(pages: &[(String, Vec<u8>)], dir: &Path) -> Result<usize, 
     Ok(pages.len())
 }
 
-/// Returns the file names and contents of all manual pages, the main one first.
+/// Returns the file name and contents of each manual page, starting with the main page.
 fn render_man_pages(mut command: Command) -> io::Result<Vec<(String, Vec<u8>)>> {
     command.build();
     let mut pages = Vec::new();
@@ -81,7 +82,8 @@ fn render_man_pages(mut command: Command) -> io::Result<Vec<(String, Vec<u8>)>> 
 
 /// Adds the manual pages of a command and its subcommands to `pages`.
 fn render_command_pages(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
-    // The lines of the help text must stay as they are, so they are formatted separately below.
+    // The text after the options (examples, exit codes) must keep its line breaks, so it is
+    // formatted separately below.
     let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let man = Man::new(command.clone().after_help(None::<&str>)).manual("raft");
     let mut page = Vec::new();
@@ -94,20 +96,23 @@ fn render_command_pages(command: &Command, pages: &mut Vec<(String, Vec<u8>)>) -
     Ok(())
 }
 
-/// Turns each paragraph of a help text that begins with `Title:` into a section of the manual page,
-/// line for line.
+/// Converts help text to roff, preserving its line breaks. Each paragraph becomes a section. Its
+/// title is the paragraph's `Title:` line, or "Notes" if there is no such line.
 fn format_help_sections(text: &str) -> String {
     let mut out = String::new();
     for paragraph in text.split("\n\n").filter(|paragraph| !paragraph.is_empty()) {
         let (title, lines) = paragraph.split_once(":\n").unwrap_or(("Notes", paragraph));
         out += &format!(".SH {}\n.nf\n", title.to_uppercase());
-        lines.lines().for_each(|line| out += &(escape_roff(line.trim_start()) + "\n"));
+        for line in lines.lines() {
+            out += &escape_roff(line.trim_start());
+            out += "\n";
+        }
         out += ".fi\n";
     }
     out
 }
 
-/// Escapes a line of a manual page, so that roff finds no commands in it and replaces no
+/// Escapes a line of text, so that roff does not interpret it as a command or replace any of its
 /// characters.
 fn escape_roff(line: &str) -> String {
     let line = line.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
@@ -131,21 +136,21 @@ mod tests {
     }
 
     #[test]
-    fn text_is_no_roff() {
+    fn roff_special_characters_are_escaped() {
         assert_eq!(escape_roff(".SH \\-x 'a'"), "\\&.SH \\e\\-x \\(aqa\\(aq");
     }
 
     #[test]
-    fn pages_go_into_a_directory_that_is_made() {
+    fn writing_pages_creates_the_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let place = dir.path().join("share/man1");
-        let pages = render_man_pages(definition()).expect("made");
+        let pages = render_man_pages(definition()).expect("render the pages");
         assert_eq!(pages.first().map(|(name, _)| name.as_str()), Some("raft.1"));
         assert_eq!(write_pages_to_dir(&pages, &place), Ok(pages.len()));
         assert!(place.join("raft-status.1").exists());
         let file = dir.path().join("file");
         fs::write(&file, "").expect("written");
-        let problem = write_pages_to_dir(&pages, &file).expect_err("that is a file");
+        let problem = write_pages_to_dir(&pages, &file).expect_err("a file is not a directory");
         assert_eq!(problem.exit, Exit::Io);
         assert!(problem.what.contains(&file.display().to_string()), "{}", problem.what);
     }

@@ -1,23 +1,25 @@
-//! The help of `raft -h`, which fits a screen of 24 lines and 80 columns. `raft --help` has the details.
+//! The short help that `raft -h` prints. It must fit on a screen of 24 lines and 80 columns.
+//! `raft --help` prints the details.
 
 use clap::Command;
 
-/// A few words about each top-level command. The first half becomes the left column, and the rest the right one.
+/// A short summary of each top-level command. The first half of the list forms the left column, and
+/// the second half forms the right column.
 const SUMMARIES: &[(&str, &str)] = &[
     ("server", "run a server"),
-    ("etcd", "run it with etcd's flags"),
+    ("etcd", "run with etcd's flags"),
     ("put", "write a key"),
     ("get", "read keys"),
     ("del", "delete keys"),
     ("txn", "run a transaction"),
-    ("watch", "print changes of keys"),
+    ("watch", "watch keys for changes"),
     ("dev", "run a local test cluster"),
     ("learn", "learn Raft in a browser"),
     ("bench", "benchmark a cluster"),
     ("sim", "simulate random faults"),
     ("status", "show the health of each member"),
-    ("why", "explain what is wrong"),
-    ("top", "show who causes the load"),
+    ("why", "diagnose cluster problems"),
+    ("top", "show load by client and key"),
     ("verify", "compare the data of all members"),
     ("member", "add, remove and upgrade members"),
     ("backup", "save, restore and recover data"),
@@ -25,25 +27,25 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("auth", "manage users, roles and secrets"),
     ("log", "append messages, inspect the log"),
     ("version", "print the version"),
-    ("help", "describe a command"),
+    ("help", "show help for a command"),
 ];
 
 const CLASSIC: &str = "
   raft -c ':9990,:9991,:9992' -p 9990               run one of three servers
   raft -C clientcommand -m 'I like beer.' -S :9990  append a message
   raft -C addserver -m :9993 -S :9990               add a server
-  raft -C removeserver -m :9993 -S :9990            remove it
+  raft -C removeserver -m :9993 -S :9990            remove a server
 
-More: raft help COMMAND, and raft --help for the classic flags and exit codes";
+See raft help COMMAND for details, raft --help for classic flags and exit codes.";
 
-/// Replaces the help of the program, but not that of its commands.
+/// Replaces the top-level help with the overview. The help of the subcommands is unchanged.
 pub(crate) fn with_overview(program: Command) -> Command {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
     let about = program.get_about().cloned().unwrap_or_default();
     let mut text = format!("{about}\n\n{header}Usage:{header:#} raft <COMMAND> [OPTIONS]\n\n");
 
-    // The binary can be built without some commands.
+    // Leave out the commands that are not compiled into this binary.
     let mut summaries = SUMMARIES.to_vec();
     summaries.retain(|(name, _)| program.find_subcommand(name).is_some());
     let (left, right) = summaries.split_at(summaries.len().div_ceil(2));

@@ -1,4 +1,4 @@
-//! Answers of the map, and the errors that they mean.
+//! Decodes responses from the key-value store, and converts rejections into command-line errors.
 
 use bytes::Bytes;
 use raftwright_store::{Answer, Keys, Range, Refusal};
@@ -7,7 +7,7 @@ use super::records::format_bytes;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
-/// Decodes an answer of the built-in state machine. Returns a refusal as an error.
+/// Decodes a response from the key-value store. A rejected request becomes an error.
 pub(super) fn decode_answer(response: &Bytes) -> Result<Answer, Problem> {
     match Answer::decode(response) {
         Ok(Answer::Refused(refusal)) => Err(refusal_problem(refusal)),
@@ -17,12 +17,12 @@ pub(super) fn decode_answer(response: &Bytes) -> Result<Answer, Problem> {
 }
 
 pub(super) fn unexpected_answer_problem(why: &str) -> Problem {
-    let what = format!("unexpected answer from the server: {why}");
-    Problem::new(Exit::Refused, what).hint("use the same program version as the servers")
+    let what = format!("unexpected response from the server: {why}");
+    Problem::new(Exit::Refused, what).hint("use the same version as the servers")
 }
 
-/// Describes a request that the map refused, after which nothing has changed. A revision that is
-/// compacted, or in the future, counts as not found.
+/// Returns the error for a request that the store rejected without changing anything. A compacted
+/// or future revision gets the "not found" exit code.
 pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
     let (exit, hint) = match refusal {
         Refusal::Compacted { .. } => (
@@ -32,26 +32,33 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
         Refusal::Future { .. } => (Exit::NotFound, "to read the newest revision, omit --rev"),
         Refusal::Standby => (
             Exit::Refused,
-            "nothing was changed; use its source, or promote it: raft standby cutover",
+            "nothing was changed; write to the source instead, or promote the standby: raft \
+             standby cutover",
         ),
         Refusal::Fenced => (
             Exit::Refused,
-            "nothing was changed; see raft standby fence -h, and raft standby cutover -h",
+            "nothing was changed; see raft standby fence -h and raft standby cutover -h",
         ),
-        Refusal::Unreadable => (Exit::Damaged, "ask another member, and see the log of this one"),
+        Refusal::Unreadable => {
+            (Exit::Damaged, "try another member, and check this member's log output")
+        }
         _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
     };
     Problem::new(exit, refusal.to_string()).hint(hint)
 }
 
+/// Returns the error for a key or prefix that matched no keys.
 pub(super) fn no_such_key_problem(range: &Range) -> Problem {
     let what = match &range.keys {
-        Keys::One(key) => format!("there is no key {}", format_bytes(key)),
-        Keys::From(first) if first.is_empty() => "there are no keys".into(),
+        Keys::One(key) => format!("key not found: {}", format_bytes(key)),
+        Keys::From(first) if first.is_empty() => "no keys found".into(),
         Keys::Between(first, _) | Keys::From(first) => {
-            format!("there is no key that begins with {}", format_bytes(first))
+            format!("no keys found with prefix {}", format_bytes(first))
         }
     };
-    let then = if range.revision == 0 { String::new() } else { format!(" at {}", range.revision) };
-    Problem::new(Exit::NotFound, what + &then).hint("raft get '' --prefix shows all keys")
+    let at_revision = match range.revision {
+        0 => String::new(),
+        revision => format!(" (at revision {revision})"),
+    };
+    Problem::new(Exit::NotFound, what + &at_revision).hint("to list all keys: raft get '' --prefix")
 }

@@ -1,4 +1,5 @@
-//! `raft put`, `del` and `txn`, which all send transactions.
+//! `raft put`, `raft del` and `raft txn`. Each of these commands sends one transaction to the
+//! key-value store.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -21,10 +22,10 @@ use crate::input::{self, InputSource};
 use crate::output::text::format_count;
 use crate::output::{Format, Printer, Table};
 
-/// Help text on the syntax of transactions.
+/// The syntax of transactions, as shown by `raft txn -h`.
 const SCRIPT_HELP: &str = "\
 A transaction has one condition or operation per line; # begins a comment. If all conditions are
-true, the `then` operations run, otherwise the `else` operations. All changes get one revision:
+true, the `then` operations run, otherwise the `else` operations. All changes share one revision:
 
   if beer = cold                compares the value, byte by byte (=, !=, <, >)
   if wine absent                or exists
@@ -34,21 +35,25 @@ true, the `then` operations run, otherwise the `else` operations. All changes ge
   then get beer
   else get beer
 
-Spaces separate words. Text in '...' is literal. Text in \"...\" can have the escapes \\n, \\r,
+Spaces separate words. Text in '...' is literal. Text in \"...\" can use the escapes \\n, \\r,
 \\t, \\\\, \\\" and \\xNN.";
 
-/// Maximum size of a transaction's text in bytes. The largest values fit in, even as escapes.
+/// Maximum size of a transaction script in bytes. The largest allowed value fits even if every byte
+/// is written as an escape sequence.
 const SCRIPT_BYTES_MAX: u64 = 64 << 20;
 
-/// Result of a transaction on the map.
+/// The result of a transaction that was applied.
 struct TxnOutcome {
     revision: u64,
+    /// Whether all conditions were true.
     succeeded: bool,
+    /// The result of each operation that ran.
     done: Vec<Done>,
     written: Written,
 }
 
 impl TxnOutcome {
+    /// Adds the revision, the log position and the servers involved to the JSON object `fields`.
     fn object(&self, mut fields: Value) -> Value {
         fields["revision"] = self.revision.into();
         fields["index"] = self.written.at.index.0.into();
@@ -64,11 +69,11 @@ pub(crate) struct PutArgs {
     /// New value (- reads standard input)
     #[arg(allow_hyphen_values = true, required_unless_present = "file", conflicts_with = "file")]
     value: Option<OsString>,
-    /// Read the value from a file, unchanged (- is standard input)
+    /// Read the value from a file, byte for byte (- reads standard input)
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Compare and swap: write only if the current value is OLD; exit code 1 if it is not, and 3 if the key does not
-    /// exist
+    /// Compare-and-swap: write only if the current value is OLD. Exit code 1 if the value differs,
+    /// 3 if the key does not exist
     #[arg(long, value_name = "OLD", allow_hyphen_values = true)]
     if_value: Option<OsString>,
     #[command(flatten)]
@@ -94,10 +99,11 @@ impl PutArgs {
     }
 }
 
-/// Describes why `--if-value` prevented a put. The transaction has read the key instead.
+/// Returns the error for a put whose `--if-value` did not match. In that case the transaction has
+/// read the current value, which the hint shows.
 fn failed_comparison_problem(key: Bytes, outcome: &TxnOutcome) -> Problem {
     let Some(Done::Got(found)) = outcome.done.first() else {
-        return undecodable_answer_problem("no current value");
+        return undecodable_answer_problem("the current value is missing");
     };
     let Some(record) = found.records.first() else {
         return no_such_key_problem(&Range::of(Keys::One(key)));
@@ -105,7 +111,7 @@ fn failed_comparison_problem(key: Bytes, outcome: &TxnOutcome) -> Problem {
     let value = format_bytes(record.value());
     let since = record.mod_revision();
     Problem::new(Exit::Refused, format!("{} has a different value", format_bytes(&key)))
-        .hint(format!("nothing was changed; the value is {value} since revision {since}"))
+        .hint(format!("nothing was changed; the current value is {value}, set at revision {since}"))
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -126,7 +132,7 @@ impl DelArgs {
         let output = &context.output;
         let outcome = submit_transaction(config, Txn::delete(keys.clone()), "deleted", output)?;
         let Some(Done::Deleted(count)) = outcome.done.first().cloned() else {
-            return Err(undecodable_answer_problem("no number of deleted keys"));
+            return Err(undecodable_answer_problem("the number of deleted keys is missing"));
         };
         if count == 0 {
             return Err(no_such_key_problem(&Range::of(keys)));
@@ -140,7 +146,7 @@ impl DelArgs {
 #[derive(Debug, PartialEq, Args)]
 #[command(after_help = SCRIPT_HELP)]
 pub(crate) struct TxnArgs {
-    /// File with the transaction (- is standard input)
+    /// File that contains the transaction (- reads standard input)
     file: PathBuf,
     #[command(flatten)]
     client: ClientArgs,
@@ -156,6 +162,7 @@ impl TxnArgs {
             Problem::usage(what).hint("for the syntax: raft txn -h")
         })?;
         txn.check().map_err(refusal_problem)?;
+
         let success = txn.success.clone();
         let failure = txn.failure.clone();
         let outcome = submit_transaction(config, txn, "done", output)?;
@@ -163,13 +170,14 @@ impl TxnArgs {
         if !outcome.succeeded && steps.is_empty() {
             let what = "a condition is false: nothing was changed";
             return Err(Problem::new(Exit::Refused, what)
-                .hint("to see the current value, add a line: else get KEY"));
+                .hint("to see the current value, add the line: else get KEY"));
         }
-        // The JSON document contains this fact, the other formats do not.
+
+        // The JSON document already contains this information.
         if output.format != Format::Json {
-            let held =
+            let summary =
                 if outcome.succeeded { "all conditions are true" } else { "a condition is false" };
-            output.write_note(&format!("{held}, revision {}", outcome.revision));
+            output.write_note(&format!("{summary}, revision {}", outcome.revision));
         }
         let mut table = Table::new(&["step", "key", "result"]);
         for (step, done) in steps.iter().zip(&outcome.done) {
@@ -182,20 +190,22 @@ impl TxnArgs {
     }
 }
 
-/// Returns an error if the answer to a transaction contains only some of the requested records,
-/// because its size is limited.
+/// Returns an error if the response reached its size limit, and therefore contains only some of the
+/// records that the transaction read.
 fn incomplete_answer_problem(outcome: &TxnOutcome) -> Option<Problem> {
-    let cut = |done: &Done| match done {
+    let truncated = |done: &Done| match done {
         Done::Got(found) if found.more => Some((found.records.len(), found.count)),
         _ => None,
     };
-    let (got, count) = outcome.done.iter().find_map(cut)?;
+    let (got, count) = outcome.done.iter().find_map(truncated)?;
     let revision = outcome.revision;
     let what = format!("the transaction was applied, but only {got} of {count} keys are shown");
     let hint = format!("to read all of them: raft get KEY --prefix --rev {revision}");
     Some(Problem::new(Exit::Io, what).hint(hint))
 }
 
+/// Sends a transaction and waits for its result. If the outcome is unknown, `action` completes the
+/// hint "it may have been ...".
 fn submit_transaction(
     config: &ClientConfig,
     txn: Txn,
@@ -215,16 +225,16 @@ fn decode_transaction_outcome(written: Written) -> Result<TxnOutcome, Problem> {
             Ok(TxnOutcome { revision, succeeded, done, written })
         }
         Ok(Answer::Refused(refusal)) => Err(refusal_problem(refusal)),
-        Ok(_) => Err(undecodable_answer_problem("no result of a transaction")),
+        Ok(_) => Err(undecodable_answer_problem("not a transaction result")),
         Err(error) => Err(undecodable_answer_problem(&error.to_string())),
     }
 }
 
-/// Describes an answer to a change of the map that cannot be decoded. The change was applied, but
-/// its result is unknown.
+/// Returns the error for a write whose response cannot be decoded. The log entry was applied, but
+/// its effect is unknown.
 fn undecodable_answer_problem(why: &str) -> Problem {
-    let hint = "the change may have been applied: check before you repeat it, with the same \
-                program version as the servers";
+    let hint = "the change may have been applied; check before you retry, using the same version \
+                as the servers";
     Problem::new(Exit::Unknown, unexpected_answer_problem(why).what).hint(hint)
 }
 
@@ -277,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_is_not_understood_is_no_refusal() {
+    fn an_undecodable_response_means_an_unknown_outcome() {
         let exit = |response: Vec<u8>| {
             let written = fill!(Written { response: response.into() });
             decode_transaction_outcome(written)

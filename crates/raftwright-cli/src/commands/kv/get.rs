@@ -1,5 +1,7 @@
-//! `raft get`. If the result does not fit into one answer, the rest is requested at the same
-//! revision. With exit code 0 the result is complete.
+//! `raft get`: reads a key, or all keys with a prefix.
+//!
+//! A large result is fetched in pages. All pages are read at the revision of the first page, so
+//! they form a consistent view. Exit code 0 means that the result is complete.
 
 use std::ffi::OsString;
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -32,11 +34,11 @@ pub(crate) struct GetArgs {
     /// Read at this revision instead of the newest one
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
     rev: Option<u64>,
-    /// Maximum number of keys
+    /// Maximum number of keys to return
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// linearizable: the result includes all completed writes. local: the state of the contacted
-    /// server, which may be older; needs no leader
+    /// Read consistency: `linearizable` sees all completed writes; `local` reads the contacted
+    /// server's own state, which may be stale, and works without a leader
     #[arg(long, value_name = "WHICH", default_value = "linearizable",
           hide_possible_values = true,
           value_parser = consistency_parser())]
@@ -44,8 +46,8 @@ pub(crate) struct GetArgs {
     /// Return only the keys, not the values
     #[arg(long)]
     keys_only: bool,
-    /// Write the value to a file, unchanged and without a line feed at the end (- is standard
-    /// output)
+    /// Write the value to a file, byte for byte and without a trailing newline (- writes to
+    /// standard output)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["prefix", "keys_only", "limit"])]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -65,7 +67,7 @@ impl GetArgs {
         let Self { consistency, file, keys_only, .. } = self;
         let streams = !matches!(range.keys, Keys::One(_))
             && matches!(output.format, Format::Plain | Format::Jsonl);
-        // Rows that appear on the same terminal show the progress themselves.
+        // When rows are streamed to a terminal, they already show the progress.
         let meter =
             ProgressLine::new("reading").show_only_if(!streams || !io::stdout().is_terminal());
         let client = config.store_client(output)?;
@@ -74,26 +76,28 @@ impl GetArgs {
         let (answer, served) = pages.request_range(&range)?;
         let (revision, first) = decode_range_answer(&answer)?;
         pages.record_answer(&range, revision, &first);
-        // The JSON document contains these facts, the other formats do not.
-        let is_told = output.format == Format::Json;
-        if answer.stale && !is_told {
+
+        // The JSON document has fields for staleness and the key count, so it needs no notes.
+        let needs_notes = output.format != Format::Json;
+        if answer.stale && needs_notes {
             let Served { contacted, .. } = &served;
             let applied = answer.applied;
             output.write_note(&format!(
-                "state of {contacted} at index {applied}; others may have newer data"
+                "read from {contacted} at index {applied}; other members may have newer data"
             ));
         }
         if first.records.is_empty() {
             return Err(no_such_key_problem(&range));
         }
-        if pages.wanted < first.count && !is_told {
-            output.write_note(&format!("{} of {} keys", pages.wanted, first.count));
+        if pages.wanted < first.count && needs_notes {
+            output.write_note(&format!("showing {} of {} keys", pages.wanted, first.count));
         }
+
         match &range.keys {
             Keys::One(_) if file.is_some() || !output.format.is_json() => {
                 write_value(&first, keys_only, file.as_deref(), output)
             }
-            _ if streams => write_piece_by_piece(pages.beginning_with(first), keys_only, output),
+            _ if streams => stream_pages(pages.beginning_with(first), keys_only, output),
             _ => {
                 let document = json!({
                     "revision": revision,
@@ -109,14 +113,15 @@ impl GetArgs {
     }
 }
 
-/// Reader that requests the records of a key range in as many parts as necessary.
+/// Fetches the records of a key range one page at a time.
 struct RangeReader<'a> {
     config: &'a ClientConfig,
     client: Client,
     consistency: Consistency,
-    /// Part of the range that was not requested yet.
+    /// The part of the range that has not been requested yet.
     rest: Option<Range>,
     meter: ProgressLine,
+    /// Number of keys received so far.
     got: u64,
     /// Total number of keys to read.
     wanted: u64,
@@ -128,7 +133,7 @@ impl RangeReader<'_> {
         self.config.wait(self.client.read(query, self.consistency), READ)
     }
 
-    /// Updates the remaining key range and the progress line after an answer.
+    /// Updates the remaining range and the progress line after a page has arrived.
     fn record_answer(&mut self, asked: &Range, revision: u64, found: &Found) {
         if self.wanted == 0 {
             let limit = if asked.limit == 0 { u64::MAX } else { asked.limit };
@@ -139,11 +144,12 @@ impl RangeReader<'_> {
         self.meter.show_count(self.got, self.wanted, &format!("{} keys", self.wanted));
     }
 
+    /// Returns an iterator over `first` and all remaining pages.
     fn beginning_with(mut self, first: Found) -> impl Iterator<Item = Result<Found, Problem>> {
         iter::once(Ok(first)).chain(iter::from_fn(move || self.next().transpose()))
     }
 
-    /// Returns the next records of the key range, or `None` at the end.
+    /// Fetches the next page, or returns `None` if the range is complete.
     fn next(&mut self) -> Result<Option<Found>, Problem> {
         let Some(range) = self.rest.take() else {
             self.meter.clear();
@@ -163,15 +169,15 @@ impl RangeReader<'_> {
 fn decode_range_answer(answer: &ReadAnswer) -> Result<(u64, Found), Problem> {
     match decode_answer(&answer.response)? {
         Answer::Range { revision, found } => Ok((revision, found)),
-        _ => Err(unexpected_answer_problem("no keys")),
+        _ => Err(unexpected_answer_problem("not a range result")),
     }
 }
 
-/// Describes a range of keys that was read only in part. This is an error, but must not look as if
-/// there were no keys.
+/// Returns the error for a read that failed after some pages had arrived. It never has the "not
+/// found" exit code, because a script would conclude that the keys do not exist.
 fn incomplete_range_problem(problem: Problem, revision: u64, got: u64, wanted: u64) -> Problem {
     let what = format!(
-        "incomplete, {got} of {wanted} keys at revision {revision} were read: {}",
+        "incomplete result: read only {got} of {wanted} keys at revision {revision}: {}",
         problem.what
     );
     if problem.exit != Exit::NotFound {
@@ -183,7 +189,8 @@ fn incomplete_range_problem(problem: Problem, revision: u64, got: u64, wanted: u
     )
 }
 
-/// Writes the value of one key: unchanged into a file, otherwise with a line feed.
+/// Writes the value of a single key: byte for byte if `file` is given, and otherwise to standard
+/// output with a trailing newline.
 fn write_value(
     found: &Found,
     keys_only: bool,
@@ -204,9 +211,8 @@ fn write_value(
     }
 }
 
-/// Writes each part of a key range when it arrives, because the map may be larger than this
-/// machine's memory.
-fn write_piece_by_piece(
+/// Prints each page as it arrives, because the store may be larger than this machine's memory.
+fn stream_pages(
     pages: impl Iterator<Item = Result<Found, Problem>>,
     keys_only: bool,
     output: &Printer,
@@ -214,7 +220,14 @@ fn write_piece_by_piece(
     let mut failed = None;
     output.write_raw(|stdout| {
         let to = &mut BufWriter::with_capacity(64 * 1024, stdout);
-        for found in pages.map_while(|page| page.map_err(|problem| failed = Some(problem)).ok()) {
+        for page in pages {
+            let found = match page {
+                Ok(found) => found,
+                Err(problem) => {
+                    failed = Some(problem);
+                    break;
+                }
+            };
             for record in &found.records {
                 let line = if output.format.is_json() {
                     with_format_version(record_object(record, keys_only)).to_string()
@@ -229,14 +242,14 @@ fn write_piece_by_piece(
     failed.map_or(Ok(()), Err)
 }
 
-/// Writes a key range as a table or one JSON document, after all records have arrived.
+/// Collects all pages, and then prints them as one table or one JSON document.
 fn write_all_at_once(
     pages: impl Iterator<Item = Result<Found, Problem>>,
     keys_only: bool,
     document: Value,
     output: &Printer,
 ) -> Result<(), Problem> {
-    /// Maximum number of characters of a value in a table.
+    /// Values in a table are truncated to this many characters.
     const VALUE_CHARACTERS_MAX: usize = 256;
 
     let mut table = Table::new(record_headings(keys_only));
@@ -260,13 +273,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_neither_a_success_nor_an_absence() {
+    fn a_partial_result_is_an_error_other_than_not_found() {
         let gone = super::super::answer::refusal_problem(Refusal::Compacted { oldest: 9 });
         assert_eq!(gone.exit, Exit::NotFound);
         let problem = incomplete_range_problem(gone, 7, 255, 388);
         assert_eq!(problem.exit, Exit::Refused);
-        let what = "incomplete, 255 of 388 keys at revision 7 were read: the history begins after \
-                    revision 9";
+        let what = "incomplete result: read only 255 of 388 keys at revision 7: the revision has \
+                    been compacted; the history begins after revision 9";
         assert_eq!(problem.what, what);
         let lost = incomplete_range_problem(Problem::new(Exit::NotSent, "no answer"), 7, 255, 388);
         assert_eq!(lost.exit, Exit::NotSent);

@@ -1,4 +1,4 @@
-//! Keys from the command line, and the map's records for people and for programs.
+//! Parses keys from the command line, and formats key-value records as table cells and as JSON.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -19,7 +19,7 @@ pub(super) fn key_or_prefix(key: OsString, prefix: bool) -> Result<Keys, Problem
     if prefix { Ok(Keys::prefix(key.into_vec())) } else { nonempty_key(key).map(Keys::One) }
 }
 
-/// Formats a key or a value on one line, with escapes, so that it is unambiguous.
+/// Formats a key or value as a single unambiguous line, escaping special characters.
 pub(super) fn format_bytes(bytes: &[u8]) -> String {
     escape_for_terminal(bytes, usize::MAX)
 }
@@ -32,7 +32,7 @@ pub(super) const fn record_headings(keys_only: bool) -> &'static [&'static str] 
     }
 }
 
-/// Returns the table cells of a key's record, with at most `value_max` characters of the value.
+/// Returns the table cells for a record. The value is truncated to `value_max` characters.
 pub(super) fn record_cells(record: &Record, keys_only: bool, value_max: usize) -> Vec<String> {
     let mut cells = vec![format_bytes(record.key())];
     if !keys_only {

@@ -1,12 +1,13 @@
-//! Parser for the text of transactions. `raft txn -h` describes the syntax.
+//! Parser for the transaction scripts of `raft txn`. Run `raft txn -h` for the syntax.
 
 use bytes::Bytes;
 use raftwright_store::{Compare, Is, Keys, Op, Range, Test, Txn};
 
-/// Parses a transaction.
+/// Parses a transaction script.
 ///
 /// # Errors
-/// Returns a description of the error and its line.
+/// Returns a message with the line number for a syntax error. A script without any operation is
+/// also an error.
 pub(super) fn parse_transaction(text: &[u8]) -> Result<Txn, String> {
     let mut txn = Txn::default();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
@@ -55,9 +56,7 @@ fn parse_operation(words: &[&[u8]]) -> Result<Op, String> {
         [b"del", key, b"--prefix"] => Ok(Op::Delete(Keys::prefix(copy_word(key)))),
         [b"get", key] => Ok(Op::Get(Range::of(Keys::One(copy_word(key))))),
         [b"get", key, b"--prefix"] => Ok(Op::Get(Range::of(Keys::prefix(copy_word(key))))),
-        _ => {
-            Err("expected put KEY VALUE, del KEY or get KEY; del and get can have --prefix".into())
-        }
+        _ => Err("expected put KEY VALUE, del KEY [--prefix] or get KEY [--prefix]".into()),
     }
 }
 
@@ -80,7 +79,7 @@ fn copy_word(word: &[u8]) -> Bytes {
     Bytes::copy_from_slice(word)
 }
 
-/// Splits a line of a transaction script into words, up to a comment.
+/// Splits a line into words, resolving quotes and escapes and dropping a trailing comment.
 fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut word: Option<Vec<u8>> = None;
@@ -97,7 +96,8 @@ fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     Ok(words)
 }
 
-/// Reads the rest of a quoted word in a transaction script, up to the closing quote.
+/// Appends quoted text to `word`, up to the closing quote. The opening quote has already been
+/// consumed.
 fn read_quoted_word(
     quote: u8,
     rest: &mut impl Iterator<Item = u8>,
@@ -105,7 +105,7 @@ fn read_quoted_word(
 ) -> Result<(), String> {
     loop {
         match rest.next() {
-            None => return Err("a quote is not closed".into()),
+            None => return Err("missing closing quote".into()),
             Some(byte) if byte == quote => return Ok(()),
             Some(b'\\') if quote == b'"' => word.push(read_escape(rest)?),
             Some(byte) => word.push(byte),
@@ -122,7 +122,7 @@ fn read_escape(rest: &mut impl Iterator<Item = u8>) -> Result<u8, String> {
         Some(byte @ (b'\\' | b'"')) => Ok(byte),
         Some(b'x') => match (digit(rest.next()), digit(rest.next())) {
             (Some(high), Some(low)) => Ok((high * 16 + low) as u8),
-            _ => Err("\\x needs two hexadecimal digits: \\x0a".into()),
+            _ => Err("\\x needs two hexadecimal digits, as in \\x0a".into()),
         },
         _ => Err("unknown escape: use \\n, \\r, \\t, \\\\, \\\" or \\xNN".into()),
     }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_of_everything() {
+    fn all_conditions_and_operations_are_parsed() {
         let text = b"# a story\nif beer = 'very cold' # really\r\n\tif wine absent\nif beer exists\n\
             if version beer > 2\nif create_revision beer < 9\nif mod_revision beer != 7\n\n\
             then put beer \"a\\n\\\"\\x00\\\\\"\nthen put x ''\nthen del wine/ --prefix\nthen get beer\n\
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn syntax_errors_include_the_line_number() {
         let cases = [
             ("", "the transaction has no operation"),
             ("if a = b", "the transaction has no operation"),
@@ -181,7 +181,7 @@ mod tests {
             ("if a == b", "line 1: '==' is not one of"),
             ("if version a > many", "line 1: 'many' is not a number"),
             ("if a", "line 1: expected KEY = VALUE"),
-            ("then put a 'b", "line 1: a quote is not closed"),
+            ("then put a 'b", "line 1: missing closing quote"),
             ("then put a \"\\q\"", "line 1: unknown escape"),
             ("then put a \"\\x0\"", "line 1: \\x needs two"),
         ];

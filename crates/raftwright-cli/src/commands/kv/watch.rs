@@ -1,6 +1,8 @@
-//! `raft watch`: shows changes of keys as they happen. The server holds each request until there is
-//! a change. After a failure, another server is asked for the changes after the last revision
-//! shown, so that none is missing or shown twice.
+//! `raft watch`: prints changes to keys as they happen.
+//!
+//! The command uses long polling: the server holds each request until a key changes. Each request
+//! asks for the changes after the last revision printed. If a server fails, the watch therefore
+//! continues on another server without skipping or repeating a change.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -17,15 +19,16 @@ use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::output::{self, Printer};
 
-/// Revision of an empty map, before any change.
-const EMPTY: u64 = 1;
+/// The revision of an empty store, before any change.
+const EMPTY_REVISION: u64 = 1;
 
-/// Milliseconds for which a server holds a request for changes. Each request makes sure that the
-/// server is not behind, so this is also the longest time for which a watch can miss changes that
-/// others have.
-const WITHIN: u32 = 2_000;
+/// How long a server holds a request while no key changes, in milliseconds.
+///
+/// Each request checks that the server is up to date. This is therefore also the longest time that
+/// a lagging server can delay changes that other members already have.
+const LONG_POLL_MS: u32 = 2_000;
 
-/// Minimum time for which a watch continues without any answer.
+/// The watch keeps retrying for at least this long without a response before it fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, PartialEq, Args)]
@@ -35,7 +38,7 @@ pub(crate) struct WatchArgs {
     /// Watch all keys that begin with KEY; an empty KEY selects all keys
     #[arg(long)]
     prefix: bool,
-    /// First revision to show, for past changes [default: only new changes]
+    /// Start at this revision, to include past changes [default: only new changes]
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
     from: Option<u64>,
     #[command(flatten)]
@@ -48,26 +51,29 @@ impl WatchArgs {
         let from = self.from;
         let config = &self.client.load(context)?;
         let output = &context.output;
-        // A linearizable read returns a revision that includes all earlier writes.
+
+        // Get the current revision. The read is linearizable, so the revision includes all earlier
+        // writes.
         let now = Query::Range(Range { only: Only::Count, ..Range::of(keys.clone()) }).encode();
         let (answer, _) =
             config.wait(config.store_client(output)?.read(now, Consistency::Linearizable), READ)?;
         let Answer::Range { revision, .. } = decode_answer(&answer.response)? else {
-            return Err(unexpected_answer_problem("no revision"));
+            return Err(unexpected_answer_problem("the revision is missing"));
         };
-        let patient = config.timeout.unwrap_or_default().max(TIMEOUT);
-        let client = config.with_timeout(patient).store_client(output)?;
-        let after = from.map_or(revision, |from| (from - 1).max(EMPTY));
-        // With `--from`, the first request returns past changes at once.
+
+        let timeout = config.timeout.unwrap_or_default().max(TIMEOUT);
+        let client = config.with_timeout(timeout).store_client(output)?;
+        let after = from.map_or(revision, |from| (from - 1).max(EMPTY_REVISION));
+        // With `--from`, version 0 makes the first request return past changes without waiting.
         let mut watch = Watch::new(keys.clone(), after, from.map_or(answer.version, |_| 0));
         loop {
-            let wait = WaitCondition { after: watch.version(), within: WITHIN };
+            let wait = WaitCondition { after: watch.version(), within: LONG_POLL_MS };
             let asked = config.wait(client.read_changes(watch.query(), wait), READ);
             let (answer, _) = asked.map_err(|problem| {
-                problem.hint(format!("to continue from here: --from {}", watch.after() + 1))
+                problem.hint(format!("to resume the watch, pass --from {}", watch.after() + 1))
             })?;
             let events = watch.handle_answer(decode_answer(&answer.response)?, answer.version);
-            let events = events.map_err(|_| unexpected_answer_problem("no events"))?;
+            let events = events.map_err(|_| unexpected_answer_problem("not a list of events"))?;
             if !output::is_still_open(write_events(&events, output))? {
                 return Ok(());
             }
@@ -75,7 +81,7 @@ impl WatchArgs {
     }
 }
 
-/// Writes changes of watched keys.
+/// Prints one line per event, and flushes standard output.
 fn write_events(events: &[Record], output: &Printer) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     for event in events {

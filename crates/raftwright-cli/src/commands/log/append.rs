@@ -1,4 +1,5 @@
-//! `raft log append`, `count`, `print`, and `-C clientcommand`.
+//! `raft log append`, `raft log count` and `raft log print`, and the classic form
+//! `-C clientcommand`. All of them append one message to the message log.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -19,12 +20,13 @@ pub(crate) struct AppendArgs {
     /// Message to append (- reads standard input)
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     text: Option<OsString>,
-    /// Read the message from a file, unchanged (- is standard input)
+    /// Read the message from a file, byte for byte (- reads standard input)
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]
     client: ClientArgs,
-    /// The text is from the classic `-m`, where `-` is a message like any other.
+    /// Whether the text comes from the classic `-m` flag, where `-` is an ordinary message and does
+    /// not mean standard input.
     #[arg(skip)]
     is_literal: bool,
 }
@@ -45,7 +47,7 @@ impl AppendArgs {
     }
 }
 
-/// Appends a word that is a command of the text log.
+/// Appends `word` (`count` or `print`), which the message log interprets as a command.
 pub(crate) fn run_word(word: &[u8], client: ClientArgs, context: &Context) -> Result<(), Problem> {
     append(InputSource::Given { by: "", bytes: word.to_vec() }, client, context)
 }
@@ -58,6 +60,7 @@ fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result
     if message.is_empty() {
         return Err(Problem::usage(format!("{name} is empty: a message needs at least one byte")));
     }
+
     let client = config.store_client(output)?;
     client::exit_on_interrupt("interrupted: the message may have been appended", output)?;
     let command = raftwright_store::message(&message);

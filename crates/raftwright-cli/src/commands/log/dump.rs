@@ -1,4 +1,10 @@
-//! `raft log dump`: shows the log's segments, blocks and entries.
+//! `raft log dump`: prints the segments, blocks and entries of the write-ahead log.
+//!
+//! A segment is one log file. It consists of blocks, the unit in which the log is written, and a
+//! block contains zero or more entries. An entry is *void* if a later block has truncated it.
+//!
+//! The output is streamed block by block instead of being built in memory. For that reason, the
+//! JSON document is assembled by hand.
 
 use std::io::{self, Write};
 
@@ -18,10 +24,10 @@ use super::stat;
 use crate::errors::Problem;
 use crate::output::{self, Format, Printer, text, with_format_version};
 
-/// Maximum number of characters of a text. The JSON formats contain all of it.
+/// An entry's text is truncated to this many characters, except in the JSON formats.
 const TEXT_CHARACTERS_MAX: usize = 200;
 
-/// Selection of the log entries that `raft log dump` shows.
+/// Selects the log entries that `raft log dump` prints.
 #[derive(Clone, Copy, Debug, PartialEq, Args)]
 pub(crate) struct EntrySelection {
     /// Index of the first entry to show
@@ -51,8 +57,8 @@ pub(super) fn dump_log(
 }
 
 impl EntrySelection {
-    /// Returns `true` if all log entries are selected. Segments and blocks without entries are
-    /// shown only then.
+    /// Returns `true` if the whole log is selected. Segments and blocks that contain no entries are
+    /// printed only in that case.
     const fn is_all(&self) -> bool {
         self.from <= 1 && self.to == u64::MAX
     }
@@ -64,14 +70,14 @@ impl EntrySelection {
     }
 }
 
-/// Writer of the output of `raft log dump`.
+/// Writes the output of `raft log dump` in the chosen format.
 struct LogDumper<'a> {
     choice: EntrySelection,
     format: Format,
-    /// The commands are those of the built-in store. Others are shown as bytes.
+    /// Whether the log belongs to the built-in store. If not, commands are printed as raw bytes.
     is_store: bool,
     to: &'a mut dyn Write,
-    /// Error that ended the dump early.
+    /// The read error that stopped the dump early, if any.
     problem: &'a mut Option<OpenError>,
 }
 
@@ -113,7 +119,9 @@ impl LogDumper<'_> {
         let wanted = segment.blocks.iter().filter(|block| choice.overlaps_block(block));
         for (number, block) in wanted.enumerate() {
             let mut entries = Vec::new();
-            if let Some(contents) = contents.as_mut().filter(|_| !choice.blocks) {
+            if !choice.blocks
+                && let Some(contents) = &mut contents
+            {
                 match contents.entries(block) {
                     Ok(found) => entries = found,
                     Err(error) => *self.problem = Some(error),
@@ -143,28 +151,30 @@ impl LogDumper<'_> {
         match self.format {
             Format::Table => {
                 writeln!(self.to, "  {}", block_line(block))?;
-                entries
-                    .iter()
-                    .try_for_each(|entry| writeln!(self.to, "    {}", entry_line(entry, is_store)))
+                for entry in entries {
+                    writeln!(self.to, "    {}", entry_line(entry, is_store))?;
+                }
             }
             Format::Plain if self.choice.blocks => {
-                writeln!(self.to, "{file}\t{}", block_columns(block))
+                writeln!(self.to, "{file}\t{}", block_columns(block))?;
             }
-            Format::Plain => entries
-                .iter()
-                .try_for_each(|entry| writeln!(self.to, "{}", entry_columns(entry, is_store))),
+            Format::Plain => {
+                for entry in entries {
+                    writeln!(self.to, "{}", entry_columns(entry, is_store))?;
+                }
+            }
             Format::Jsonl => {
-                let place = |mut object: Value, kind: &str| {
+                let json_line = |mut object: Value, kind: &str| {
                     object["type"] = kind.into();
                     object["file"] = file.clone().into();
                     with_format_version(object)
                 };
-                writeln!(self.to, "{}", place(block_object(block), "block"))?;
-                entries.iter().try_for_each(|entry| {
+                writeln!(self.to, "{}", json_line(block_object(block), "block"))?;
+                for entry in entries {
                     let mut object = entry_object(entry, is_store);
                     object["block"] = block.number.into();
-                    writeln!(self.to, "{}", place(object, "entry"))
-                })
+                    writeln!(self.to, "{}", json_line(object, "entry"))?;
+                }
             }
             Format::Json => {
                 begin_json_list(self.to, is_first, block_object(block), "entries")?;
@@ -172,13 +182,15 @@ impl LogDumper<'_> {
                     let comma = if number == 0 { "" } else { "," };
                     write!(self.to, "{comma}{}", entry_object(entry, is_store))?;
                 }
-                write!(self.to, "]}}")
+                write!(self.to, "]}}")?;
             }
         }
+        Ok(())
     }
 }
 
-/// Writes an object without its closing brace, and opens a list as its last field.
+/// Writes `object` without its closing brace, and opens a list called `name` as its last field. The
+/// caller writes the elements, followed by `]}`.
 fn begin_json_list(
     to: &mut dyn Write,
     is_first: bool,
@@ -195,7 +207,7 @@ fn segment_line(segment: &InspectedSegment) -> String {
     let file = stat::segment_file_name(segment);
     let start = segment.boot.epoch;
     let [used, all] = [segment.bytes_used, segment.bytes].map(text::format_size);
-    format!("{file}: segment {order}, start {start}, {used} of {all} used, blocks from {base} on")
+    format!("{file}: segment {order}, start {start}, {used} of {all} used, first block {base}")
 }
 
 fn segment_object(segment: &InspectedSegment) -> Value {
@@ -216,8 +228,11 @@ fn block_line(block: &InspectedBlock) -> String {
         1 => parts.push(format!("entries {}", block.first.0)),
         count => parts.push(format!("entries {} to {}", block.first, block.first.0 + count - 1)),
     }
-    let told = ["hard state", "truncate", "entries"];
-    parts.extend(block.kinds.iter().filter(|kind| !told.contains(kind)).map(ToString::to_string));
+    // These kinds of block content were described above. List the remaining kinds by name.
+    let described = ["hard state", "truncate", "entries"];
+    parts.extend(
+        block.kinds.iter().filter(|kind| !described.contains(kind)).map(ToString::to_string),
+    );
     let durable = if block.durable { "" } else { ", not proven durable" };
     let InspectedBlock { number, offset, synced, commit_hint, .. } = block;
     let size = text::format_size(block.bytes);
@@ -258,7 +273,7 @@ fn block_object(block: &InspectedBlock) -> Value {
     object
 }
 
-/// Returns the kind of a log entry, its session, and its text.
+/// Returns the kind, session and text columns for a log entry.
 fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, String, String) {
     let entry = &entry.entry;
     match Payload::decode(entry.kind, &entry.payload) {
@@ -274,7 +289,7 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
             )
         }
         Ok(Payload::Format(FormatChange { version, program })) => {
-            ("format", "-".into(), format!("version {version} from here on, by raft {program}"))
+            ("format", "-".into(), format!("switch to version {version}, by raft {program}"))
         }
         Ok(Payload::Membership(membership)) => {
             ("membership", "-".into(), text::format_members(&membership).join(", "))
@@ -291,22 +306,23 @@ fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, Stri
         Ok(Payload::Time(time)) => ("time", "-".into(), format!("{} ms", time.cluster_ms)),
         Ok(Payload::Register { one_shot, .. }) => {
             let for_what = if one_shot { ", for one command" } else { "" };
-            ("session", entry.index.to_string(), format!("begins{for_what}"))
+            ("session", entry.index.to_string(), format!("opened{for_what}"))
         }
-        Ok(Payload::EndSession { session }) => ("session", session.to_string(), "ends".into()),
+        Ok(Payload::EndSession { session }) => ("session", session.to_string(), "closed".into()),
         Ok(Payload::Withdraw(request)) => {
             ("session", request.to_string(), "withdrawn, unless already applied".into())
         }
         Err(what) => {
             let kind = if entry.kind == Kind::MEMBERSHIP { "membership" } else { "unknown" };
-            (kind, "-".into(), format!("not understood: {what}"))
+            (kind, "-".into(), format!("cannot decode: {what}"))
         }
     }
 }
 
-/// Decodes a command, if it is one of the built-in store.
+/// Decodes a command of the built-in store. Returns `None` if the log belongs to another state
+/// machine, or if the command cannot be decoded.
 fn store_command(bytes: &Bytes, is_store: bool) -> Option<Command> {
-    is_store.then(|| Command::decode(bytes).ok()).flatten()
+    if is_store { Command::decode(bytes).ok() } else { None }
 }
 
 fn describe_command(bytes: &Bytes, is_store: bool) -> String {
@@ -340,7 +356,7 @@ fn put_time(time: EntryTime, put: &mut impl FnMut(&str, Value)) {
     put("date_ms", time.date_ms.into());
 }
 
-/// Adds the hash and the retention of an entry's idempotency key to its JSON object.
+/// Adds the hash and the retention period of an entry's idempotency key to the entry's JSON object.
 fn put_key(CommandKey { key, .. }: CommandKey, put: &mut impl FnMut(&str, Value)) {
     put("idempotency_key", format!("{:032x}", u128::from_be_bytes(key.hash())).into());
     put("retention_ms", key.retention_ms().into());

@@ -1,8 +1,9 @@
-//! `raft log result`: shows the outcome of a write for which it was unknown.
+//! `raft log result`: resolves the outcome of a write that failed with "outcome unknown".
 //!
-//! The query also decides the outcome: a write that is not applied by then never will be. The exit
-//! code is that of the write, as if its answer had arrived: 0 applied, 1 not applied, 5 still
-//! unknown. If the query itself is refused, the outcome stays unknown.
+//! The query also settles the outcome: if the write has not been applied by then, it never will be.
+//! The exit code is the one that the write would have had if its response had arrived: 0 for
+//! applied, 1 for not applied, and 5 if the outcome is still unknown. If the query itself fails,
+//! the outcome remains unknown.
 
 use clap::Args;
 use raftwright_protocol::client_core::ClientError;
@@ -18,7 +19,7 @@ use crate::values::named;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ResultArgs {
-    /// Request id from the "outcome unknown" error, with its secret: SESSION/REQUEST/SECRET
+    /// Request ID from the "outcome unknown" error, including its secret: SESSION/REQUEST/SECRET
     #[arg(value_parser = named("REQUEST", |text| text.parse::<RequestToken>().map_err(|why| why.to_string())))]
     request: RequestToken,
     #[command(flatten)]
@@ -48,8 +49,8 @@ impl ResultArgs {
     }
 }
 
-/// Describes a failed query for the outcome of a write. That outcome stays unknown, for whatever
-/// reason the query failed.
+/// Returns the error for a failed query. Whatever the reason for the failure, the outcome of the
+/// original write remains unknown.
 fn outcome_unknown_problem(
     config: &ClientConfig,
     request: RequestToken,
@@ -67,17 +68,17 @@ fn describe_write_result(request: RequestName, write_result: &WriteResult) -> St
             format!("{request} was not applied and never will be (decided at index {})", at.index)
         }
         WriteResult::Forgotten => {
-            format!("{request} may have been applied, and its answer is no longer stored")
+            format!("{request} may have been applied, but its response is no longer stored")
         }
         WriteResult::Expired => format!(
-            "{request} may have been applied, and its session {} no longer exists",
+            "{request} may have been applied, but its session {} no longer exists",
             request.session
         ),
     }
 }
 
-/// Returns the error for a write that was not applied, or whose outcome stays unknown; `None` if it
-/// was applied.
+/// Returns the error for a write that was not applied or whose outcome remains unknown. Returns
+/// `None` if the write was applied.
 fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
     let (exit, what, hint) = match write_result {
         WriteResult::Applied { .. } => return None,
@@ -86,13 +87,13 @@ fn write_result_problem(write_result: &WriteResult) -> Option<Problem> {
         }
         WriteResult::Forgotten => (
             Exit::Unknown,
-            "outcome unknown: the answer was deleted, because the client no longer needed it",
-            "read the state, to see if the write is there, before you repeat it",
+            "outcome unknown: the response was discarded because the client no longer needed it",
+            "before you retry, read the data to check whether the write took effect",
         ),
         WriteResult::Expired => (
             Exit::Unknown,
-            "outcome unknown: its session was closed, or expired",
-            "read the state, to see if the write is there, before you repeat it",
+            "outcome unknown: the session was closed or has expired",
+            "before you retry, read the data to check whether the write took effect",
         ),
     };
     Some(Problem::new(exit, what).hint(hint))
@@ -125,7 +126,7 @@ mod tests {
     const NAME: RequestName = RequestName { session: 17, sequence: 1 };
 
     #[test]
-    fn each_fate_in_words_and_as_an_exit_code() {
+    fn each_outcome_has_a_message_and_an_exit_code() {
         let at = LogId::new(21, 3);
         let cases = [
             (
@@ -140,12 +141,12 @@ mod tests {
             ),
             (
                 WriteResult::Forgotten,
-                "17/1 may have been applied, and its answer is no longer stored",
+                "17/1 may have been applied, but its response is no longer stored",
                 5,
             ),
             (
                 WriteResult::Expired,
-                "17/1 may have been applied, and its session 17 no longer exists",
+                "17/1 may have been applied, but its session 17 no longer exists",
                 5,
             ),
         ];
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_question_says_nothing_of_the_write() {
+    fn a_failed_query_leaves_the_outcome_unknown() {
         let config =
             ClientConfig::without_credentials(vec![":9990".parse().expect("an address")], None);
         let reasons = [
@@ -187,9 +188,9 @@ mod tests {
                     &error,
                 );
                 assert_eq!(problem.exit, Exit::Unknown, "{error:?}");
-                let told = &problem.object()["error"];
+                let json = &problem.object()["error"];
                 assert_eq!(
-                    (&told["outcome"], &told["request"]),
+                    (&json["outcome"], &json["request"]),
                     (&"unknown".into(), &"17/1".into())
                 );
             }

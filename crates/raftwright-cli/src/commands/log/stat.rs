@@ -1,4 +1,5 @@
-//! `raft log stat`: shows the log's owner, its segments, and its last entry.
+//! `raft log stat`: summarizes a data directory, including the member that owns it, its log
+//! segments and its last entry.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -23,7 +24,10 @@ pub(super) fn show_log_stat(
     let mut table = Table::new(&[
         "file", "size", "order", "start", "blocks", "first", "last", "terms", "used%",
     ]);
-    inspection.segments.iter().for_each(|segment| table.add_row(segment_row(segment)));
+    for segment in &inspection.segments {
+        table.add_row(segment_row(segment));
+    }
+
     match output.format {
         Format::Plain => output.write_table(&table, "segments", Vec::new(), Value::Null),
         Format::Json | Format::Jsonl => output.write_line("", log_stat_object(inspection, dir)),
@@ -44,6 +48,7 @@ pub(super) fn show_log_stat(
     }
 }
 
+/// Returns the names and values that are printed above the segment table.
 fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)> {
     let Inspection { identity, log, .. } = inspection;
     let membership_state = match inspection.removed_at {
@@ -63,7 +68,7 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
     let blocks = text::format_count(blocks, "block");
     let segments = text::format_count(inspection.segments.len(), "segment");
     let peers: Vec<_> =
-        log.peers.iter().map(|peer| format!("{} in start {}", peer.id, peer.epoch)).collect();
+        log.peers.iter().map(|peer| format!("{} (start {})", peer.id, peer.epoch)).collect();
     let begins = match log.start.index.0 {
         0 => "with the first entry".into(),
         _ => format!("after entry {}", log.start),
@@ -87,20 +92,21 @@ fn log_facts(inspection: &Inspection, dir: &Path) -> Vec<(&'static str, String)>
     ]
 }
 
-/// Returns the members in the log's newest configuration. Before the first change, these are the
-/// initial members.
+/// Describes the members in the newest configuration, which is either in the log or in the snapshot
+/// that the log continues from. If neither contains a configuration, describes the initial members.
 fn describe_members(inspection: &Inspection) -> Vec<String> {
     let newest = inspection.log.memberships.last();
-    let decoded = newest.map(|(at, payload)| match decode_membership(payload) {
+    let in_log = newest.map(|(at, payload)| match decode_membership(payload) {
         Ok(membership) => Ok((*at, membership)),
-        Err(error) => Err(format!("not understood, entry {at}: {error}")),
+        Err(error) => Err(format!("cannot decode entry {at}: {error}")),
     });
-    let base = inspection.log.snapshot.map(|id| configuration_in_snapshot(inspection, id));
-    let of_log = decoded.filter(|decoded| match (decoded, &base) {
-        (Ok((at, _)), Some(Ok((base, _)))) => at > base,
-        _ => true,
-    });
-    match of_log.or(base) {
+    let in_snapshot = inspection.log.snapshot.map(|id| configuration_in_snapshot(inspection, id));
+    let latest = match (&in_log, &in_snapshot) {
+        (Some(Ok((log_at, _))), Some(Ok((snapshot_at, _)))) if log_at <= snapshot_at => in_snapshot,
+        _ => in_log.or(in_snapshot),
+    };
+
+    match latest {
         Some(Ok((_, membership))) => text::format_members(&membership),
         Some(Err(why)) => vec![why],
         None => (1..)
@@ -118,17 +124,17 @@ fn configuration_in_snapshot(
     let opened = inspection.open_snapshot(id).map_err(|error| error.to_string())?;
     let mut contents = opened.contents().map_err(|error| error.to_string())?;
     let found = decode_configuration(&contents.take_server_bytes());
-    found.map_err(|error| format!("not understood, snapshot {id}: {error}"))
+    found.map_err(|error| format!("cannot decode snapshot {id}: {error}"))
 }
 
 fn segment_row(segment: &InspectedSegment) -> Vec<String> {
     let dash = || "-".to_owned();
     let indexes = segment_index_range(segment);
-    let terms =
-        segment_term_range(segment).map_or_else(dash, |(first, last)| match first == last {
-            true => first.to_string(),
-            false => format!("{first}..{last}"),
-        });
+    let terms = match segment_term_range(segment) {
+        None => dash(),
+        Some((first, last)) if first == last => first.to_string(),
+        Some((first, last)) => format!("{first}..{last}"),
+    };
     vec![
         segment_file_name(segment),
         text::format_size(segment.bytes),
@@ -142,13 +148,14 @@ fn segment_row(segment: &InspectedSegment) -> Vec<String> {
     ]
 }
 
-/// Returns the name of a segment's file, as in `wal/07.seg`.
+/// Returns the path of a segment relative to the member's directory, such as `wal/07.seg`.
 pub(super) fn segment_file_name(segment: &InspectedSegment) -> String {
     let name = segment.file.file_name().unwrap_or_default();
     format!("wal/{}", name.to_string_lossy())
 }
 
-/// Returns the lowest and highest index in a segment of the log, void entries included.
+/// Returns the lowest and highest log index in a segment, including entries that were truncated
+/// later.
 fn segment_index_range(segment: &InspectedSegment) -> Option<(u64, u64)> {
     let blocks = || segment.blocks.iter().filter(|block| block.count > 0);
     let first = blocks().map(|block| block.first.0).min()?;
@@ -162,7 +169,7 @@ fn segment_term_range(segment: &InspectedSegment) -> Option<(u64, u64)> {
     Some((first, terms().map(|(_, last)| last.0).max()?))
 }
 
-/// Adds the place and the size of a segment to a JSON object.
+/// Adds a segment's file name, position in the log and size to a JSON object.
 pub(super) fn with_segment(segment: &InspectedSegment, mut object: Value) -> Value {
     object["file"] = segment_file_name(segment).into();
     object["order"] = segment.order.into();

@@ -1,4 +1,9 @@
-//! `raft log verify`, and the damage that the other subcommands also report.
+//! `raft log verify`: checks a data directory for corruption. `raft log stat` and `raft log dump`
+//! use the same functions to report corruption.
+//!
+//! An invalid last write is handled in one of two ways. If its bytes show that it never completed
+//! (a torn write), it cannot have been acknowledged and is only mentioned in a note. Otherwise it
+//! may have been acknowledged, and counts as corruption.
 
 use std::path::Path;
 
@@ -16,24 +21,27 @@ pub(super) fn verify_log(inspection: &Inspection, output: &Printer) -> Result<()
         note_incomplete_write(inspection, output);
         let mut facts = describe_harmless_damage(inspection);
         facts.extend(snapshots::describe_damaged_snapshots(inspection));
-        facts.iter().for_each(|fact| output.write_note(fact));
+        for fact in &facts {
+            output.write_note(fact);
+        }
     }
     check_log_intact(inspection, true, output)
 }
 
+/// Prints a note if the log ends with a torn write, which is harmless.
 pub(super) fn note_incomplete_write(inspection: &Inspection, output: &Printer) {
-    inspection
-        .cut
-        .iter()
-        .filter(|cut| !cut.may_be_acknowledged)
-        .for_each(|cut| output.write_note(&describe_incomplete_write(cut)));
+    if let Some(cut) = &inspection.cut
+        && !cut.may_be_acknowledged
+    {
+        output.write_note(&describe_incomplete_write(cut));
+    }
 }
 
 /// Writes the result of `raft log verify` to standard output.
 fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), Problem> {
     let text = match inspection.damages.as_slice() {
         [] if let Some(cut) = damaged_last_write(inspection) => format!(
-            "damaged: {}, byte {}: the last write, from log index {} on: {}",
+            "corrupt: {}, byte {}: the last write, starting at log index {}: {}",
             cut.file.display(),
             cut.offset,
             cut.first,
@@ -62,7 +70,7 @@ fn write_verify_result(inspection: &Inspection, output: &Printer) -> Result<(), 
     output.write_line(&text, object)
 }
 
-/// Describes the number of the log's entries and the last one, as in `2 entries, last 2@1`.
+/// Describes how many entries the log has and which is the last, as in `2 entries, last 2@1`.
 fn describe_extent(inspection: &Inspection) -> String {
     let start = inspection.log.start;
     let last = inspection.last();
@@ -74,45 +82,55 @@ fn describe_extent(inspection: &Inspection) -> String {
     }
 }
 
-/// Returns an error with the exit code and a hint if the log is damaged.
+/// Returns an error if the log or a snapshot is corrupt. Also prints each corrupt
+/// location, unless `already_printed` is `true`.
 pub(super) fn check_log_intact(
     inspection: &Inspection,
-    told: bool,
+    already_printed: bool,
     output: &Printer,
 ) -> Result<(), Problem> {
     let Some(first) = inspection.damages.first() else {
         if damaged_last_write(inspection).is_some() {
-            let what = "the last write is damaged, and may have been acknowledged";
+            let what = "the last write is corrupt and may have been acknowledged";
             return Err(Problem::new(Exit::Damaged, what).hint(
-                "check the disk, and start the server: it gets those entries from a leader",
+                "check the disk, then start the server; it will fetch the lost entries from the \
+                 leader",
             ));
         }
         return snapshots::check_snapshots_intact(inspection);
     };
-    if !told {
-        inspection.damages.iter().for_each(|error| output.write_note(&describe_damage(error)));
+
+    if !already_printed {
+        for error in &inspection.damages {
+            output.write_note(&describe_damage(error));
+        }
     }
     let exit = Exit::of_log(first);
     if exit != Exit::Damaged {
         return Err(Problem::of_log(first));
     }
     let what = match inspection.damages.len() {
-        1 => "the log is damaged; a member does not serve with it".into(),
+        1 => "the log is corrupt; the member cannot serve until it is repaired".into(),
         count => {
-            format!("the log is damaged in {count} segments; a member does not serve with it")
+            format!(
+                "the log is corrupt in {count} segments; the member cannot serve until it is \
+                 repaired"
+            )
         }
     };
     Err(Problem::new(exit, what).hint(
-        "do not change the directory. Check the disk, and start the server: if the other members are a \
-         healthy majority, they repair it. Or restore the damaged file from its original disk",
+        "do not modify the directory. Check the disk, then start the server: if the other members \
+         form a healthy majority, they repair this member. Alternatively, restore the corrupt file \
+         from its original disk",
     ))
 }
 
+/// Returns the log's last write if it is invalid and may have been acknowledged.
 fn damaged_last_write(inspection: &Inspection) -> Option<&TornTail> {
     inspection.cut.as_ref().filter(|cut| cut.may_be_acknowledged)
 }
 
-/// Describes one damaged place in the log.
+/// Describes one corrupt or unreadable location in the log.
 fn describe_damage(error: &OpenError) -> String {
     let OpenError::Damaged { file, offset, what, first, last } = error else {
         return format!("unreadable: {error}");
@@ -120,17 +138,17 @@ fn describe_damage(error: &OpenError) -> String {
     let range = match (first, last) {
         (Some(first), Some(last)) if first < last => format!(": log indexes {first} to {last}"),
         (Some(first), Some(_)) => format!(": log index {first}"),
-        (Some(first), None) => format!(": log indexes from {first} on"),
+        (Some(first), None) => format!(": log indexes {first} and later"),
         (None, _) => String::new(),
     };
-    format!("damaged: {}, byte {offset}{range}: {what}", file.display())
+    format!("corrupt: {}, byte {offset}{range}: {what}", file.display())
 }
 
 fn describe_incomplete_write(cut: &TornTail) -> String {
     format!(
-        "incomplete last write: {}, byte {}, from log index {} on: {}. It was never confirmed as \
-         durable, and the next start removes it. If a server uses the directory now, the write may \
-         still be in progress",
+        "incomplete last write: {}, byte {}, starting at log index {}: {}. The write was never \
+         acknowledged, and will be removed at the next startup. If a server is using the \
+         directory, the write may still be in progress",
         cut.file.display(),
         cut.offset,
         cut.first,
@@ -138,25 +156,27 @@ fn describe_incomplete_write(cut: &TornTail) -> String {
     )
 }
 
-/// Describes damage to the log that loses no entries.
+/// Describes corruption that does not lose any log entries.
 fn describe_harmless_damage(inspection: &Inspection) -> Vec<String> {
     let copy = |(file, offset): (&Path, u64)| {
         format!(
-            "{}, byte {offset}: one of the two copies of the segment's header is damaged, for \
-             example by a crash during a write. The other copy is intact: no data is lost",
+            "{}, byte {offset}: one of the two copies of the segment header is corrupt, possibly \
+             from a crash during a write. The other copy is intact, so no data is lost",
             file.display()
         )
     };
     let mut facts: Vec<String> = damaged_copies(inspection).map(copy).collect();
     if let Shown::Lost(why) = &inspection.shown {
         facts.push(format!(
-            "{why}: the server does not know which lines it has printed. The log is not affected: \
-             after the next start, the server prints only the lines of new entries"
+            "{why}: the server does not know which output it has already printed. The log is not \
+             affected; after the next startup, the server prints output only for new entries"
         ));
     }
     facts
 }
 
+/// Returns the file and offset of each corrupt copy of a segment header. Every segment stores two
+/// copies.
 fn damaged_copies(inspection: &Inspection) -> impl Iterator<Item = (&Path, u64)> {
     inspection.segments.iter().filter_map(|segment| Some((&*segment.file, segment.damaged_copy?)))
 }
@@ -179,6 +199,7 @@ pub(super) fn damage_objects(inspection: &Inspection) -> Vec<Value> {
     inspection.damages.iter().map(object).collect()
 }
 
+/// Returns the log index up to which the server has printed the state machine's output, if known.
 pub(super) fn shown_index(inspection: &Inspection) -> Option<u64> {
     match inspection.shown {
         Shown::At(index) => Some(index.0),

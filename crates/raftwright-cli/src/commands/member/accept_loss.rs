@@ -1,4 +1,10 @@
-//! `raft member accept-loss`: elects a leader without entries that a damaged disk has lost.
+//! `raft member accept-loss`: lets the cluster elect a leader that lacks log entries which were
+//! lost to disk corruption.
+//!
+//! A member whose last write is corrupt may have acknowledged the entries in that write, so it
+//! votes only for candidates that have them. If the only intact copy is on a member that never
+//! comes back, no leader can be elected. This command tells the affected members to give up the
+//! entries.
 
 use raftwright_protocol::{Sections, join_words};
 use serde_json::json;
@@ -20,36 +26,38 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
     }
     let losses = blocking_losses(&report.rows, report.cluster);
     if report.leader.is_some() || losses.is_empty() {
-        let what = "not applied: the cluster does not wait for lost entries alone";
-        return Err(
-            Problem::new(Exit::Refused, what).hint("raft why says if it waits for anything")
-        );
-    }
-    for (row, _) in losses.iter().filter(|_| !dry_run) {
-        config.endpoints =
-            vec![address(&row.address).map_err(|why| Problem::usage(why.to_string()))?];
-        let client = config.client(output)?;
-        config.wait(client.accept_loss(), "accepted")?;
+        let what = "not applied: the cluster has a leader, or is blocked by something other than \
+                    lost entries";
+        return Err(Problem::new(Exit::Refused, what).hint("for a diagnosis, run raft why"));
     }
 
-    let mut text = String::from(match dry_run {
-        true => {
-            "Nothing was changed. These would be given up, with any acknowledged write in them:"
+    if !dry_run {
+        for (row, _) in &losses {
+            config.endpoints =
+                vec![address(&row.address).map_err(|why| Problem::usage(why.to_string()))?];
+            let client = config.client(output)?;
+            config.wait(client.accept_loss(), "accepted")?;
         }
-        false => {
-            "The cluster can elect a leader again. These may be lost, with any acknowledged write in them:"
-        }
+    }
+
+    let mut text = String::from(if dry_run {
+        "Nothing was changed. These entries would be given up, including any acknowledged writes:"
+    } else {
+        "The cluster can elect a leader again. These entries may be lost, including any \
+         acknowledged writes:"
     });
     let mut objects = Vec::new();
     for (row, lost) in &losses {
         text += &format!("\n- {lost}, from the last write of {}", row.address);
         objects.push(json!({ "address": row.address, "lost_entries": lost }));
     }
-    text += "\nLater writes get their revisions again, so restart the clients that watch or cache keys.";
+    text += "\nNew writes will reuse the lost revisions, so restart clients that watch or cache \
+             keys.";
     let absent = silent_voters(&report.rows);
     if !absent.is_empty() {
         text += &format!(
-            "\nReplace {}, and do not start the old data again: it may have the only copy.",
+            "\nReplace {}. Do not restart a server with the old data, which may contain the only \
+             copy of these entries.",
             join_words(&absent)
         );
     }

@@ -1,5 +1,16 @@
-//! `--dry-run`: shows the majorities that a change would need before, during and after it, and the
-//! servers whose crash would stop it. It only reads the members' state.
+//! The `--dry-run` option of membership changes. It shows which majorities a change needs, and
+//! which single crash would block it. It only reads the state of the servers.
+//!
+//! A change passes through a joint configuration, which needs a majority of the old voters and a
+//! majority of the new voters (section 6 of the Raft paper). For example, removing `:3` from a
+//! healthy cluster of three gives:
+//!
+//! ```text
+//! phase   voters    majority           responding  blocked by a crash of
+//! before  :1 :2 :3  2 of 3             3           none
+//! during  both      2 of 3 and 2 of 2  3 and 2     :1 or :2
+//! after   :1 :2     2 of 2             2           :1 or :2
+//! ```
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,24 +25,27 @@ use crate::output::{Printer, Table};
 use crate::route::Route;
 use crate::values::{self, named};
 
-/// Maximum time to wait for the new server. If it runs, it answers at once.
+/// Maximum time to wait for the new server. It can be short, because a running server responds
+/// immediately.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Member with a vote, in the dry run of a membership change.
+/// A voter in one phase of the change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Voter {
     name: String,
+    /// Whether the voter responds.
     answers: bool,
 }
 
-/// Step of a membership change in its dry run, with its voters: one set, or two for a joint
-/// configuration, which must both agree.
+/// One phase of a membership change: before, during or after.
 #[derive(Debug, PartialEq, Eq)]
 struct Phase {
     name: &'static str,
+    /// The voters: one set, or the old and the new set in a joint configuration.
     halves: Vec<BTreeSet<Voter>>,
 }
 
+/// Prints the phases of `change`, and fails if the change would be rejected.
 pub(super) fn show_dry_run(
     config: &ClientConfig,
     change: &MemberChange,
@@ -42,37 +56,42 @@ pub(super) fn show_dry_run(
         let what = format!("another membership change is in progress: {running}");
         return Err(Problem::new(Exit::Refused, what).hint("wait until it is finished"));
     }
-    let comes = match change {
+    let new_server = match change {
         MemberChange::Add(address) if find_member_at(members, address).is_none() => Some(address),
         MemberChange::Replace { new, .. } => Some(new),
         _ => None,
     };
-    if let Some(address) = comes {
+    if let Some(address) = new_server {
         check_new_server(config, address, members)?;
     }
+
     let phases = change_phases(change, members)?;
-    let mut table = Table::new(&["phase", "voters", "majority", "answer", "stopped by a crash of"]);
-    phases.iter().for_each(|phase| table.add_row(phase.phase_cells()));
+    let mut table =
+        Table::new(&["phase", "voters", "majority", "responding", "blocked by a crash of"]);
+    for phase in &phases {
+        table.add_row(phase.phase_cells());
+    }
     let objects = phases.iter().map(Phase::object).collect();
     output.write_table(&table, "phases", objects, json!({ "dry_run": true }))?;
-    let Some(phase) = phases.iter().find(|it| !it.has_majority_without(None)) else {
+
+    let Some(phase) = phases.iter().find(|phase| !phase.has_majority_without(None)) else {
         return Ok(());
     };
-    let what = format!("it would be refused: no majority answers {} the change", phase.name);
+    let what = format!("the change would be rejected: no quorum {} the change", phase.name);
     let silent: Vec<&str> = phase.names(|voter| !voter.answers);
     Err(Problem::failed_check(Exit::Refused, what)
         .hint(format!("start {} first", silent.join(", "))))
 }
 
-/// Describes a server that cannot be added because it does not answer. This is the most common
-/// mistake, so the hint is the complete command.
+/// Returns the error for a server that cannot be added because it does not respond. Forgetting to
+/// start the server is the most common mistake, so the hint says how to start it.
 pub(super) fn unreachable_server_problem(
     address: &str,
     error: &str,
     members: &MembersView,
     route: &Route,
 ) -> Problem {
-    let what = format!("{address} does not answer ({error}); the cluster is unchanged");
+    let what = format!("{address} does not respond ({error}); the cluster is unchanged");
     let hint = if route.uses_client_urls() {
         "start it first, with the flags of the other members and --initial-cluster-state existing"
             .into()
@@ -82,34 +101,35 @@ pub(super) fn unreachable_server_problem(
     Problem::new(Exit::Refused, what).hint(hint)
 }
 
-/// Checks that the server to be added runs, and that it can become a member.
+/// Checks that the server to be added is running and can become a member.
 fn check_new_server(
     config: &ClientConfig,
     address: &str,
     members: &MembersView,
 ) -> Result<(), Problem> {
     let timeout = Some(config.timeout.map_or(TIMEOUT, |timeout| timeout.min(TIMEOUT)));
-    let itself = ClientConfig {
+    let direct = ClientConfig {
         endpoints: vec![named("ADDRESS", values::address)(address)?],
         timeout,
         ..config.clone()
     };
-    let status = itself.client_without_notices()?.status().wait();
+    let status = direct.client_without_notices()?.status().wait();
     let status = status.map_err(|error| match error.reason {
-        Some(Reason::Denied { .. }) => itself.problem(&error, READ),
-        _ => unreachable_server_problem(address, "no answer", members, &config.route),
+        Some(Reason::Denied { .. }) => direct.problem(&error, READ),
+        _ => unreachable_server_problem(address, "no response", members, &config.route),
     })?;
+
     let known = members.members.iter().find(|row| Some(row.id) == status.id);
     let what = match (status.membership_state, status.id, known) {
         (MembershipState::New | MembershipState::Removed { .. }, ..) => return Ok(()),
-        // A learner can become a voter.
+        // Adding a learner promotes it to a voter.
         (MembershipState::Member, _, Some(row)) if !row.voter => return Ok(()),
         (MembershipState::Member, Some(id), _) => {
-            format!("{address} already runs as member {}", id.0)
+            format!("{address} is already running as member {}", id.0)
         }
         (MembershipState::Member, None, _) => format!("{address} is already a member"),
     };
-    Err(Problem::new(Exit::Refused, what).hint("start it there with an empty data directory"))
+    Err(Problem::new(Exit::Refused, what).hint("start that server with an empty data directory"))
 }
 
 fn find_member_at<'a>(members: &'a MembersView, address: &str) -> Option<&'a MemberRow> {
@@ -127,9 +147,10 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
     | MemberChange::Replace { old: target, .. } = change
     {
         let gone = find_member(members, target)?;
-        if let (MemberChange::Replace { .. }, false) = (change, gone.voter) {
+        if matches!(change, MemberChange::Replace { .. }) && !gone.voter {
             let what = format!("{} is a learner, and only a voter can be replaced", gone.address);
-            return Err(Problem::new(Exit::Refused, what).hint("remove it, then add the new one"));
+            return Err(Problem::new(Exit::Refused, what)
+                .hint("remove the learner, then add the new server"));
         }
         after.remove(&voter(gone));
     }
@@ -142,9 +163,10 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
         }
     }
     if after.is_empty() {
-        let what = "the last voter can be neither removed nor demoted";
-        return Err(Problem::new(Exit::Refused, what).hint("add another one first"));
+        let what = "cannot remove or demote the last voter";
+        return Err(Problem::new(Exit::Refused, what).hint("add another voter first"));
     }
+
     let mut phases = vec![Phase { name: "before", halves: vec![before.clone()] }];
     if after != before {
         phases.push(Phase { name: "during", halves: vec![before, after.clone()] });
@@ -154,7 +176,7 @@ fn change_phases(change: &MemberChange, members: &MembersView) -> Result<Vec<Pha
 }
 
 impl Phase {
-    /// Returns `true` if a majority of each set of voters answers, even without the voter
+    /// Returns `true` if each set of voters has a responding majority, not counting the voter named
     /// `without`.
     fn has_majority_without(&self, without: Option<&str>) -> bool {
         self.halves.iter().all(|half| {
@@ -163,12 +185,12 @@ impl Phase {
         })
     }
 
-    /// Returns the voters whose crash alone would leave no majority.
+    /// Returns the voters whose crash alone would cause quorum loss.
     fn indispensable_voters(&self) -> Vec<&str> {
         self.names(|voter| voter.answers && !self.has_majority_without(Some(&voter.name)))
     }
 
-    /// Returns the names of the wanted voters, sorted and each once.
+    /// Returns the names of the voters that match `wanted`, sorted and without duplicates.
     fn names(&self, wanted: impl Fn(&&Voter) -> bool) -> Vec<&str> {
         let names = self.halves.iter().flatten().filter(wanted).map(|voter| voter.name.as_str());
         names.collect::<BTreeSet<_>>().into_iter().collect()
@@ -184,7 +206,7 @@ impl Phase {
             _ => "both".into(),
         };
         let stopped = match (self.has_majority_without(None), self.indispensable_voters()) {
-            (false, _) => "no majority answers".into(),
+            (false, _) => "already no quorum".into(),
             (true, indispensable) if indispensable.is_empty() => "none".into(),
             (true, indispensable) => indispensable.join(" or "),
         };
@@ -228,8 +250,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. Those in `silent` do not
-    /// answer.
+    /// Returns a cluster with the voters `:1 :2 :3` and a learner at `:4`. The members in `silent`
+    /// do not respond.
     fn members(silent: &[u64]) -> MembersView {
         let row = |id: u64| {
             fill!(MemberRow {
@@ -243,15 +265,14 @@ mod tests {
         fill!(MembersView { members: (1..=4).map(row).collect() })
     }
 
-    /// Returns the table that a dry run of a membership change shows, one line for each phase. The
-    /// members in `silent` do not answer.
+    /// Returns the dry run's table with one line per phase. The members in `silent` do not respond.
     fn dry_run_table(change: &MemberChange, silent: &[u64]) -> Vec<String> {
         let phases = change_phases(change, &members(silent)).expect("phases");
         phases.iter().map(|phase| phase.phase_cells().join(" | ")).collect()
     }
 
     #[test]
-    fn one_more_and_one_less() {
+    fn adding_removing_and_demoting_a_voter() {
         assert_eq!(
             dry_run_table(&MemberChange::Add(":5".into()), &[]),
             [
@@ -270,11 +291,11 @@ mod tests {
         );
         let demoted = dry_run_table(&MemberChange::Demote(MemberName::Id(NodeId(3))), &[2]);
         assert_eq!(demoted[0], "before | :1 :2 :3 | 2 of 3 | 2 | :1 or :3");
-        assert_eq!(demoted[2], "after | :1 :2 | 2 of 2 | 1 | no majority answers");
+        assert_eq!(demoted[2], "after | :1 :2 | 2 of 2 | 1 | already no quorum");
     }
 
     #[test]
-    fn a_lost_disk_is_resynced_at_its_address_and_elsewhere() {
+    fn a_member_is_replaced_at_the_same_or_another_address() {
         let replace =
             |new| MemberChange::Replace { old: MemberName::Id(NodeId(3)), new: String::from(new) };
         assert_eq!(
@@ -285,12 +306,12 @@ mod tests {
                 "after | :1 :2 :3 (new) | 2 of 3 | 3 | none",
             ]
         );
-        // A learner can be the new member, too.
+        // The replacement can also be an existing learner.
         assert_eq!(dry_run_table(&replace(":4"), &[3])[2], "after | :1 :2 :4 | 2 of 3 | 3 | none");
     }
 
     #[test]
-    fn what_changes_no_vote_has_nothing_in_between() {
+    fn a_change_that_keeps_the_voters_has_no_joint_phase() {
         for change in
             [MemberChange::Remove(MemberName::Id(NodeId(4))), MemberChange::Add(":2".into())]
         {
@@ -301,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_refused_is_refused() {
+    fn invalid_changes_are_rejected() {
         let changes = [
             MemberChange::Replace { old: MemberName::Id(NodeId(4)), new: ":5".into() },
             MemberChange::Demote(MemberName::Id(NodeId(9))),

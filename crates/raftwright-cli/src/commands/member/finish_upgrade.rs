@@ -1,4 +1,5 @@
-//! `raft member finish-upgrade`: the cluster starts to use the newest format version.
+//! `raft member finish-upgrade`: switches the cluster to the newest format version after a rolling
+//! upgrade.
 
 use serde_json::json;
 
@@ -13,6 +14,6 @@ pub(super) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let (format, served) = config.wait(client.finish_upgrade(), "upgraded")?;
     client::note_forwarded(&served, output);
     let object = client::with_servers(&served, json!({ "format": format }));
-    let text = format!("the cluster uses format version {format}; older programs are refused");
+    let text = format!("the cluster uses format version {format}; older binaries are rejected");
     output.write_line(&text, object)
 }

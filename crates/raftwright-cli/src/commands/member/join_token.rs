@@ -1,4 +1,5 @@
-//! `raft member join-token`: creates a join token for a new server or a person.
+//! `raft member join-token`: creates a join token, which a new server or a user exchanges for the
+//! credentials of the cluster.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -18,20 +19,22 @@ use crate::exit::Exit;
 use crate::output::Printer;
 use crate::values::duration;
 
-/// Default time for which a join token is valid.
+/// How long a join token is valid by default.
 pub(super) const JOIN_TOKEN_VALID: Duration = Duration::from_secs(3600);
 
-/// Returns how to start a server that joins the cluster of `server`, with the same program.
+/// Returns instructions for starting a server that joins the cluster of `server`. If that cluster
+/// runs an embedding application instead of `raft server`, the instructions name its state machine.
 pub(super) fn describe_start(join_token: &str, server: &Address, config: &ClientConfig) -> String {
     let client = config.with_endpoints(vec![server.clone()]).client_without_notices();
     let status = client.ok().and_then(|client| client.status().wait().ok());
     match status.as_ref().and_then(other_program) {
-        Some(name) => format!("the program of `{name}`, and the join token '{join_token}'"),
+        Some(name) => format!("the `{name}` application and the join token '{join_token}'"),
         None => format!("RAFT_JOIN='{join_token}' raft server --listen HOST:{}", server.port()),
     }
 }
 
-/// Returns the id of a user of the cluster.
+/// Looks up the ID of the user called `name`. Fails if the user does not exist or authenticates
+/// with a certificate.
 fn user_id(config: &ClientConfig, name: &str, output: &Printer) -> Result<UserId, Problem> {
     let view = users::view(config, 0, output)?;
     let user = view.users.get(name).ok_or_else(|| {
@@ -49,13 +52,13 @@ fn user_id(config: &ClientConfig, name: &str, output: &Printer) -> Result<UserId
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct JoinTokenArgs {
-    /// Number of machines or people that can use the join token
+    /// Number of times the join token can be used
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     uses: u16,
-    /// User who logs in with the join token [default: root, who may do everything]
+    /// User that the join token logs in as [default: root, who has all permissions]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Time for which the join token is valid, for example 10m [default: 1h]
+    /// How long the join token is valid, for example 10m [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     valid: Option<Duration>,
     #[command(flatten)]
@@ -63,7 +66,7 @@ pub(crate) struct JoinTokenArgs {
 }
 
 impl JoinTokenArgs {
-    /// Creates a join token at the first server that answers.
+    /// Tries each endpoint in turn until a server creates the join token.
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = &self.client.load(context)?;
         let output = &context.output;
@@ -75,6 +78,7 @@ impl JoinTokenArgs {
             Some(name) => user_id(config, name, output)?,
             None => UserId::ROOT,
         };
+
         let mut failures = Vec::new();
         let mut is_denied = false;
         for server in &config.endpoints {
@@ -97,11 +101,13 @@ impl JoinTokenArgs {
                 }
             }
         }
+
         let (exit, cause) =
             if is_denied { (Exit::Denied, "access denied: ") } else { (Exit::NotSent, "") };
         let what = format!("no join token was created: {cause}{}", failures.join(", "));
         Err(Problem::new(exit, what).hint(
-        "run this on the machine of a server that has a secret (raft auth secret), as root or its user",
-    ))
+            "run this command on a server's machine, as root or as the user that runs the server; \
+             the server must have a cluster secret (see raft auth secret)",
+        ))
     }
 }

@@ -12,7 +12,7 @@ use crate::values::{address, parse_member};
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct MoveLeaderArgs {
-    /// Address or id (n3) of the new leader [default: the most up-to-date member]
+    /// Address or ID of the new leader (for example n3) [default: the most up-to-date member]
     #[arg(value_parser = parse_member)]
     to: Option<MemberName>,
     #[command(flatten)]
@@ -40,6 +40,6 @@ impl MoveLeaderArgs {
         let (leader, served) = config.wait(client.transfer(to.as_ref()), "handed over")?;
         client::note_forwarded(&served, output);
         let object = client::with_servers(&served, json!({ "leader": leader }));
-        output.write_line(&format!("{leader} is the leader now"), object)
+        output.write_line(&format!("{leader} is now the leader"), object)
     }
 }

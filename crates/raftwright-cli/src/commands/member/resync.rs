@@ -1,4 +1,4 @@
-//! `raft member resync`: replaces the diverged state of a member by the leader's.
+//! `raft member resync`: replaces a member's diverged state with a snapshot from the leader.
 
 use raftwright_protocol::MemberName;
 use serde_json::json;
@@ -19,8 +19,11 @@ pub(super) fn run(
     let member = find_member(&config.members_before_change(output)?, member)?.address.clone();
     let parsed = address(&member).map_err(|why| Problem::new(Exit::Refused, why))?;
     let client = config.client(output)?;
-    client::exit_on_interrupt("interrupted: the resync goes on", output)?;
+    client::exit_on_interrupt("interrupted: the resync continues in the background", output)?;
     let at = config.wait(client.resync(&parsed), "resynced")?;
-    let text = format!("{member} has the leader's state at index {}, and serves again", at.index);
+    let text = format!(
+        "resynced {member} from the leader's snapshot at index {}; it is serving again",
+        at.index
+    );
     output.write_line(&text, json!({ "address": member, "index": at.index }))
 }

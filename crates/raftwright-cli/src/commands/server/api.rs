@@ -1,4 +1,12 @@
-//! The API under `/v1/`: some commands over HTTP, with the same JSON as `-o json`. The console uses it too.
+//! The HTTP API under `/v1/`, which the web console uses too. Each route corresponds to a command,
+//! and returns the same JSON as that command prints with `-o json`.
+//!
+//! | route | command |
+//! |---|---|
+//! | `GET /v1/status` | `raft status`, for this member only |
+//! | `GET /v1/members` | `raft member list` |
+//! | `GET /v1/top` | `raft top` |
+//! | `POST /v1/log` | `raft log append` |
 
 use std::io;
 use std::sync::Arc;
@@ -33,50 +41,57 @@ use crate::exit::Exit;
 use crate::output::json_line;
 use crate::route::Route;
 
-/// Maximum time for a read.
+/// The timeout for read requests.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum size of a message in bytes, as in the cluster.
+/// The maximum size of a message in bytes. The cluster enforces the same limit.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of messages received at the same time, because each may be large.
+/// The maximum number of messages that are processed concurrently. This bounds memory use, because
+/// each message may be large.
 const MESSAGES_MAX: usize = 8;
 
-/// Maximum time for a message to arrive, and again for it to be appended.
+/// The timeout for each step of an append: waiting for a slot, receiving the body, and appending
+/// the message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all requests.
 struct Api {
-    /// The servers that requests are sent to, for error messages, and the credentials with which others are asked.
+    /// The endpoints to mention in error messages, and the credentials for querying other members.
     config: ClientConfig,
-    /// The server of this process, or any server of the cluster.
+    /// Sends requests to the server in this process, or to any member if this process is not a
+    /// server.
     node: Admin,
     requests: BoundedRequests,
     writer: Writer,
-    room: Semaphore,
-    /// Held while the members are asked, which takes a thread for each.
+    /// Limits the number of concurrent appends to [`MESSAGES_MAX`].
+    append_slots: Semaphore,
+    /// Held while querying all members for `/v1/top`. Only one such survey runs at a time, because
+    /// it uses one thread per member.
     survey: Arc<Mutex<()>>,
 }
 
-/// Appends messages, in one session.
+/// Appends messages to the log. All appends share one client session.
 enum Writer {
-    /// The server of this process, which acts for the user of each request.
+    /// Appends through the server in this process, on behalf of the user who sent the HTTP request.
     Node(Node<Store>),
-    /// A client of a whole cluster.
+    /// Appends through a client of the cluster, if this process is not a server.
     Client(Client),
 }
 
-/// Serves HTTP on these listeners, with this API.
+/// Starts an HTTP server on `listeners`, with the `/v1/` routes added to those of `source`.
 pub fn serve_with_api(
     listeners: Vec<HttpListeners>,
     mut source: HttpSource<'_>,
 ) -> Result<HttpServer, Problem> {
-    let failed = |error: io::Error| Problem::new(Exit::Io, format!("cannot start HTTP: {error}"));
+    let failed =
+        |error: io::Error| Problem::new(Exit::Io, format!("cannot start the HTTP server: {error}"));
     source.routes = routes(&source, Route::default()).map_err(failed)?.merge(source.routes);
     raftwright_service::http::serve(listeners, &source).map_err(failed)
 }
 
-/// Returns the routes of this API. `route` decides which commands the hints in its errors name.
+/// Returns the `/v1/` routes. `route` determines which commands appear in the hints of error
+/// responses.
 pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router> {
     let endpoints = match source.own {
         Some(own) => vec![own.address.clone()],
@@ -97,12 +112,13 @@ pub(super) fn routes(source: &HttpSource<'_>, route: Route) -> io::Result<Router
                 Writer::Client(Client::new(source.known.to_vec(), options)?)
             }
         },
-        room: Semaphore::new(MESSAGES_MAX),
+        append_slots: Semaphore::new(MESSAGES_MAX),
         survey: Arc::default(),
     };
-    let mut router =
-        Router::new().route("/v1/members", get(get_members)).route("/v1/log", post(post_message));
-    router = router.route("/v1/top", get(get_top));
+    let mut router = Router::new()
+        .route("/v1/members", get(get_members))
+        .route("/v1/log", post(post_message))
+        .route("/v1/top", get(get_top));
     if let Some(own) = source.own.map(|own| own.address.clone()) {
         router = router.route("/v1/status", get(async move |api| get_status(&own, api).await));
     }
@@ -117,14 +133,16 @@ async fn get_status(own: &Address, State(api): State<Arc<Api>>) -> Response {
 }
 
 async fn get_members(State(api): State<Arc<Api>>) -> Response {
-    // The error after the first timeout says why there is no leader.
+    // Wait longer than the request's own timeout, because the error that it then returns explains
+    // why there is no leader.
     match api.requests.answer_within(2 * READ_TIMEOUT, || api.node.members()).await {
         Ok(view) => json_response(StatusCode::OK, members_object(&view)),
         Err(error) => failed_request_response(&error, READ, &api.config),
     }
 }
 
-/// Answers with the document of `raft top`. The parameters `last` and `depth` are its options.
+/// Returns the JSON output of `raft top`. The query parameters `last` and `depth` correspond to the
+/// command's options.
 async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
     let parameter = |name| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
     let last = parameter("last=").map_or(Ok(top::SECONDS), top::parse_seconds);
@@ -134,26 +152,26 @@ async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
         (Err(why), _) => return invalid(format!("last {why}")),
         (_, Err(why)) => return invalid(format!("depth {why}")),
     };
-    let turn = Arc::clone(&api.survey).lock_owned().await;
+
+    let guard = Arc::clone(&api.survey).lock_owned().await;
     let report = match api.requests.answer_within(READ_TIMEOUT, || api.node.report(sections)).await
     {
         Ok(report) => report,
         Err(error) => return failed_request_response(&error, READ, &api.config),
     };
     let survey = move || {
-        let _turn = turn;
+        // The guard moves into the blocking task, which keeps running if the request is canceled.
+        let _guard = guard;
         let first =
             SurveyedServer { address: report.status.address.parse().ok()?, answer: Ok(report) };
-        Some(
-            ClusterTop::of(&survey_others(&api.config, vec![first], sections).ok()?, depth)
-                .object(),
-        )
+        let servers = survey_others(&api.config, vec![first], sections).ok()?;
+        Some(ClusterTop::of(&servers, depth).object())
     };
     match spawn_blocking(survey).await {
         Ok(Some(object)) => json_response(StatusCode::OK, object),
         _ => not_attempted_response(
             StatusCode::SERVICE_UNAVAILABLE,
-            "cannot ask the other members; try again",
+            "cannot query the other members; try again",
         ),
     }
 }
@@ -167,25 +185,27 @@ async fn post_message(
     if let Some((status, what)) = cross_site_refusal(request.headers()) {
         return not_attempted_response(status, &what);
     }
-    let Ok(_place) = timeout(MESSAGE_TIMEOUT, api.room.acquire()).await else {
+    let Ok(_slot) = timeout(MESSAGE_TIMEOUT, api.append_slots.acquire()).await else {
         let what = format!("{MESSAGES_MAX} other messages are still in progress; nothing was sent");
         return not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, &what);
     };
     let body = to_bytes(request.into_body(), MESSAGE_BYTES_MAX);
     let Ok(read) = timeout(MESSAGE_TIMEOUT, body).await else {
-        let what = "the message did not arrive in time; nothing was sent";
+        let what = "timed out while receiving the message; nothing was sent";
         return not_attempted_response(StatusCode::REQUEST_TIMEOUT, what);
     };
-    // Too large, or the connection broke: then the response is not read.
+    // Either the body is too large or the connection broke. In the second case, nobody reads the
+    // response.
     let Ok(message) = read else {
-        let what = format!("the message has more than {MESSAGE_BYTES_MAX} bytes");
+        let what = format!("the message is larger than {MESSAGE_BYTES_MAX} bytes");
         let problem = Problem::new(Exit::Refused, what);
         return error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem, None);
     };
     if message.is_empty() {
-        let what = "the message is empty: it needs at least one byte";
+        let what = "the message is empty; send at least one byte";
         return not_attempted_response(StatusCode::BAD_REQUEST, what);
     }
+
     let command = raftwright_store::message(&message);
     let written = match &api.writer {
         Writer::Node(node) => node.as_user(user).append(command),
@@ -197,33 +217,35 @@ async fn post_message(
     }
 }
 
-/// Returns an HTTP response with a JSON object and the version of its format.
+/// Returns an HTTP response whose body is `object` plus the format version (`"v": 1`).
 pub fn json_response(status: StatusCode, object: Value) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], json_line(object)).into_response()
 }
 
-/// Returns the HTTP response to a request that the server did not attempt.
+/// Returns an error response for a request that was rejected before anything was sent to the
+/// cluster.
 pub fn not_attempted_response(status: StatusCode, what: &str) -> Response {
     error_response(status, &Problem::usage(what), None)
 }
 
-/// Returns the HTTP response to a failed client request, with its outcome. `action` is the
-/// request's effect.
+/// Returns the error response for a failed cluster request, including its outcome. See
+/// [`ClientConfig::problem`] for `action`.
 fn failed_request_response(error: &ClientError, action: &str, config: &ClientConfig) -> Response {
     let problem = config.problem(error, action);
     let reason = error.reason.as_ref();
     error_response(http_status_of_error(error), &problem, reason.map(Reason::code))
 }
 
-/// Returns an HTTP response with an error. `reason` is the code of the reason why a server refused.
+/// Returns an error response. `reason` is the machine-readable code for why a server rejected the
+/// request, if one did.
 fn error_response(status: StatusCode, problem: &Problem, reason: Option<String>) -> Response {
     let mut document = problem.object();
     document["error"]["reason"] = reason.into();
     json_response(status, document)
 }
 
-/// Returns the HTTP status code for a failed client request. It depends on the outcome first,
-/// because an unknown outcome must not look like a refusal.
+/// Returns the HTTP status code for a failed cluster request. The outcome is checked before the
+/// reason, because a request that may have been applied must not look like a rejected one.
 fn http_status_of_error(error: &ClientError) -> StatusCode {
     match (error.outcome, &error.reason) {
         (Outcome::Unknown | Outcome::Applied, _) => StatusCode::GATEWAY_TIMEOUT,
@@ -244,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_follows_the_outcome() {
+    fn the_status_code_depends_on_the_outcome() {
         let cases = [
             (Outcome::Unknown, Some(Reason::DiskFull), 504),
             (Outcome::Unknown, None, 504),

@@ -1,4 +1,5 @@
-//! Arguments of `raft server`, and the environment variables that stand for them.
+//! The flags of `raft server` and their environment variables. The doc comment of each flag is its
+//! help text.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -24,8 +25,8 @@ use crate::values::{
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ServerArgs {
-    /// Addresses of all initial members, including this server. Without others, a new server that other
-    /// machines can reach waits for `raft member init`
+    /// Addresses of all initial members, including this server. If no other member is listed and
+    /// other machines can reach this server, a new server waits for `raft member init`
     #[arg(long, value_name = "ADDRESSES", env = "RAFT_CLUSTER",
           value_parser = named("--cluster", addresses_or_none))]
     pub(crate) cluster: Option<Addresses>,
@@ -33,7 +34,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "ADDRESS", env = "RAFT_LISTEN", default_value = ":9990",
           value_parser = named("--listen", address))]
     pub(crate) listen: Address,
-    /// Join the cluster of the server that created this join token; ignored once this server has joined
+    /// Join the cluster that issued this join token; ignored once this server has joined
     #[arg(
         long,
         value_name = "TOKEN",
@@ -44,17 +45,20 @@ pub(crate) struct ServerArgs {
     pub(crate) join: Option<JoinToken>,
     #[command(flatten)]
     pub(crate) options: ServerOptions,
-    /// End when standard input ends, so that the servers of `raft dev` end with it
+    /// Exit when standard input is closed; `raft dev` uses this so that its servers exit with it
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
-    /// Names of the flags, for messages.
+    /// The flag names to use in error messages, which depend on the syntax that the user chose.
     #[arg(skip = MODERN)]
     pub(crate) flags: FlagNames,
+    /// Prevents `--log-format json` from also switching standard output to JSON. The classic syntax
+    /// sets this to keep its output lines unchanged.
     #[arg(skip)]
     pub(crate) keeps_output_format: bool,
 }
 
-/// Parses a list of addresses that may be empty, as the variable in a file of settings often is.
+/// Parses a list of addresses. The list may be empty, because environment files often set a
+/// variable to the empty string.
 fn addresses_or_none(text: &str) -> Result<Addresses, String> {
     if text.is_empty() { Ok(Vec::new()) } else { addresses(text) }
 }
@@ -71,7 +75,7 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
 }
 
 fn priority(text: &str) -> Result<u32, String> {
-    text.parse().map_err(|_| "expected a number from 0 on".into())
+    text.parse().map_err(|_| "expected a non-negative integer".into())
 }
 
 fn entry_count(text: &str) -> Result<u64, String> {
@@ -80,10 +84,10 @@ fn entry_count(text: &str) -> Result<u64, String> {
 
 fn client_memory(text: &str) -> Result<usize, String> {
     let bytes = usize::try_from(parse_byte_size(text)?).ok().filter(|bytes| *bytes >= 16 << 20);
-    bytes.ok_or_else(|| "the largest requests need at least 16MiB".into())
+    bytes.ok_or_else(|| "must be at least 16MiB, to fit the largest request".into())
 }
 
-/// Parses the history to keep: a word, a number of revisions, or a duration.
+/// Parses a history retention policy: `default`, `manual`, a number of revisions or a duration.
 pub(crate) fn retention(text: &str) -> Result<Retention, String> {
     match (text, text.parse::<NonZero<u64>>(), duration(text)) {
         ("default", ..) => Ok(Retention::DEFAULT),
@@ -96,118 +100,126 @@ pub(crate) fn retention(text: &str) -> Result<Retention, String> {
     }
 }
 
-/// Server options that both syntaxes have.
+/// The server options that work with both `raft server` and the classic flags.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct ServerOptions {
-    /// Data directory of the server [default: ~/.goraft/HOSTNAME_PORT]
+    /// Path to the data directory [default: ~/.goraft/HOSTNAME_PORT]
     #[arg(long, env = "RAFT_DATA_DIR", value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Local address to listen on, if others connect to a different one (NAT, containers)
+    /// Local address to listen on, if it differs from the address that other members connect to
+    /// (NAT, containers)
     #[arg(long, env = "RAFT_BIND", value_name = "ADDRESS", value_parser = address)]
     pub(crate) bind: Option<Address>,
-    /// Time without contact to a leader after which a server starts an election [default: 1s]
+    /// How long a server waits to hear from a leader before it starts an election [default: 1s]
     #[arg(long, env = "RAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
-    /// A leader hands over to the voter with the highest priority above its own [default: 0]
+    /// Priority of this server for leadership. The leader transfers leadership to the voter with
+    /// the highest priority, if that is higher than its own [default: 0]
     #[arg(long, env = "RAFT_LEADER_PRIORITY", value_name = "N", value_parser = priority)]
     pub(crate) leader_priority: Option<u32>,
-    /// Serve etcd's API, the console, metrics and health checks on these addresses; unix:PATH is a unix
-    /// socket
+    /// Addresses on which to serve the etcd API, the web console, metrics and health checks; use
+    /// unix:PATH for a Unix socket
     #[arg(long, env = "RAFT_HTTP", value_name = "ADDRESSES", value_parser = http_addresses)]
     pub(crate) http: Option<HttpAddresses>,
-    /// Number of threads for the connections of --http [default: half of the cores, at most 8]
+    /// Number of threads that serve --http connections [default: half of the CPU cores, at most 8]
     #[arg(long, env = "RAFT_HTTP_THREADS", value_name = "N", value_parser = thread_count)]
     pub(crate) http_threads: Option<NonZero<usize>>,
-    /// Memory for the connections, requests, responses and watchers of all clients [default: an eighth of the
-    /// memory, between 32MiB and 1GiB]
+    /// Memory budget for all client connections, requests, responses and watchers [default: 1/8 of
+    /// the memory, between 32MiB and 1GiB]
     #[arg(long, env = "RAFT_CLIENT_MEMORY", value_name = "BYTES", value_parser = client_memory)]
     pub(crate) client_memory: Option<usize>,
-    /// Let etcd clients on other machines log in with passwords over plain HTTP; whoever can read the
-    /// network can read the passwords
+    /// Allow etcd clients on other machines to send passwords over plain HTTP. Anyone who can
+    /// observe the network traffic can read the passwords
     #[arg(long, env = "RAFT_HTTP_ALLOW_PLAINTEXT", value_parser = parse_boolean_variable)]
     pub(crate) http_allow_plaintext: bool,
-    /// URL of --http in etcd's list of members, if clients connect to a different one (NAT,
-    /// containers)
+    /// Client URL to advertise in the etcd member list, if clients do not connect directly to the
+    /// --http address (NAT, containers)
     #[arg(long, env = "RAFT_CLIENT_URL", value_name = "URL", value_parser = parse_client_url)]
     pub(crate) client_url: Option<String>,
-    /// Name of this server in etcd's list of members [default: its address]
+    /// Name of this server in the etcd member list [default: its address]
     #[arg(long, env = "RAFT_NAME", value_name = "NAME", value_parser = parse_member_name)]
     pub(crate) name: Option<String>,
-    /// Serve only /livez, /readyz, /health and /metrics over HTTP on this address; other machines may use it
-    /// without --insecure
+    /// Address on which to serve only /livez, /readyz, /health and /metrics over HTTP. Other
+    /// machines can use it without --insecure
     #[arg(long, env = "RAFT_HEALTH", value_name = "ADDRESS", value_parser = address)]
     pub(crate) health: Option<Address>,
-    /// Lowest level of the messages on standard error [default: info]
+    /// Minimum level of the log messages on standard error [default: info]
     #[arg(long, env = "RAFT_LOG_LEVEL", value_name = "LEVEL")]
     pub(crate) log_level: Option<LogLevel>,
-    /// Format of the messages on standard error [default: text, or json with -o json]
+    /// Format of the log messages on standard error [default: text, or json with -o json]
     #[arg(long, env = "RAFT_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Back up each change within seconds, to a directory or to s3://BUCKET/PREFIX (with the variables AWS_*); the
-    /// same for all members
+    /// Continuously back up every change, within seconds, to a directory or to s3://BUCKET/PREFIX.
+    /// Use the same value on all members. S3 is configured with the AWS_* variables
     #[arg(long, env = "RAFT_BACKUP", value_name = "TARGET")]
     pub(crate) backup: Option<String>,
-    /// Encrypt the backup with the key in this file, from raft backup keygen
+    /// Encrypt the backup with the key in this file; create the key with `raft backup keygen`
     #[arg(long, env = "RAFT_BACKUP_KEY", value_name = "FILE")]
     pub(crate) backup_key: Option<PathBuf>,
-    /// Time for which each state can be restored from the backup, such as 12h or 30d [default: 2d]
+    /// How far back point-in-time recovery from the backup is possible, for example 12h or 30d
+    /// [default: 2d]
     #[arg(long, env = "RAFT_BACKUP_RETENTION", value_name = "TIME", value_parser = duration)]
     pub(crate) backup_retention: Option<Duration>,
-    /// Take a snapshot after this much log, for example 64MiB [default: 256MiB]
+    /// Take a snapshot after the log has grown by this many bytes, for example 64MiB [default:
+    /// 256MiB]
     #[arg(long, env = "RAFT_SNAPSHOT_BYTES", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) snapshot_bytes: Option<u64>,
     /// Take a snapshot after this many log entries [default: 4000000]
     #[arg(long, env = "RAFT_SNAPSHOT_ENTRIES", value_name = "N", value_parser = entry_count)]
     pub(crate) snapshot_entries: Option<u64>,
-    /// Maximum size of the text log; the server refuses messages beyond it [default: 4GiB]
+    /// Maximum size of the message log (see `raft log append`); further messages are rejected
+    /// [default: 4GiB]
     #[arg(long, env = "RAFT_TEXT_LOG_MAX", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) text_log_max: Option<u64>,
-    /// Maximum size of keys and values with their history; near it the oldest history goes, and then puts are
-    /// refused [default: a third of the smallest voter's volume]
+    /// Maximum size of all keys and values, including their history. Near the quota, the oldest
+    /// history is compacted; at the quota, puts are rejected [default: 1/3 of the smallest voter's
+    /// volume]
     #[arg(long, env = "RAFT_QUOTA", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) quota: Option<u64>,
-    /// Memory for keys and values that are read from the disk [default: a fifth of the memory]
+    /// Size of the cache for keys and values read from disk [default: 1/5 of the memory]
     #[arg(long, env = "RAFT_CACHE", value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) cache: Option<u64>,
-    /// Compress the values in new files with lz4. It saves disk space, and costs processor time
+    /// Compress values in new files with lz4, which saves disk space but uses more CPU time
     #[arg(long, env = "RAFT_COMPRESS", value_parser = parse_boolean_variable)]
     pub(crate) compress: bool,
-    /// History of keys to keep: a duration such as 30m, a number of revisions, or manual for all until a client
-    /// compacts it [default: an hour, and the last 100000 revisions]
+    /// How much key history to keep: a duration such as 30m, a number of revisions, or manual to
+    /// keep it until a client compacts it [default: at least 1h and at least 100000 revisions]
     #[arg(long, env = "RAFT_HISTORY", value_name = "POLICY", value_parser = retention)]
     pub(crate) history: Option<Retention>,
-    /// Interval at which idle watchers of etcd's API are told the revision, if they ask for it [default: 10m]
+    /// Interval between progress notifications to idle etcd watchers that request them [default:
+    /// 10m]
     #[arg(long, env = "RAFT_WATCH_PROGRESS_INTERVAL", value_name = "TIME", value_parser = parse_interval)]
     pub(crate) watch_progress_interval: Option<Duration>,
-    /// Interval at which the leader compares the states of all members, like `raft verify`; off for never
-    /// [default: 1h]
+    /// Interval at which the leader compares the state hashes of all members, like `raft verify`;
+    /// use off to disable [default: 1h]
     #[arg(long, env = "RAFT_VERIFY_INTERVAL", value_name = "TIME", value_parser = interval_or_off)]
     pub(crate) verify_interval: Option<Duration>,
-    /// Maximum size of the output of `print`; a longer one has only the first and last messages
-    /// [default: 4KiB on a terminal, otherwise unlimited]
+    /// Maximum size of the output of the `print` message; longer output shows only the first and
+    /// last messages [default: 4KiB on a terminal, otherwise unlimited]
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_size)]
     pub(crate) print_max: Option<u64>,
-    /// Other users of this machine that may use the server, for example alice,@developers; all for
-    /// everybody; none if even root needs the secret [default: only root and the user of the server]
+    /// Other local users and groups who may use the server, for example alice,@developers. Use all
+    /// to allow every local user, or none to require the cluster secret even from root [default:
+    /// only root and the user who runs the server]
     #[arg(long, env = "RAFT_LOCAL_USERS", value_name = "USERS", value_parser = LocalUsers::parse)]
     pub(crate) local_users: Option<LocalUsers>,
-    /// Certificate of this server for https, and for clients that have one, too (PEM)
+    /// Server certificate (PEM) for https, and for clients that authenticate with a certificate
     #[arg(long, env = "RAFT_CERT", value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// Private key of --cert
+    /// Private key for --cert
     #[arg(long, env = "RAFT_KEY", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// Certificates of the issuers whose clients may log in; --http then needs such a certificate from every
-    /// client. A client is the user with the first URI or DNS name in it
+    /// CA certificates for verifying clients. If set, every --http client must present a
+    /// certificate, and its user name is the first URI or DNS name in that certificate
     #[arg(long, env = "RAFT_CLIENT_CA", value_name = "FILE")]
     pub(crate) client_ca: Option<PathBuf>,
-    /// List of the client certificates that are revoked (CRL, as PEM or DER)
+    /// Certificate revocation list for client certificates (PEM or DER)
     #[arg(long, env = "RAFT_CLIENT_CRL", value_name = "FILE")]
     pub(crate) client_crl: Option<PathBuf>,
-    /// Over HTTP, a client is the user with the common name (CN) in its certificate, as in etcd
+    /// Use the common name (CN) in an HTTP client's certificate as its user name, as etcd does
     #[arg(long, env = "RAFT_COMMON_NAME_USERS", value_parser = parse_boolean_variable)]
     pub(crate) common_name_users: bool,
-    /// Let everybody who reaches the server use it, without encryption and without a secret
+    /// Allow anyone who can reach the server to use it, without encryption or the cluster secret
     #[arg(long, env = "RAFT_INSECURE", value_parser = parse_boolean_variable)]
     pub(crate) insecure: bool,
     #[command(flatten)]
@@ -216,13 +228,13 @@ pub(crate) struct ServerOptions {
     pub(crate) source: SourceArgs,
 }
 
-/// Parses an interval, or `off` as zero.
+/// Parses an interval. `off` yields a duration of zero.
 fn interval_or_off(text: &str) -> Result<Duration, String> {
     if text == "off" { Ok(Duration::ZERO) } else { parse_interval(text) }
 }
 
 impl ServerOptions {
-    /// Returns the options that the environment alone sets.
+    /// Returns the options as set by the `RAFT_*` environment variables, without any flags.
     pub(crate) fn from_variables() -> Result<Self, Problem> {
         let definition = without_empty_variables(Self::augment_args(Command::new("raft")));
         let matches = definition.clone().try_get_matches_from(["raft"]);

@@ -1,4 +1,5 @@
-//! Turns the arguments of a server into its [`Config`]. The classic flags and etcd's flags come here too.
+//! Converts the arguments of `raft server` into a [`Config`]. The classic flags and etcd's flags
+//! are first translated into the same arguments.
 
 use std::env;
 use std::io::{self, IsTerminal};
@@ -19,7 +20,8 @@ use crate::host::datadir;
 use crate::host::select::find_own_address;
 
 impl ServerArgs {
-    /// Returns the configuration that these arguments and the environment describe. Adds lines for the log to `notes`.
+    /// Builds the server configuration from these arguments and the environment. Messages to log at
+    /// startup are appended to `notes`.
     pub(crate) fn config(
         &self,
         context: &Context,
@@ -29,7 +31,7 @@ impl ServerArgs {
         let initial_members = self.cluster.clone().unwrap_or_default();
         let address = self.own_address(&initial_members)?;
         let defaults = Config::new(self.data_dir(notes)?);
-        let is_read_by_people = io::stdout().is_terminal() && !context.output.format.is_json();
+        let is_interactive = io::stdout().is_terminal() && !context.output.format.is_json();
         let mut config = Config {
             address,
             initial_members,
@@ -64,7 +66,7 @@ impl ServerArgs {
             compress: options.compress,
             history: options.history.unwrap_or(defaults.history),
             text_log_max: options.text_log_max,
-            print_max: options.print_max.or(is_read_by_people.then_some(PRINT_BYTES_ON_TERMINAL)),
+            print_max: options.print_max.or(is_interactive.then_some(PRINT_BYTES_ON_TERMINAL)),
             verify_interval: options.verify_interval.unwrap_or(defaults.verify_interval),
             notify_socket: env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()),
             ..defaults
@@ -73,12 +75,16 @@ impl ServerArgs {
         let is_new = !is_data_dir(&config.data_dir);
         joining::load_secret(&mut config, context.secret_file.as_deref(), is_new)?;
         if is_new && joining::is_alone(&config) && !joining::is_reachable(&config) {
-            notes.push(format!("a cluster of one, because {} is not given", self.flags.cluster));
+            notes.push(format!(
+                "creating a single-member cluster because {} is not set",
+                self.flags.cluster
+            ));
         }
         Ok(config)
     }
 
-    /// Returns the address by which the other members know this server. The command line may give only its port.
+    /// Returns the address by which the other members know this server. If the command line gives
+    /// only a port, the host comes from the list of initial members.
     fn own_address(&self, initial_members: &[Address]) -> Result<Address, Problem> {
         if let Some(join_token) = &self.join {
             joining::check_address(join_token, &self.listen)?;
@@ -96,11 +102,11 @@ impl ServerArgs {
         let home = env::var_os("HOME").map(PathBuf::from);
         let dir =
             datadir::choose_data_dir(named, home.as_deref(), &hostname(), self.listen.port())?;
-        // `raft dev` warns once for all its servers.
+        // `raft dev` prints this warning itself, once for all of its servers.
         if !self.until_stdin_closes && datadir::is_in_memory(&dir) {
             let dir = dir.display();
             notes.push(format!(
-                "warning: {dir} is in memory (tmpfs): a power cut loses what it holds"
+                "warning: {dir} is in memory (tmpfs); its data will not survive a reboot"
             ));
         }
         Ok(dir)
@@ -108,7 +114,7 @@ impl ServerArgs {
 }
 
 impl ServerOptions {
-    /// Returns the files with the certificates for clients, if there are any.
+    /// Returns the TLS files for client connections, or `None` if TLS is not configured.
     fn certificate_files(&self) -> Result<Option<CertificateFiles>, Problem> {
         if (self.client_crl.is_some() || self.common_name_users) && self.client_ca.is_none() {
             return Err(Problem::usage(ConfigError::NoClientCa.to_string()));
@@ -119,15 +125,16 @@ impl ServerOptions {
                 let client_crl = self.client_crl.clone();
                 Ok(Some(fill!(CertificateFiles { certificate, key, client_ca, client_crl })))
             }
-            _ => Err(Problem::usage("--cert and --key belong together")
-                .hint("give both of them; --client-ca needs them, too")),
+            _ => Err(Problem::usage("--cert and --key must be used together")
+                .hint("set both flags; --client-ca also requires them")),
         }
     }
 
     fn backup_config(&self, notes: &mut Vec<String>) -> Option<BackupConfig> {
         if self.backup.is_none() && (self.backup_key.is_some() || self.backup_retention.is_some()) {
             notes.push(
-                "warning: there is no backup: --backup-key and --backup-retention need --backup"
+                "warning: backups are disabled: --backup-key and --backup-retention have no \
+                 effect without --backup"
                     .into(),
             );
         }

@@ -1,4 +1,4 @@
-//! Gives each error of a server its exit code and its hint.
+//! Maps each server error to an exit code and a hint for the operator.
 
 use std::io::ErrorKind;
 
@@ -15,7 +15,7 @@ use crate::offline::backup::BACKUP_KEY_HINT;
 use crate::offline::etcd_file::import_problem;
 use crate::route::Route;
 
-/// Describes why the server with this configuration could not start, or had to end.
+/// Creates the error message for a server that failed to start or had to stop.
 pub(super) fn service_problem(error: Error, config: &Config, route: &Route) -> Problem {
     let what = error.to_string();
     match error {
@@ -28,10 +28,13 @@ pub(super) fn service_problem(error: Error, config: &Config, route: &Route) -> P
         Error::Node(failure) => node_problem(&failure, config, route),
         Error::Import(error) => failed_import_problem(error),
         Error::Recovery(failure) => survivor_problem(failure, &config.data_dir),
-        Error::FormerClusterServes(_) => Problem::new(Exit::Refused, what)
-            .hint("start without the flag to rejoin that cluster. To give it up, first stop all its other members"),
-        Error::DataDir { .. } => Problem::new(Exit::Io, what)
-            .hint("check its permissions and its disk, and start again with the same flags"),
+        Error::FormerClusterServes(_) => Problem::new(Exit::Refused, what).hint(
+            "to rejoin that cluster, start without --force-new-cluster; to abandon it, first \
+             stop all its other members",
+        ),
+        Error::DataDir { .. } => Problem::new(Exit::Io, what).hint(
+            "check the directory's permissions and its disk, then restart with the same flags",
+        ),
         Error::Http(_) | Error::Thread(_) => Problem::new(Exit::Io, what),
         Error::Stopped => Problem::new(Exit::Interrupted, what),
     }
@@ -41,14 +44,16 @@ fn config_problem(error: &ConfigError) -> Problem {
     let problem = Problem::usage(error.to_string());
     match error {
         ConfigError::Access(AccessError::ClientCaWithPlaintext) => {
-            problem.hint("leave out --client-ca or --http-allow-plaintext")
+            problem.hint("remove either --client-ca or --http-allow-plaintext")
         }
         ConfigError::Access(AccessError::Exposed(address)) => problem.hint(format!(
-            "use --http :{} for this machine only, or give --cert and --key; for passwords over plain \
-             HTTP on a private network, give --http-allow-plaintext",
+            "use --http :{} to serve only this machine, or enable TLS with --cert and --key; to \
+             allow passwords over plain HTTP on a private network, use --http-allow-plaintext",
             address.port()
         )),
-        ConfigError::BackupInDataDir(_) => problem.hint("name a directory on another machine, or s3://BUCKET/PREFIX"),
+        ConfigError::BackupInDataDir(_) => {
+            problem.hint("use a directory on another machine, or s3://BUCKET/PREFIX")
+        }
         ConfigError::BackupKey(_) => problem.hint(BACKUP_KEY_HINT),
         ConfigError::Invalid { .. }
         | ConfigError::NoClientCa
@@ -59,7 +64,10 @@ fn config_problem(error: &ConfigError) -> Problem {
     }
 }
 
-/// Describes why the node failed. If its port is in use, the cause may be this process, which listens for HTTP first.
+/// Creates the error message for a node failure.
+///
+/// If the member port is already in use, the culprit may be this process, because it opens its HTTP
+/// listeners first. That case gets its own hint.
 fn node_problem(failure: &Failure, config: &Config, route: &Route) -> Problem {
     let own = &config.address;
     let others: Vec<Address> =
@@ -71,8 +79,8 @@ fn node_problem(failure: &Failure, config: &Config, route: &Route) -> Problem {
         && http.any(|http| http.port() == port)
     {
         return problem.hint(format!(
-            "this server has port {port} for HTTP, too: the members, etcd's API (--http) and --health each \
-             need their own port"
+            "this server also uses port {port} for HTTP; member traffic, the etcd API (--http) and \
+             --health each need their own port"
         ));
     }
     problem
@@ -81,28 +89,43 @@ fn node_problem(failure: &Failure, config: &Config, route: &Route) -> Problem {
 fn failed_import_problem(error: ImportError) -> Problem {
     let what = error.to_string();
     match error {
-        ImportError::MixedData { database, of_etcd, .. } => Problem::new(Exit::Identity, what).hint(format!(
-            "if etcd was started here by mistake, move {} away, and all earlier data is back. To go on with \
-             etcd's data instead, restore {} into another directory: raft backup restore",
-            of_etcd.display(),
-            database.display()
-        )),
+        ImportError::MixedData { database, of_etcd, .. } => Problem::new(Exit::Identity, what)
+            .hint(format!(
+                "if etcd was started here by mistake, move {} away to get all earlier data back. \
+                 To continue with etcd's data instead, restore {} into another directory: raft \
+                 backup restore",
+                of_etcd.display(),
+                database.display()
+            )),
         ImportError::NotEmpty { .. } => Problem::new(Exit::Identity, what)
-            .hint("a standby, or a server that joins, needs another one: --data-dir DIR"),
-        ImportError::Locked { .. } => Problem::new(Exit::Locked, what).hint("stop that process first"),
-        ImportError::File { path, source } if source.kind() == ErrorKind::QuotaExceeded => import_problem(&path, &source)
-            .hint("give a higher --quota-backend-bytes or --quota, if the disk has room; or start etcd, and compact"),
+            .hint("a standby or a joining server needs an empty directory: --data-dir DIR"),
+        ImportError::Locked { .. } => {
+            Problem::new(Exit::Locked, what).hint("stop that process first")
+        }
+        ImportError::File { path, source } if source.kind() == ErrorKind::QuotaExceeded => {
+            import_problem(&path, &source).hint(
+                "raise --quota-backend-bytes or --quota if the disk has enough space, or start \
+                 etcd and compact its history",
+            )
+        }
         ImportError::File { path, source } => import_problem(&path, &source),
-        ImportError::MissingWal { member_dir, .. } => Problem::new(Exit::NotFound, what).hint(format!(
-            "give etcd's --wal-dir. To take the database alone, move {} away, and restore its snap/db: raft \
-             backup restore",
-            member_dir.display()
-        )),
-        ImportError::Conflict(conflict) => Problem::new(Exit::Refused, what).hint(conflict_hint(&conflict)),
-        ImportError::EtcdRuns => Problem::new(Exit::Refused, what).hint("stop them, or start without --force-new-cluster"),
+        ImportError::MissingWal { member_dir, .. } => {
+            Problem::new(Exit::NotFound, what).hint(format!(
+                "pass the same --wal-dir that etcd used. To import the database without the WAL, \
+                 move {} away and restore its snap/db file: raft backup restore",
+                member_dir.display()
+            ))
+        }
+        ImportError::Conflict(conflict) => {
+            Problem::new(Exit::Refused, what).hint(conflict_hint(&conflict))
+        }
+        ImportError::EtcdRuns => Problem::new(Exit::Refused, what)
+            .hint("stop those members, or start without --force-new-cluster"),
         ImportError::Address(_) => Problem::usage(what),
-        ImportError::Io { .. } => Problem::new(Exit::Io, what)
-            .hint("nothing is lost; check the disk, its free space and the permissions, and start again"),
+        ImportError::Io { .. } => Problem::new(Exit::Io, what).hint(
+            "no data was lost; check the disk, its free space and the permissions, then \
+             restart the server",
+        ),
         ImportError::Node(failure) => failure.into(),
         ImportError::Cancelled => Problem::new(Exit::Interrupted, what),
     }
@@ -111,24 +134,27 @@ fn failed_import_problem(error: ImportError) -> Problem {
 const fn conflict_hint(conflict: &Conflict) -> &'static str {
     match conflict {
         Conflict::LaterChange(_) => {
-            "start etcd on all members, stop the clients, stop etcd cleanly (SIGTERM), and start this program again. \
-             With etcd 3.4, make one put before its stop"
+            "start etcd on all members, stop the clients, stop etcd cleanly (SIGTERM), then start \
+             this server again. With etcd 3.4, write one key before you stop it"
         }
         Conflict::OtherHistory(_) => {
-            "start etcd on the other members, remove that one, stop etcd cleanly, and start this program again"
+            "start etcd on the other members, remove the member named above, stop etcd cleanly, \
+             then start this server again"
         }
         Conflict::PartlyRestored { .. } | Conflict::DifferentSnapshots(..) => {
             "restore the same snapshot on all members, and start them again"
         }
         Conflict::Corrupt(_) => {
-            "if this data is the one to keep, start etcd, run etcdctl alarm disarm, and stop etcd again; or restore a snapshot"
+            "to keep this data, start etcd, run etcdctl alarm disarm, and stop etcd again; \
+             otherwise restore a snapshot"
         }
         Conflict::Learner(_) => {
-            "start etcd, promote or remove the learner, and stop etcd again. If etcd lists no learner, move with a \
-             snapshot: etcdutl snapshot restore"
+            "start etcd, promote or remove the learner, and stop etcd again. If etcd lists no \
+             learner, migrate from a snapshot instead: etcdutl snapshot restore"
         }
         Conflict::Removed => {
-            "let the other members move without it; then keep its member/ elsewhere, and add it again"
+            "let the other members migrate without this one, then move its member/ directory away \
+             and add the server to the cluster again"
         }
     }
 }
@@ -144,7 +170,7 @@ mod tests {
         let problem = |error| service_problem(error, &Config::new("data"), &Route::default());
         let address: Address = "0.0.0.0:19990".parse().expect("an address");
         let exposed = problem(Error::Config(AccessError::Exposed(address.clone()).into()));
-        let hint = exposed.hint.expect("there is one");
+        let hint = exposed.hint.expect("the error has a hint");
         assert!(hint.contains("--http :19990") && hint.contains("--http-allow-plaintext"));
         let source = BindError::Listen(address.into(), ErrorKind::AddrInUse.into());
         assert_eq!(problem(Error::Listen { listener: Listener::Http, source }).exit, Exit::Io);

@@ -1,4 +1,5 @@
-//! The address and the secret of a new server.
+//! Checks the address of a new server and loads its cluster secret, depending on whether it joins a
+//! cluster or creates one.
 
 use std::path::Path;
 
@@ -9,30 +10,32 @@ use raftwright_service::{Config, PeerAuth};
 use crate::errors::Problem;
 use crate::secret;
 
-/// Checks that the cluster of a join token can reach a server at this address.
+/// Checks that the cluster that issued the join token can reach a server at `listen`.
 pub(super) fn check_address(join_token: &JoinToken, listen: &Address) -> Result<(), Problem> {
     if listen.is_hostless() && !join_token.server().is_loopback() {
-        let what = format!("the other members are on other machines, and cannot reach {listen}");
+        let what = format!("the other members run on other machines and cannot reach {listen}");
         return Err(Problem::usage(what).hint(format!(
-            "name this machine, as the others do: --listen HOST:{}",
+            "include a host name that the other members can reach: --listen HOST:{}",
             listen.port()
         )));
     }
     Ok(())
 }
 
-/// Returns `true` if these options name no other server.
+/// Returns `true` if the configuration has neither initial members nor a join token.
 pub(super) const fn is_alone(config: &Config) -> bool {
     config.initial_members.is_empty() && config.join.is_none()
 }
 
-/// Returns `true` if other machines may reach a server with these options.
+/// Returns `true` if the server's address or bind address is reachable from other machines.
 pub(super) fn is_reachable(config: &Config) -> bool {
     !config.bind.iter().chain([&config.address]).all(Address::is_loopback)
 }
 
-/// Puts the secret of the cluster and its file into the configuration. The file may be missing if the node fills it: with its
-/// join token, or because it may become the first server of a cluster.
+/// Sets the cluster secret and the path of the secret file in `config`.
+///
+/// The file does not have to exist if the node will create it. The node does so when it joins with
+/// a join token, or when it becomes the first member of a new cluster.
 pub(super) fn load_secret(
     config: &mut Config,
     named: Option<&Path>,

@@ -1,4 +1,7 @@
-//! The lines of a server's log, as text or JSON.
+//! Formats the server's log lines as text or JSON, and writes them to standard error.
+//!
+//! An event that reports a problem may have a `remedy` field, such as `add_member`. This module
+//! expands it into a command that the operator can copy, and appends that command to the message.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -18,7 +21,7 @@ use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
 use crate::route::Route;
 
-// Without a description for each value, the help lists them in one line.
+// The variants have no doc comments, so that clap lists them on one line in the help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LogLevel {
@@ -34,17 +37,18 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Writes the log to standard error.
+/// Writes log lines to standard error.
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) level: LogLevel,
-    /// `None` for a server of `raft dev`, which shows the messages at once, and reads those about the leader.
+    /// `None` if `raft dev` started this server. The parent process prints the messages as they
+    /// arrive, so they need no timestamp. Leader changes are sent to it as JSON.
     pub(super) format: Option<LogFormat>,
-    /// The route that the commands in remedies take.
+    /// Determines how the commands in remedies reach the cluster.
     pub(super) route: Route,
 }
 
-/// One message. JSON has the keys of etcd's log.
+/// One log message. Its JSON form uses the same keys as etcd's log.
 #[derive(Debug, Serialize)]
 pub(super) struct LogLine {
     level: LogLevel,
@@ -64,12 +68,13 @@ impl Log {
         Self { level, format: Some(args.options.log_format.unwrap_or(default)), route }
     }
 
-    /// Writes a line in one piece. Errors are ignored.
+    /// Writes a line with a single call, so that it is not interleaved with other output. Write
+    /// errors are ignored.
     pub(super) fn write(&self, line: LogLine) {
         let _ = io::stderr().write_all((self.render(line) + "\n").as_bytes());
     }
 
-    /// Writes the error with which the server ends.
+    /// Writes the fatal error that makes the server exit.
     pub(super) fn write_problem(&self, problem: &Problem) {
         let mut line = LogLine::new(LogLevel::Error, &problem.what);
         if self.format == Some(LogFormat::Json) {
@@ -82,10 +87,14 @@ impl Log {
         Printer::default().write_problem(problem);
     }
 
+    /// Formats a line, without the trailing newline.
     pub(super) fn render(&self, mut line: LogLine) -> String {
         let remedy = line.remedy(&self.route);
-        line.msg.extend(remedy.iter().map(|remedy| format!(": {remedy}")));
-        line.fields.extend(remedy.iter().map(|remedy| ("remedy", json!(remedy))));
+        if let Some(remedy) = &remedy {
+            line.msg += &format!(": {remedy}");
+            line.fields.insert("remedy", json!(remedy));
+        }
+
         let label = match line.level {
             LogLevel::Debug => "debug",
             LogLevel::Info => "info",
@@ -95,10 +104,14 @@ impl Log {
         let text = match (self.format, line.fields.get("term").and_then(Value::as_u64)) {
             (Some(LogFormat::Json), _) => serde_json::to_string(&line).unwrap_or_default(),
             (Some(LogFormat::Text), _) => {
-                // A remedy has the fields already, and people copy it up to the end of the line.
-                let fields = line.fields.iter().filter(|_| remedy.is_none());
-                let fields: String =
-                    fields.map(|(name, value)| format!(" {name}={value}")).collect();
+                // Omit the fields after a remedy. The command already contains their values, and
+                // users copy it up to the end of the line.
+                let mut fields = String::new();
+                if remedy.is_none() {
+                    for (name, value) in &line.fields {
+                        fields += &format!(" {name}={value}");
+                    }
+                }
                 format!("{} {label}: {}{fields}", line.ts, line.msg)
             }
             (None, Some(term)) => {
@@ -108,7 +121,8 @@ impl Log {
             (None, None) if line.level == LogLevel::Warn => format!("{label}: {}", line.msg),
             (None, None) => line.msg,
         };
-        // Names from outside may have control characters. JSON has its own escapes.
+        // Names that come from clients or peers may contain control characters. The JSON encoder
+        // has already escaped them.
         if self.format == Some(LogFormat::Json) { text } else { escaped(&text).into_owned() }
     }
 }
@@ -124,7 +138,7 @@ impl LogLine {
         self.fields.get(field)?.as_str()
     }
 
-    /// Returns the command or the flag that solves the problem.
+    /// Expands the `remedy` field into the command or flag that fixes the problem.
     fn remedy(&self, route: &Route) -> Option<String> {
         let field = |name| self.text_of(name).unwrap_or_default();
         let server = field("server");

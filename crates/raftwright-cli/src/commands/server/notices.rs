@@ -1,5 +1,8 @@
-//! Notices of a server on standard error: those of this program, and the events of the node. One
-//! thread writes them, so that a blocked standard error delays nothing else.
+//! The queue for the server's log messages (notices), which come from this crate and from the
+//! node's `tracing` events.
+//!
+//! A dedicated thread writes them to standard error, so a blocked standard error never stalls the
+//! server. If the queue fills up, further messages are dropped and their number is logged later.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,14 +19,14 @@ use crate::commands::server::log::{Log, LogLevel, LogLine};
 use crate::errors::Problem;
 use crate::host::machine::spawn_thread;
 
-/// Notices that may wait to be written. Further ones are counted, but not kept.
+/// The capacity of the queue. Messages that do not fit are counted and dropped.
 const WAITING_MAX: usize = 1024;
 
-/// Maximum time to write the last notices, in case standard error is blocked.
+/// How long to wait for the queue to drain at exit. Standard error may be blocked.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Queue of the server's messages for standard error. It is also the `tracing` subscriber that
-/// receives the events of the node.
+/// The sending side of the log queue. It is also the `tracing` subscriber that receives the node's
+/// events.
 #[derive(Clone, Debug)]
 pub(super) struct Notices {
     queue: SyncSender<QueuedNotice>,
@@ -31,11 +34,11 @@ pub(super) struct Notices {
     level: LogLevel,
 }
 
-/// Notice to write, or a request to report that all earlier ones are written.
+/// An item in the queue: a line to write, or a flush request.
 #[derive(Debug)]
 enum QueuedNotice {
     Notice(LogLine),
-    /// Dropped once all notices before it are written.
+    /// The writer thread drops the sender once all earlier lines are written.
     Flush(Sender<()>),
 }
 
@@ -49,24 +52,27 @@ impl Notices {
         Ok(notices)
     }
 
-    /// Queues a notice for standard error. Its level is `info`, unless it begins with `warning: `.
+    /// Queues a message. Its level is `warn` if it starts with `warning: `, and `info` otherwise.
     pub(super) fn note(&self, text: impl AsRef<str>) {
-        let warning = text.as_ref().strip_prefix("warning: ");
-        let level = warning.map_or(LogLevel::Info, |_| LogLevel::Warn);
+        let text = text.as_ref();
+        let (level, message) = match text.strip_prefix("warning: ") {
+            Some(warning) => (LogLevel::Warn, warning),
+            None => (LogLevel::Info, text),
+        };
         if level >= self.level {
-            self.enqueue(LogLine::new(level, warning.unwrap_or(text.as_ref())));
+            self.enqueue(LogLine::new(level, message));
         }
     }
 
-    /// Never waits: if too many lines are queued, this one is dropped.
+    /// Queues a line without blocking. If the queue is full, the line is dropped.
     fn enqueue(&self, line: LogLine) {
         if self.queue.try_send(QueuedNotice::Notice(line)).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Waits until all queued notices are written to standard error, for a limited time. Does not
-    /// wait if the queue is full, because standard error is blocked then.
+    /// Waits up to [`FLUSH_TIMEOUT`] for the queued messages to be written. Returns immediately if
+    /// the queue is full, because that means that standard error is blocked.
     pub(super) fn flush(&self) {
         let (written, wait) = mpsc::channel::<()>();
         if self.queue.try_send(QueuedNotice::Flush(written)).is_ok() {
@@ -75,13 +81,13 @@ impl Notices {
     }
 }
 
-/// Passes the queued notices to `write`, and, once the queue is empty, the number of dropped ones.
-/// Returns when the last [`Notices`] is gone.
+/// Passes each queued line to `write`. Whenever the queue becomes empty or is flushed, also reports
+/// how many lines were dropped. Returns when the last [`Notices`] has been dropped.
 fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: impl Fn(LogLine)) {
     let report_dropped = || {
         let count = dropped.swap(0, Ordering::Relaxed);
         if count > 0 {
-            let text = format!("{count} notices were dropped: standard error was blocked");
+            let text = format!("dropped {count} log messages because standard error was blocked");
             write(LogLine::new(LogLevel::Error, &text));
         }
     };
@@ -123,7 +129,7 @@ impl Subscriber for Notices {
         self.enqueue(line);
     }
 
-    // No span is enabled.
+    // `enabled` rejects all spans, so the span methods do nothing.
     fn new_span(&self, _: &Attributes<'_>) -> Id {
         Id::from_u64(1)
     }
@@ -158,7 +164,8 @@ mod tests {
     use super::*;
     use crate::commands::server::log::LogFormat;
 
-    /// Returns the lines, without their time, that a queue of this length has after `act`.
+    /// Runs `act` on a queue with capacity `length`, and returns the resulting log lines without
+    /// their timestamps.
     fn lines_after(length: usize, act: impl FnOnce(Notices)) -> Vec<String> {
         let log = Log {
             level: LogLevel::Info,
@@ -176,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_name_the_command_that_helps() {
+    fn a_remedy_is_expanded_into_a_command() {
         let emit = || {
             info!(target: "raft", term = 2_u64, "listening at {}", ":9990\n");
             info!(target: "another", "not for the operator");
@@ -197,10 +204,12 @@ mod tests {
     #[test]
     fn a_full_queue_drops_notices_and_reports_their_number() {
         let lines = lines_after(1, |notices| {
-            ["warning: one", "two", "three"].into_iter().for_each(|text| notices.note(text));
+            for text in ["warning: one", "two", "three"] {
+                notices.note(text);
+            }
             notices.flush();
         });
-        let report = "error: 2 notices were dropped: standard error was blocked";
+        let report = "error: dropped 2 log messages because standard error was blocked";
         assert_eq!(lines, ["warning: one", report]);
     }
 }

@@ -1,4 +1,5 @@
-//! Options of `raft server` for members that recognise each other as in etcd, without the secret.
+//! The `raft server` flags that make members authenticate each other as in etcd: with certificates,
+//! or not at all. By default, members use the cluster secret instead.
 
 use std::path::PathBuf;
 
@@ -12,37 +13,41 @@ use crate::values::parse_boolean_variable;
 
 #[derive(Clone, Debug, Default, PartialEq, Args)]
 pub(crate) struct PeerArgs {
-    /// Certificate of this server for the other members (PEM). It takes the place of the secret, but only between
-    /// members
+    /// Certificate (PEM) that this server presents to other members. It replaces the cluster secret
+    /// for connections between members only
     #[arg(long, env = "RAFT_PEER_CERT", value_name = "FILE")]
     pub(crate) peer_cert: Option<PathBuf>,
-    /// Private key of --peer-cert
+    /// Private key for --peer-cert
     #[arg(long, env = "RAFT_PEER_KEY", value_name = "FILE")]
     pub(crate) peer_key: Option<PathBuf>,
-    /// Certificates of the issuers of the members' certificates
+    /// CA certificates for verifying other members
     #[arg(long, env = "RAFT_PEER_CA", value_name = "FILE")]
     pub(crate) peer_ca: Option<PathBuf>,
     /// Accept only members whose certificate has one of these common names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) peer_allowed_name: Vec<String>,
-    /// Accept only members whose certificate is valid for one of these hosts, or has a name of --peer-allowed-name
+    /// Accept only members whose certificate is valid for one of these hosts or matches
+    /// --peer-allowed-name
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) peer_allowed_host: Vec<String>,
-    /// Certificate and key for dials. Like the next two, only etcd's flags set it.
+    /// The certificate and key for outgoing connections. This field and the next two can only be
+    /// set through etcd's flags.
     #[arg(skip)]
     pub(crate) for_dials: Option<(PathBuf, PathBuf)>,
     #[arg(skip)]
     pub(crate) peer_crl: Option<PathBuf>,
     #[arg(skip)]
     pub(crate) from_any_address: bool,
-    /// Let everybody who reaches the server act as a member, as etcd does with http:// peer URLs (insecure)
+    /// Allow anyone who can reach the server to act as a member, as etcd does with http:// peer
+    /// URLs (insecure)
     #[arg(long, env = "RAFT_PEER_PLAINTEXT", value_parser = parse_boolean_variable)]
     pub(crate) peer_plaintext: bool,
-    /// Members without a certificate get in too. Only etcd's flags can ask for that.
+    /// Also accept members that have no certificate. This can only be set through etcd's flags.
     #[arg(skip)]
     pub(crate) is_peer_cert_optional: bool,
-    /// For an empty data directory: new creates a cluster without `raft member init`, even if --cluster names only this
-    /// server; existing joins the other servers of --cluster, after `etcdctl member add`
+    /// What to do if the data directory is empty. With new, create a cluster without
+    /// `raft member init`, even if --cluster lists only this server. With existing, join the other
+    /// servers in --cluster after `etcdctl member add`
     #[arg(long, value_name = "new|existing", value_parser = cluster_state)]
     pub(crate) cluster_state: Option<ClusterState>,
 }
@@ -56,7 +61,7 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
 }
 
 impl PeerArgs {
-    /// Returns how the server recognises the other members.
+    /// Returns the authentication method for members that these flags select.
     pub(super) fn auth(&self) -> Result<PeerAuth, Problem> {
         let files = (self.peer_cert.clone(), self.peer_key.clone(), self.peer_ca.clone());
         let is_plaintext = self.peer_plaintext;
@@ -77,8 +82,8 @@ impl PeerArgs {
                 let is_optional = self.is_peer_cert_optional;
                 Ok(PeerAuth::Certificates(Box::new(PeerTls { files, allowed, is_optional })))
             }
-            _ => Err(Problem::usage("the options for peer certificates do not fit together").hint(
-                "give all of --peer-cert, --peer-key and --peer-ca, and no --peer-plaintext",
+            _ => Err(Problem::usage("the peer certificate flags are incomplete or conflict").hint(
+                "set --peer-cert, --peer-key and --peer-ca together, without --peer-plaintext",
             )),
         }
     }

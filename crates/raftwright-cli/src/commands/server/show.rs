@@ -1,5 +1,7 @@
-//! Output of the state machine's lines on standard output. A line may be as long as the whole log,
-//! so it is written piece by piece and never held in memory as a whole.
+//! Prints the state machine's output lines, such as `Logs [...]`, to standard output.
+//!
+//! One line can be as long as the entire message log, so it is streamed in pieces and never held in
+//! memory in full.
 
 use std::io::{self, BufWriter, Write};
 
@@ -13,10 +15,10 @@ use crate::output::Printer;
 use crate::output::escaping::{EscapingWriter, incomplete_character_length};
 use crate::output::text::format_timestamp;
 
-/// Maximum number of a line's bytes that are buffered and written at once.
+/// The size of the output buffer in bytes.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// Writes one line of the state machine's output with the time, and flushes it at once.
+/// Prints one output line with a timestamp, and flushes standard output.
 pub(super) fn show_line(line: &Line, output: &Printer) -> io::Result<()> {
     let now = Zoned::now();
     let mut to = BufWriter::with_capacity(PIECE_BYTES, io::stdout().lock());
@@ -40,8 +42,8 @@ fn write_text(show: &Show, to: &mut dyn Write) -> io::Result<()> {
     }
 }
 
-/// Writes a line of the state machine's output as JSON, twice: as text, with invalid UTF-8
-/// replaced, and exactly, in base64.
+/// Writes an output line as a JSON object. The line appears twice: as text in `line`, with invalid
+/// UTF-8 replaced, and as exact bytes in `line_base64`.
 fn write_json(line: &Line, time: Timestamp, to: &mut dyn Write) -> io::Result<()> {
     write!(to, "{{\"index\":{},\"line\":\"", line.index.0)?;
     let mut string = BufWriter::with_capacity(PIECE_BYTES, JsonString { to, begun: Vec::new() });
@@ -55,15 +57,16 @@ fn write_json(line: &Line, time: Timestamp, to: &mut dyn Write) -> io::Result<()
     writeln!(to, "\",\"time\":\"{time}\",\"v\":1}}")
 }
 
-/// Writer of a JSON string's content, from bytes that arrive in pieces.
+/// A writer that escapes a byte stream as the contents of a JSON string.
 struct JsonString<'a> {
     to: &'a mut dyn Write,
-    /// Beginning of a character whose other bytes were not written yet.
+    /// The first bytes of a UTF-8 character that is split across two writes.
     begun: Vec<u8>,
 }
 
 impl<'a> JsonString<'a> {
-    /// Replaces an incomplete UTF-8 character at the end of a JSON string.
+    /// Finishes the string and returns the underlying writer. An incomplete character at the end is
+    /// written as the replacement character.
     fn end(self) -> io::Result<&'a mut dyn Write> {
         if !self.begun.is_empty() {
             write!(self.to, "{}", char::REPLACEMENT_CHARACTER)?;
@@ -99,7 +102,7 @@ mod tests {
     use super::*;
     use crate::output;
 
-    /// Pieces, and the number of times that they are written.
+    /// A line that consists of the given pieces, repeated the given number of times.
     struct Pieces(Vec<&'static [u8]>, usize);
 
     impl Render for Pieces {
@@ -112,7 +115,7 @@ mod tests {
         Line { index: Index(7), show: Show::View(Arc::new(pieces)) }
     }
 
-    /// Returns the same object, created at once.
+    /// Returns the expected JSON, built in memory without streaming.
     fn expected_json(bytes: &[u8]) -> String {
         let mut object = json!({ "v": 1, "index": 7, "time": Timestamp::UNIX_EPOCH.to_string() });
         output::insert_text_and_base64("line", bytes, &mut object);
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_in_pieces_is_the_line_as_a_whole() {
+    fn streaming_gives_the_same_json_wherever_a_line_is_split() {
         let pieces: [&[u8]; 12] = [
             b"a",
             b"\"",
@@ -141,7 +144,9 @@ mod tests {
                     let bytes = [one, two, three].concat();
                     let mut string = Vec::new();
                     let mut to = JsonString { to: &mut string, begun: Vec::new() };
-                    [one, two, three].iter().for_each(|piece| to.write_all(piece).expect("room"));
+                    for piece in [one, two, three] {
+                        to.write_all(piece).expect("room");
+                    }
                     to.end().expect("room");
                     let string = String::from_utf8(string).expect("text");
                     let lossy = Value::from(String::from_utf8_lossy(&bytes)).to_string();
@@ -156,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_never_there_as_a_whole() {
+    fn a_long_line_is_written_with_bounded_memory() {
         let message: &[u8] = "I like \u{1f37a}. ".as_bytes();
         let long = line_of_pieces(Pieces(vec![message], 1 << 17));
         let used = allocation_counter::measure(|| {

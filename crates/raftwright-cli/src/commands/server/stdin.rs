@@ -1,5 +1,8 @@
-//! Standard input of a server that `raft dev` has started. Each byte sets the faults of the node, and the end
-//! of the input ends the process. That happens however the parent process ends.
+//! Reads the standard input of a server that was started by `raft dev`.
+//!
+//! Each byte from the parent process says which faults (a partition, slow motion) to inject into
+//! the node. At end of file the server exits, so it never outlives the parent, even if the parent
+//! is killed.
 
 use std::io::{self, Read};
 use std::process;
@@ -13,27 +16,34 @@ use crate::errors::Problem;
 use crate::host::machine::spawn_thread;
 use crate::local_cluster::decode_faults;
 
-/// The faults that the parent wants, and the node once it has started.
-pub(super) type WantedFaults = Arc<Mutex<(Faults, Option<Node<Store>>)>>;
+/// The faults that the parent has requested, and the node to inject them into.
+#[derive(Default)]
+pub(super) struct FaultInjection {
+    faults: Faults,
+    /// `None` until the node has started.
+    node: Option<Node<Store>>,
+}
 
-/// Reads standard input on a thread.
-pub(super) fn follow_parent() -> Result<WantedFaults, Problem> {
-    let wanted = WantedFaults::default();
-    let shared = Arc::clone(&wanted);
+/// Starts the thread that reads standard input.
+pub(super) fn follow_parent() -> Result<Arc<Mutex<FaultInjection>>, Problem> {
+    let injection = Arc::new(Mutex::new(FaultInjection::default()));
+    let shared = Arc::clone(&injection);
     spawn_thread("parent", move || {
         for faults in io::stdin().lock().bytes().map_while(Result::ok).filter_map(decode_faults) {
-            let mut wanted = shared.lock().unwrap_or_else(PoisonError::into_inner);
-            wanted.0 = faults;
-            wanted.1.iter().for_each(|node| node.set_faults(faults));
+            let mut state = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            state.faults = faults;
+            if let Some(node) = &state.node {
+                node.set_faults(faults);
+            }
         }
         process::exit(0)
     })?;
-    Ok(wanted)
+    Ok(injection)
 }
 
-/// Gives a node the faults that are wanted now, and all later ones.
-pub(super) fn give_faults_to(wanted: &WantedFaults, node: &Node<Store>) {
-    let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
-    node.set_faults(wanted.0);
-    wanted.1 = Some(node.clone());
+/// Registers the started node, so that it gets the currently requested faults and all later ones.
+pub(super) fn attach_node(injection: &Mutex<FaultInjection>, node: &Node<Store>) {
+    let mut state = injection.lock().unwrap_or_else(PoisonError::into_inner);
+    node.set_faults(state.faults);
+    state.node = Some(node.clone());
 }

@@ -1,4 +1,9 @@
-//! `raft standby cutover`: promotes a standby.
+//! `raft standby cutover`: promotes a standby so that it replaces its source.
+//!
+//! The cutover protocol is implemented in `raftwright_migrate`. It fences the source, which makes
+//! the source reject writes, copies the remaining changes, waits for the source to stop, and then
+//! promotes the standby. This module provides the command line and the [`Operator`] that the
+//! protocol uses to print progress, probe addresses and run the stop command.
 
 mod inspections;
 mod stop;
@@ -32,37 +37,47 @@ use crate::source::SourceArgs;
 use crate::values::duration;
 use stop::Stopper;
 
-/// Default time limit of a request. The standby answers none while it publishes an import.
+/// Default timeout for requests to the standby. It is long because the standby does not respond
+/// while it publishes an import.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for a connection to an address of the source.
+/// Timeout for connecting to an address of the source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) const STILL_FENCED: &str = "the source may still be fenced, and refuse writes; run: raft standby cutover --abort --source URLS";
+/// Warning for a fence that an earlier cutover may have left on the source.
+pub(crate) const STILL_FENCED: &str = "the source may still be fenced and reject writes; to lift \
+    the fence, run: raft standby cutover --abort --source URLS";
 
-const GO_ON: &str = "run the same command again to go on, or add --abort to go back to the source";
+/// Hint for a cutover that failed partway.
+const RESUME_OR_ABORT: &str =
+    "run the same command again to resume, or add --abort to return to the source";
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct CutoverArgs {
-    /// Shell command that disables and kills all members of the source at once [default: ask for that, and wait]
+    /// Shell command that disables and kills all members of the source at once [default: wait for
+    /// you to do this manually]
     #[arg(long, value_name = "COMMAND")]
     stop: Option<String>,
-    /// Client addresses in the source's list of members that belong to a proxy, and so stay open
+    /// Client addresses in the source's member list that belong to a proxy, and therefore stay open
+    /// after the source stops
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     proxy: Vec<String>,
-    /// Abort unless the standby has all of the source this long after the fence, which waits for a lag of a fifth of it [default: 5s]
+    /// Abort if the standby has not caught up this long after the source was fenced. The source is
+    /// fenced only once the replication lag is at most a fifth of this limit [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "source_lost")]
     max_pause: Option<Duration>,
-    /// Only warn if a server of the standby treats clients differently from the source, or cannot be checked
+    /// Warn instead of failing if a standby server treats clients differently from the source, or
+    /// cannot be checked
     #[arg(long, conflicts_with = "source_lost")]
     allow_differences: bool,
-    /// Check everything, compare all keys, and print the plan
+    /// Run all checks, compare all keys and print the plan, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// End a cutover before its promotion, and let the source accept writes again
+    /// Abort an unfinished cutover, and let the source accept writes again
     #[arg(long, conflicts_with_all = ["dry_run", "source_lost"])]
     abort: bool,
-    /// Promote without the source, which is lost for good: its last writes may be missing
+    /// Promote the standby although the source is permanently lost; the source's last writes may be
+    /// missing
     #[arg(long, conflicts_with = "stop")]
     source_lost: bool,
     #[command(flatten)]
@@ -71,7 +86,8 @@ pub(crate) struct CutoverArgs {
     client: ClientArgs,
 }
 
-/// The user of the command, and this machine.
+/// The [`Operator`] of the command line: it reports to the user, and probes the source from this
+/// machine.
 struct Terminal<'a> {
     output: Printer,
     config: &'a ClientConfig,
@@ -80,30 +96,36 @@ struct Terminal<'a> {
     max_pause_ms: u64,
     allows_differences: bool,
     proxies: Vec<String>,
+    /// Progress of the key comparison.
     compared: RefCell<ProgressLine>,
+    /// When this process began to fence the source.
     fenced: Cell<Option<Instant>>,
 }
 
+/// Returns the standby's state, waiting if a newly started cluster has not become a standby yet.
 fn await_standby(config: &ClientConfig, output: &Printer) -> Result<Standby, Problem> {
     let read = || read_standby(config, output, Consistency::Linearizable);
     if let Some(state) = read()? {
         return Ok(state);
     }
-    // This changes nothing. A new leader with a source holds it back until its store is a standby.
+    // Use an empty write as a barrier. A new leader that was started with `--source` delays writes
+    // until its store has become a standby.
     let barrier = Command::RenewLeases(Vec::new()).encode();
     config.wait(config.store_client(output)?.write(barrier), READ)?;
     read()?.ok_or_else(|| problem(Error::NoStandby))
 }
 
-/// Returns the client URLs that the servers of the standby advertise.
+/// Returns the client URLs that the standby's servers advertise.
 fn own_urls(config: &ClientConfig) -> Result<Vec<ClientUrl>, Problem> {
-    let reports =
-        survey_servers(config, Sections::STATUS)?.into_iter().filter_map(|it| it.answer.ok());
-    let lists =
-        reports.filter_map(|mut report| report.status.stats.member_data.remove(MEMBER_CLIENT_URLS));
-    Ok(lists
-        .flat_map(|list| Vec::from_iter(list.split(',').filter_map(|url| url.parse().ok())))
-        .collect())
+    let mut urls = Vec::new();
+    for server in survey_servers(config, Sections::STATUS)? {
+        if let Some(status) = server.status()
+            && let Some(list) = status.stats.member_data.get(MEMBER_CLIENT_URLS)
+        {
+            urls.extend(list.split(',').filter_map(|url| url.parse::<ClientUrl>().ok()));
+        }
+    }
+    Ok(urls)
 }
 
 impl CutoverArgs {
@@ -112,18 +134,21 @@ impl CutoverArgs {
         let output = &context.output;
         let source = self.source.load()?;
         if source.is_none() && !self.source_lost {
-            let hint = "give the source's client URLs in --source or RAFT_SOURCE; if it is lost for good, --source-lost";
+            let hint = "pass the source's client URLs in --source or RAFT_SOURCE; if the source is \
+                        permanently lost, pass --source-lost";
             return Err(Problem::usage("the cutover needs the URLs of the source").hint(hint));
         }
+
         let state = await_standby(&config, output)?;
         if state.phase == Phase::Promoted && !self.abort {
             let object = json!({ "promoted": true, "revision": state.revision, "fenced_ms": null });
-            return output.write_line("this cluster is promoted already", object);
+            return output.write_line("this cluster has already been promoted", object);
         }
         let is_new = matches!(state.phase, Phase::Importing | Phase::Following)
             && !self.abort
             && !self.source_lost;
-        let own_urls = is_new.then(|| own_urls(&config)).transpose()?;
+        let own_urls = if is_new { Some(own_urls(&config)?) } else { None };
+
         config.timeout.get_or_insert(TIMEOUT);
         let cluster = &StandbyCluster::Client(config.store_client(output)?);
         let connector = &Connector::new(SourceConfig {
@@ -143,50 +168,64 @@ impl CutoverArgs {
         };
         if !self.dry_run {
             exit_on_interrupt(
-                "interrupted: the source may be fenced. Run the same command again to go on, or add --abort to it",
+                "interrupted: the source may be fenced. Run the same command again to resume, or \
+                 add --abort to return to the source",
                 output,
             )?;
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| Problem::of_thread(&error))?.block_on(async {
             if let Some(own_urls) = own_urls {
                 let mut warnings = connector.warnings(&own_urls).await.map_err(problem)?;
-                warnings.extend(state.may_be_fenced.then(|| STILL_FENCED.into()));
-                warnings.iter().for_each(|text| output.write_note(&format!("warning: {text}")));
+                if state.may_be_fenced {
+                    warnings.push(STILL_FENCED.into());
+                }
+                for warning in &warnings {
+                    output.write_note(&format!("warning: {warning}"));
+                }
             }
-            match (self.source_lost, self.abort, self.dry_run) {
-                (true, ..) => promote_without_source(cluster, terminal, self.dry_run).await,
-                (_, true, _) => abort(cluster, connector, output).await,
-                (.., true) => terminal.show_plan(cluster, &state).await,
-                _ => terminal.cutover(cluster).await,
+
+            if self.source_lost {
+                promote_without_source(cluster, terminal, self.dry_run).await
+            } else if self.abort {
+                abort(cluster, connector, output).await
+            } else if self.dry_run {
+                terminal.show_plan(cluster, &state).await
+            } else {
+                terminal.cutover(cluster).await
             }
         })
     }
 }
 
 impl Terminal<'_> {
+    /// Runs the checks of a cutover, and prints the steps that it would take (`--dry-run`).
     async fn show_plan(&self, cluster: &StandbyCluster, state: &Standby) -> Result<(), Problem> {
         if matches!(state.phase, Phase::Fencing | Phase::Stopping) {
             let what = format!(
-                "a cutover is in its phase {}: the source may be fenced",
+                "a cutover is already in progress (phase {}), and the source may be fenced",
                 state.phase.name()
             );
             return Err(Problem::new(Exit::Refused, what)
-                .hint("leave out --dry-run to go on, or use --abort"));
+                .hint("omit --dry-run to resume the cutover, or use --abort"));
         }
+
         let source = self.connector.connect().await.map_err(problem)?;
         let plan = migrate::check(cluster, &source, self).await.map_err(problem)?;
-        let stop = self
-            .stop
-            .command()
-            .map_or("wait until you stop the source".into(), |it| format!("run: {it}"));
+        let stop = match self.stop.command() {
+            Some(command) => format!("run: {command}"),
+            None => "wait until you stop the source".into(),
+        };
         let text = format!(
-            "The standby equals the source at revision {}: {}. Nothing was changed. A cutover would:\n\
-             1. copy the users again, and fence the source with the alarm CORRUPT; from then on, writes fail\n\
+            "The standby matches the source at revision {}: {}. Nothing was changed. A cutover \
+             would:\n\
+             1. copy the users again, and fence the source with a CORRUPT alarm; writes then fail\n\
              2. copy the last revisions and {}, or abort after {}\n\
              3. {stop}\n\
-             4. wait until each of these is ours or refuses connections: {}\n\
-             5. promote the standby; writes work again, and each lease has its full TTL",
+             4. wait until each of these addresses refuses connections or belongs to the standby: \
+             {}\n\
+             5. promote the standby; writes resume, and each lease restarts with its full TTL",
             plan.revision,
             format_count(plan.keys, "key"),
             format_count(plan.leases, "lease"),
@@ -195,7 +234,8 @@ impl Terminal<'_> {
         );
         let object = json!({
             "promoted": false, "revision": plan.revision, "keys": plan.keys, "leases": plan.leases,
-            "addresses": plan.addresses, "stop": self.stop.command(), "max_pause_ms": self.max_pause_ms,
+            "addresses": plan.addresses, "stop": self.stop.command(),
+            "max_pause_ms": self.max_pause_ms,
         });
         self.output.write_line(&text, object)
     }
@@ -211,11 +251,15 @@ impl Terminal<'_> {
             json!({ "promoted": true, "revision": revision, "fenced_ms": fenced_ms }),
         )?;
         self.stop.finish().await;
-        self.output.write_note("never start the source again; remove --source or RAFT_SOURCE from these servers at their next restart");
+        self.output.write_note(
+            "never start the source again; remove --source or RAFT_SOURCE from the promoted \
+             servers at their next restart",
+        );
         Ok(())
     }
 }
 
+/// Aborts an unfinished cutover, and lifts its fence on the source (`--abort`).
 async fn abort(
     cluster: &StandbyCluster,
     connector: &Connector,
@@ -230,40 +274,45 @@ async fn abort(
         }
         result => result.map_err(problem)?,
     };
-    let source = if lifted == 0 { "had no fence of this standby" } else { "accepts writes again" };
-    let text = format!("aborted: the standby goes on following, and the source {source}");
+    let source =
+        if lifted == 0 { "was not fenced by this standby" } else { "accepts writes again" };
+    let text = format!("aborted: the standby keeps following, and the source {source}");
     output.write_line(&text, json!({ "promoted": false, "lifted_fences": lifted }))
 }
 
+/// Promotes the standby without fencing the source, and prints what may be lost (`--source-lost`).
 async fn promote_without_source(
     cluster: &StandbyCluster,
     terminal: &Terminal<'_>,
     is_dry: bool,
 ) -> Result<(), Problem> {
     let output = &terminal.output;
-    let state = match is_dry {
-        true => migrate::check_lost(cluster, terminal).await,
-        false => migrate::promote_without_source(cluster, terminal).await,
+    let result = if is_dry {
+        migrate::check_lost(cluster, terminal).await
+    } else {
+        migrate::promote_without_source(cluster, terminal).await
     };
-    let state = state.map_err(problem)?;
+    let state = result.map_err(problem)?;
     if let Some(why) = state.trouble() {
         output.write_note(&format!("the standby's last problem was: {why}"));
     }
+
     let revision = state.revision;
     let lag_ms = state.lag_ms(date_ms());
     let text = format!(
-        "{} without the source. These may be missing:\n\
+        "{} without the source. The following may be missing:\n\
          - all changes after revision {revision}; the source had at least {} more\n\
-         - the writes that it has acknowledged in the last {}\n\
-         - leases and changes of users from the seconds before that\n\
-         The revision jumps ahead, as after a restore, so watches end and clients read again. The source must never \
-         serve again: nothing has fenced it.",
+         - writes that the source acknowledged in the last {}\n\
+         - leases and changes to users from the seconds before that\n\
+         As after a restore, the revision jumps ahead, so watches are canceled and clients must \
+         read the keys again. The source was not fenced, so it must never serve again.",
         if is_dry { "Nothing was changed. The standby would be promoted" } else { "Promoted" },
         state.lag_revisions(),
         format_seconds(lag_ms),
     );
     let object = json!({
-        "promoted": !is_dry, "revision": revision, "source_revision": state.source_revision, "lag_ms": lag_ms,
+        "promoted": !is_dry, "revision": revision, "source_revision": state.source_revision,
+        "lag_ms": lag_ms,
     });
     output.write_line(&text, object)
 }
@@ -271,7 +320,7 @@ async fn promote_without_source(
 impl Operator for Terminal<'_> {
     fn report(&self, progress: Progress) {
         let note = match progress {
-            Progress::Importing => "waiting for the standby's import of the source".into(),
+            Progress::Importing => "waiting for the standby to import the source".into(),
             Progress::Compared(done, all) if done < all => {
                 return self.compared.borrow_mut().show_count(done, all, &format!("{all} keys"));
             }
@@ -280,12 +329,12 @@ impl Operator for Terminal<'_> {
                 format!("compared {}: no difference", format_count(all, "key"))
             }
             Progress::Lagging(ms) => {
-                format!("the standby is {} behind; waiting for a smaller lag", format_seconds(ms))
+                format!("the standby is {} behind; waiting for it to catch up", format_seconds(ms))
             }
-            Progress::Lifted => "lifted the fence: writes work again".into(),
+            Progress::Lifted => "lifted the fence: the source accepts writes again".into(),
             Progress::Fencing => {
                 self.fenced.set(Some(Instant::now()));
-                "fencing the source: writes pause".into()
+                "fencing the source: writes are paused".into()
             }
             Progress::Copied(revision) => {
                 format!("copied revision {revision} and the leases")
@@ -304,7 +353,7 @@ impl Operator for Terminal<'_> {
             for socket in lookup_host(address).await? {
                 match TcpStream::connect(socket).await {
                     Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
-                    // `localhost` may name `::1` on a machine without IPv6.
+                    // `localhost` may resolve to `::1` on a machine without IPv6.
                     Err(error)
                         if socket.ip().is_loopback()
                             && error.kind() == ErrorKind::AddrNotAvailable => {}
@@ -325,11 +374,13 @@ impl Operator for Terminal<'_> {
     async fn check_servers(&self) -> Result<(), Error> {
         let differences = inspections::differences(self.config).await?;
         if differences.is_empty() {
-            self.output.write_note("compared TLS and logins at each server: no difference");
+            self.output.write_note("compared TLS and authentication settings: no difference");
         } else if !self.allows_differences {
             return Err(Error::ServersDiffer(differences));
         }
-        differences.iter().for_each(|text| self.output.write_note(&format!("warning: {text}")));
+        for difference in &differences {
+            self.output.write_note(&format!("warning: {difference}"));
+        }
         Ok(())
     }
 
@@ -343,7 +394,7 @@ impl Operator for Terminal<'_> {
         let found = own.chain(others?).find(|(_, answer)| is_of_source(answer));
         Ok(found.map(|(asker, SourceAnswer { address, error, .. })| {
             let error = error.map(|why| format!(", with an error: {why}")).unwrap_or_default();
-            format!("{address} answers {asker}{error}")
+            format!("{address} responds to {asker}{error}")
         }))
     }
 
@@ -352,58 +403,66 @@ impl Operator for Terminal<'_> {
     }
 }
 
+/// Adds an exit code and a hint to an error from the cutover protocol.
 pub(super) fn problem(error: Error) -> Problem {
     let (exit, hint) = match &error {
         Error::Source(_) => (
             Exit::NotSent,
-            "check --source and its login; raft status shows if a cutover is still in progress",
+            "check --source and its credentials; raft status shows whether a cutover is still in \
+             progress",
         ),
-        Error::Cluster(_) => (Exit::Unknown, GO_ON),
+        Error::Cluster(_) => (Exit::Unknown, RESUME_OR_ABORT),
         Error::NoStandby => {
-            (Exit::Refused, "start empty servers with --source, and name them in --endpoints")
+            (Exit::Refused, "start empty servers with --source, and pass them in --endpoints")
         }
         Error::Promoted => {
             (Exit::Refused, "it may have accepted writes, so the source must never serve again")
         }
-        Error::OtherSource { .. } => (Exit::Identity, "give the same --source as to the servers"),
+        Error::OtherSource { .. } => (Exit::Identity, "pass the same --source as the servers use"),
         Error::Diverged(_) | Error::Differs { .. } | Error::Gap(_) => {
             (Exit::Damaged, DIVERGENCE_ADVICE)
         }
         Error::Compacted => (
             Exit::Refused,
-            "let the source keep its history for longer than a comparison takes, and run the command again",
+            "configure the source to retain its history for longer than the key comparison takes, \
+             then run the command again",
         ),
-        Error::NotImported(_) => (Exit::Refused, "remove the cause, and run the command again"),
+        Error::NotImported(_) => (Exit::Refused, "fix the cause, then run the command again"),
         Error::ForeignFence(_) => (
             Exit::Refused,
-            "find its cause: damage, or another standby; etcdctl alarm disarm clears it",
+            "find out whether corruption or another standby raised the alarm; etcdctl alarm disarm \
+             clears it",
         ),
         Error::FenceLifted | Error::UsersChanged => (
             Exit::Refused,
-            "see to it that nobody disarms alarms or changes users, and begin again",
+            "make sure that nobody disarms alarms or changes users, then run the command again",
         ),
         Error::Unreachable(..) => (
             Exit::Refused,
-            "start or remove that member, or run this command on a machine that reaches all these addresses",
+            "start or remove that member of the source, or run this command on a machine that can \
+             reach all of the source's addresses",
         ),
         Error::StopFailed(_) | Error::NotStopped(..) => (
             Exit::Refused,
-            "the source is still fenced; run the command again, or with --abort; for a proxy add --proxy, for a lost machine --source-lost",
+            "the source is still fenced; run the command again to resume, or add --abort. If the \
+             address belongs to a proxy, add --proxy; if the machine is lost, use --source-lost",
         ),
         Error::NotLost(_) => (
             Exit::Refused,
-            "both would accept writes. Mend what raft status reports, and leave out --source-lost; or stop all members of the source first. For a proxy add --proxy",
+            "both clusters would accept writes. Either fix the problems that raft status reports \
+             and omit --source-lost, or stop all members of the source first. If the address \
+             belongs to a proxy, add --proxy",
         ),
         Error::ServersDiffer(_) => (
             Exit::Refused,
-            "the source was not fenced. Start these servers with its settings for clients; if all this is intended, add --allow-differences",
+            "the source was not fenced. Restart the standby's servers with the same client \
+             settings as the source; if the differences are intended, add --allow-differences",
         ),
-        Error::Lagging { .. } | Error::PauseTooLong(_) => (
-            Exit::Refused,
-            "begin again when the source has fewer writes, or allow a longer pause with --max-pause",
-        ),
+        Error::Lagging { .. } | Error::PauseTooLong(_) => {
+            (Exit::Refused, "try again when the source's write load is lower, or raise --max-pause")
+        }
         Error::Unfit(_) | Error::Stalled(_) | Error::StaleStep => {
-            (Exit::Refused, "see raft status; then run the command again, or with --abort")
+            (Exit::Refused, "check raft status, then run the command again, or add --abort")
         }
     };
     Problem::new(exit, error.to_string()).hint(hint)

@@ -1,4 +1,5 @@
-//! `raft standby fence`: makes a cluster refuse writes, or accept them again.
+//! `raft standby fence`: sets or lifts a fence, which makes a cluster reject all changes to keys
+//! and leases.
 
 use clap::Args;
 use raftwright_protocol::Consistency;
@@ -12,12 +13,13 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
-/// Id of the fence of `raft standby fence`.
+/// ID of the fence that this command sets. A cutover uses its own fence IDs.
 const FENCE: u64 = 1;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct FenceArgs {
-    /// Accept writes again. The fence of a cutover is lifted by its --abort
+    /// Lift the fence, and accept writes again. To lift a fence that a cutover has set, use
+    /// `raft standby cutover --abort`
     #[arg(long)]
     lift: bool,
     #[command(flatten)]
@@ -30,14 +32,16 @@ impl FenceArgs {
         let output = &context.output;
         let state = read_standby(config, output, Consistency::Linearizable)?;
         if !self.lift && state.is_some_and(|state| state.phase != Phase::Promoted) {
-            let what = "this cluster is a standby, and a fence would outlast its promotion; nothing was changed";
+            let what = "this cluster is a standby, and a fence would remain in place after its \
+                        promotion; nothing was changed";
             return Err(Problem::new(Exit::Refused, what)
-                .hint("to fence its source, name that in --endpoints"));
+                .hint("to fence the source, pass the source's address in --endpoints"));
         }
+
         let command = Command::SetFence { id: FENCE, is_on: !self.lift }.encode();
         let written = config.wait(config.store_client(output)?.write(command), "applied")?;
         let Ok(Answer::Changed { revision }) = Answer::decode(&written.response) else {
-            return Err(Problem::new(Exit::Refused, "the server has refused the fence"));
+            return Err(Problem::new(Exit::Refused, "the server rejected the fence request"));
         };
         let text = if self.lift { "the fence is lifted" } else { "the cluster is fenced" };
         let object = json!({ "fenced": !self.lift, "revision": revision });

@@ -1,4 +1,5 @@
-//! `raft standby reimport`, which replaces the copy of a standby.
+//! `raft standby reimport`: replaces the data of a standby that has stopped following with a fresh
+//! copy of its source.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -18,12 +19,12 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 
-/// Interval of the notes about the progress.
+/// How often a progress note is printed.
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct ReimportArgs {
-    /// Confirm that the keys, history, leases and users of the standby are replaced
+    /// Confirm that the standby's keys, history, leases and users will be replaced
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -39,36 +40,43 @@ impl ReimportArgs {
         check_possible(&before)?;
         if !self.yes {
             let what = format!(
-                "this would replace the standby's keys up to revision {}, with their history, leases and users, by \
-                 whatever the source has now; nothing was changed",
+                "this would replace the standby's keys up to revision {}, as well as its history, \
+                 leases and users, with the source's current data; nothing was changed",
                 before.revision
             );
-            let hint = "if the source was wiped or restored, this may be the only copy: save it first (raft backup snapshot, then \
-                        raft backup save DIR FILE). To confirm: raft standby reimport --yes";
+            let hint = "if the source was wiped or restored, this may be the only copy of the \
+                        data, so save it first (raft backup snapshot, then raft backup save DIR \
+                        FILE). To confirm: raft standby reimport --yes";
             return Err(Problem::usage(what).hint(hint));
         }
+
         config.timeout.get_or_insert(TIMEOUT);
         let cluster = StandbyCluster::Client(config.store_client(output)?);
-        exit_on_interrupt("interrupted: the import may go on; raft status shows it", output)?;
-        output.write_note("importing the source; the old copy stays until the new one is complete");
+        exit_on_interrupt(
+            "interrupted: the import may still be running; check raft status",
+            output,
+        )?;
+        output.write_note("importing the source; the old data is kept until the import completes");
+
         let begun = Instant::now();
         let next_note = Cell::new(NOTE_INTERVAL);
         let report = || {
             if begun.elapsed() >= next_note.get() {
                 next_note.set(begun.elapsed() + NOTE_INTERVAL);
                 output
-                    .write_note(&format!("importing, for {} s so far", begun.elapsed().as_secs()));
+                    .write_note(&format!("still importing after {} s", begun.elapsed().as_secs()));
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Problem::of_thread(&error))?;
         let state =
             runtime.block_on(migrate::reimport(&cluster, &before, report)).map_err(failure)?;
+
         if let Some(why) = state.trouble() {
             output.write_note(&format!("warning: {why}"));
         }
         let text = format!(
-            "imported the source at revision {}, in the place of revision {}",
+            "imported the source at revision {}, replacing revision {}",
             state.revision, before.revision
         );
         output.write_line(
@@ -78,18 +86,19 @@ impl ReimportArgs {
     }
 }
 
+/// Fails unless the standby needs a reimport, and is in a phase that allows it.
 fn check_possible(state: &Standby) -> Result<(), Problem> {
     let (what, hint) = match state.phase {
         Phase::Promoted => (
-            "this cluster is promoted",
-            "it never follows again; start a new standby in other directories",
+            "this cluster has already been promoted",
+            "a promoted cluster cannot follow again; start a new standby with new data directories",
         ),
         Phase::Importing => ("the standby has not finished its first import", "see raft status"),
         Phase::Fencing | Phase::Stopping => {
-            ("a cutover is in progress", "to end it: raft standby cutover --abort")
+            ("a cutover is in progress", "to abort it: raft standby cutover --abort")
         }
         Phase::Following if state.diagnose(date_ms()).is_none() => {
-            ("the standby follows its source, and needs no import", "see raft status")
+            ("the standby is following its source and needs no import", "see raft status")
         }
         Phase::Following => return Ok(()),
     };
@@ -98,13 +107,13 @@ fn check_possible(state: &Standby) -> Result<(), Problem> {
 
 fn failure(error: Error) -> Problem {
     match error {
-        Error::Cluster(why) => {
-            Problem::new(Exit::Unknown, why).hint("the import may go on; raft status shows it")
-        }
-        Error::StaleStep => {
-            Problem::new(Exit::Refused, "another command came first; nothing was changed")
-                .hint("see raft status")
-        }
+        Error::Cluster(why) => Problem::new(Exit::Unknown, why)
+            .hint("the import may still be running; check raft status"),
+        Error::StaleStep => Problem::new(
+            Exit::Refused,
+            "another command changed the standby first; nothing was changed",
+        )
+        .hint("see raft status"),
         error => problem(error),
     }
 }

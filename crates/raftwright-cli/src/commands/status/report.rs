@@ -1,5 +1,22 @@
-//! Status report of a cluster, derived from its members' answers: the problems, the reason for a missing
-//! leader, and the next step for an operator. Sends no requests.
+//! Builds the report of `raft status` from the servers' responses. It sends no requests.
+//!
+//! The report lists the problems of each server, explains why there is no leader, and suggests the
+//! operator's next step. Responses can be missing, stale or from a different cluster, so the report
+//! first chooses the cluster that most servers belong to and its latest known configuration. It
+//! then checks each response against that configuration.
+//!
+//! For example, suppose that `:9990` reports three voters and no leader, `:9991` does not respond,
+//! and `:9992` has restarted with an empty data directory:
+//!
+//! ```text
+//! :9990   member, available   counts toward the quorum
+//! :9991   no response         IssueKind::Silent
+//! :9992   new directory       IssueKind::Foreign
+//! ```
+//!
+//! Only one of the two required voters is available, which explains the missing leader. The hint
+//! says to start `:9991`, because it would restore the quorum. A recovery from `:9990` can lose
+//! writes, so the hint offers it only for the case that the disk of `:9991` is permanently lost.
 
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::{
@@ -19,21 +36,22 @@ use crate::output::text::{format_date, format_seconds, format_size_or_dash};
 use crate::route::Route;
 use crate::values::address;
 
-/// Number of missing entries above which a member is reported as behind.
+/// A member is reported as behind if it lacks more than this many committed entries.
 const LAG_HIGH: u64 = 10_000;
 
-/// Report of `raft status`: the state of a cluster, as far as its members answered.
+/// The state of a cluster, as far as it can be determined from the servers that responded.
 #[derive(Debug)]
 pub(in crate::commands) struct StatusReport {
+    /// The ID of the cluster, or `None` if no responding server belongs to a cluster.
     pub(in crate::commands) cluster: Option<u128>,
-    /// Leader in the latest term for which any member knows one.
+    /// The ID and address of the leader in the latest term for which any member knows a leader.
     pub(in crate::commands) leader: Option<(NodeId, String)>,
-    /// Reason why there is no leader, as far as it is known.
+    /// Why there is no leader, or `None` if there is a leader.
     pub(in crate::commands) why: Option<String>,
-    /// Members in the order of their ids, then other servers that were asked.
+    /// The members in ID order, followed by any other servers that were queried.
     pub(in crate::commands) rows: Vec<ServerRow>,
     pub(super) store: StoreState,
-    /// The route that the commands in hints take.
+    /// How the servers are reached, which determines the options of the commands in hints.
     route: Route,
 }
 
@@ -42,85 +60,101 @@ pub(in crate::commands) struct StatusReport {
 pub(in crate::commands) struct ServerRow {
     pub(in crate::commands) id: Option<NodeId>,
     pub(in crate::commands) address: String,
-    /// Voting rights by the cluster's configuration; `None` if the server is not in it.
+    /// The server's voting rights in the cluster's configuration, or `None` if it is not a member.
     pub(in crate::commands) voter: Option<VotingRights>,
     pub(in crate::commands) answer: Result<NodeStatus, NoAnswer>,
-    /// Committed entries that are not yet durable on this member.
+    /// Number of committed entries that are not yet durable on this member.
     pub(in crate::commands) lag: Option<u64>,
     pub(in crate::commands) issues: Vec<ServerIssue>,
 }
 
-/// Voting rights of a member. A joint configuration has two halves, and the member may vote in
-/// each.
+/// The voting rights of a member. A joint configuration has an old and a new set of voters, and the
+/// member can be in either set or in both. A learner is in neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::commands) struct VotingRights {
-    /// Voter in the configuration, or in the new half of a joint one.
+    /// Whether the member is a voter, or in the new set of a joint configuration.
     pub(in crate::commands) new: bool,
-    /// Voter in the old half of a joint configuration.
+    /// Whether the member is in the old set of a joint configuration.
     pub(in crate::commands) old: bool,
 }
 
-/// A problem of one server in the report of `raft status`, as text for the table and for the list
-/// below it.
+/// A problem of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::commands) struct ServerIssue {
     pub(in crate::commands) kind: IssueKind,
-    /// Short text for a table column.
+    /// Short text for the table's `health` column.
     pub(in crate::commands) short: String,
+    /// Full text for the list below the table.
     pub(in crate::commands) text: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::commands) enum IssueKind {
+    /// The server does not respond.
     Silent,
+    /// The server denies access to this client.
     Denied,
+    /// Two clusters have a member at this address.
     TwoClusters,
+    /// The server has not joined a cluster yet.
     New,
+    /// The server was removed from its cluster.
     Removed,
+    /// The server is not the member that the configuration expects, or is not in the configuration.
     Foreign,
+    /// The server does not know a leader.
     NoLeader,
+    /// The member lacks more than [`LAG_HIGH`] committed entries.
     Behind,
     Other,
 }
 
 impl StatusReport {
+    /// Builds the report from the surveyed servers.
     pub(in crate::commands) fn of(mut seen: Vec<SurveyedServer>, route: &Route) -> Self {
         let cluster = survey::choose_cluster(&seen);
         let members = latest_members(&seen, cluster);
         let leader = known_leader(&seen, cluster);
-        let commit = leader.as_ref().and_then(|(id, _)| {
-            let own = |status: &&NodeStatus| status.id == Some(*id);
-            member_answers(&seen, cluster).find(own).map(|status| status.commit_index.0)
+        let leader_id = leader.as_ref().map(|(id, _)| *id);
+        let commit = leader_id.and_then(|id| {
+            let status = member_answers(&seen, cluster).find(|status| status.id == Some(id))?;
+            Some(status.commit_index.0)
         });
+
+        // Match each member to a response by its ID, or else by its address.
         let mut rows: Vec<ServerRow> = Vec::new();
         for member in &members {
-            let place = seen.iter().position(|seen| is_answer_of(seen, member, cluster));
-            // Two members share an address while one replaces the other.
+            let by_id = seen.iter().position(|seen| is_answer_of(seen, member, cluster));
+            // While one member replaces another, both can have the same address. Do not take the
+            // response that belongs to the other member.
             let is_free = |seen| !members.iter().any(|other| is_answer_of(seen, other, cluster));
-            let place = place.or_else(|| {
+            let position = by_id.or_else(|| {
                 seen.iter().position(|seen| is_same_address(seen, member) && is_free(seen))
             });
-            let answer = match place {
-                Some(place) => seen.remove(place).answer.map(|report| report.status),
-                None => Err(NoAnswer::silence("not asked")),
+            let answer = match position {
+                Some(position) => seen.remove(position).answer.map(|report| report.status),
+                None => Err(NoAnswer::silence("not queried")),
             };
             let mut row = ServerRow::new(member.address.clone(), answer);
             row.id = member.id;
             row.voter = Some(VotingRights { new: member.voter, old: member.old_voter });
             rows.push(row);
         }
-        // A server that answered under a second address is listed once.
+
+        // Add the servers that are not members. Skip a response that only duplicates a member's,
+        // because the member was also queried under a second address.
         seen.retain(|seen| !rows.iter().any(|row| row.is_answer(seen)));
         rows.extend(seen.into_iter().map(|seen| {
             ServerRow::new(seen.address.to_string(), seen.answer.map(|report| report.status))
         }));
-        let contact = member_for_changes(&rows, cluster, leader.as_ref().map(|(id, _)| *id));
-        let contact = contact.map(str::to_owned);
+
+        let contact = member_for_changes(&rows, cluster, leader_id).map(str::to_owned);
         for row in &mut rows {
             row.find_issues(cluster, commit, contact.as_deref(), route);
             row.note_replacement(&members);
         }
-        note_leader_without_backup(&mut rows, leader.as_ref().map(|(id, _)| *id));
+        note_leader_without_backup(&mut rows, leader_id);
+
         let why = leader.is_none().then(|| {
             explain_missing_majority(&rows, cluster)
                 .unwrap_or_else(|| describe_undecided(&rows, cluster))
@@ -128,13 +162,13 @@ impl StatusReport {
         Self { cluster, leader, why, rows, store: StoreState::default(), route: route.clone() }
     }
 
-    /// Returns the line about the continuous backup, if the leader writes one.
+    /// Describes the continuous backup in one line, if the leader writes a backup.
     pub(in crate::commands) fn describe_backup(&self) -> Option<String> {
         let (backup, lag_ms) = self.backup()?;
         let BackupStatus { target, id, index, .. } = backup;
         let encrypted = if backup.is_encrypted { ", encrypted" } else { "" };
         let state = match &*backup.awaits_checkpoint {
-            _ if !backup.error.is_empty() => "fails".into(),
+            _ if !backup.error.is_empty() => "failing".into(),
             "" if *index == 0 => "not checked yet".into(),
             "" => format!(
                 "up to entry {index}, newest checkpoint {}",
@@ -148,7 +182,7 @@ impl StatusReport {
         ))
     }
 
-    /// Returns the backup that the leader writes, and its lag in milliseconds.
+    /// Returns the status of the leader's continuous backup, and its lag in milliseconds.
     pub(in crate::commands) fn backup(&self) -> Option<(&BackupStatus, u64)> {
         let (leader, _) = self.leader.as_ref()?;
         let row = self.rows.iter().find(|row| row.id == Some(*leader))?;
@@ -157,10 +191,10 @@ impl StatusReport {
     }
 
     pub(in crate::commands) fn has_no_problem(&self) -> bool {
-        self.are_servers_well() && self.store.problem().is_none()
+        self.are_servers_healthy() && self.store.problem().is_none()
     }
 
-    fn are_servers_well(&self) -> bool {
+    fn are_servers_healthy(&self) -> bool {
         self.why.is_none() && self.rows.iter().all(|row| row.issues.is_empty())
     }
 
@@ -172,35 +206,37 @@ impl StatusReport {
         members.max_by_key(|status| status.applied_index).map(|status| status.format)
     }
 
-    /// Returns the overall problem of the cluster in one line, with the first step to fix it;
-    /// `None` if all is well.
+    /// Returns a one-line summary of what is wrong, with the first step to fix it. Returns `None`
+    /// if the cluster is healthy.
     pub(in crate::commands) fn problem(&self) -> Option<Problem> {
-        if self.are_servers_well() {
+        if self.are_servers_healthy() {
             let what = self.store.problem()?;
             return Some(Problem::failed_check(Exit::NotFound, what));
         }
         if let Some(problem) = self.overriding_problem() {
             return Some(problem);
         }
-        let ill = self.rows.iter().filter(|row| !row.issues.is_empty()).count();
-        let what = match (&self.why, ill) {
+
+        let unhealthy = self.rows.iter().filter(|row| !row.issues.is_empty()).count();
+        let what = match (&self.why, unhealthy) {
             (Some(_), _) => "the cluster has no leader".into(),
-            (None, 1) => format!("1 of {} servers is not well", self.rows.len()),
-            (None, ill) => format!("{ill} of {} servers are not well", self.rows.len()),
+            (None, 1) => format!("1 of {} servers is unhealthy", self.rows.len()),
+            (None, _) => format!("{unhealthy} of {} servers are unhealthy", self.rows.len()),
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
         problem.hint = first_step_hint(self);
         Some(problem)
     }
 
-    /// Returns the problem that makes everything else in the report doubtful, if there is one: two
-    /// clusters, or servers whose state is unknown to this client.
+    /// Returns a problem that makes the rest of the report unreliable: split brain, denied access,
+    /// or no responding server that belongs to a cluster.
     pub(in crate::commands) fn overriding_problem(&self) -> Option<Problem> {
         let mut issues = self.rows.iter().flat_map(|row| &row.issues);
         if issues.any(|issue| issue.kind == IssueKind::TwoClusters) {
-            let what = "two clusters claim one address, and both may accept writes";
-            return Some(Problem::failed_check(Exit::NotFound, what).hint(END_ONE_CLUSTER));
+            let what = "split brain: two clusters claim one address, and both may accept writes";
+            return Some(Problem::failed_check(Exit::NotFound, what).hint(SPLIT_BRAIN_HINT));
         }
+
         let denied: Vec<&ServerRow> = self.rows.iter().filter(|row| row.is_denied()).collect();
         let is_answered = self.rows.iter().any(|row| row.answer.is_ok());
         if !denied.is_empty() {
@@ -208,15 +244,17 @@ impl StatusReport {
             let hint = hint_after_denial(is_answered, &self.route);
             return Some(Problem::failed_check(Exit::Denied, what).hint(hint));
         }
+
         let what = match self.cluster {
             None if is_answered => "there is no cluster yet",
-            None => "no server answers",
+            None => "no server responds",
             Some(_) => return None,
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = match self.route.uses_client_urls() && !is_answered {
-            true => Some(NO_ANSWER_AT_URLS.into()),
-            false => first_step_hint(self),
+        problem.hint = if self.route.uses_client_urls() && !is_answered {
+            Some(NO_ANSWER_AT_URLS.into())
+        } else {
+            first_step_hint(self)
         };
         Some(problem)
     }
@@ -232,12 +270,12 @@ impl ServerRow {
         self.answer.as_ref().ok()
     }
 
-    /// Returns `true` for a voter in either half of the configuration.
+    /// Returns `true` if the server is a voter, in either set of a joint configuration.
     pub(in crate::commands) fn votes(&self) -> bool {
         self.voter.is_some_and(|vote| vote.new || vote.old)
     }
 
-    /// Returns `true` if `seen` is an answer of the server in this row.
+    /// Returns `true` if `seen` is a response from the same server as this row.
     fn is_answer(&self, seen: &SurveyedServer) -> bool {
         match (&self.answer, seen.status()) {
             (Ok(ours), Some(other)) => {
@@ -247,25 +285,29 @@ impl ServerRow {
         }
     }
 
-    /// Returns `true` if the server answered and reports itself as a member of this cluster.
+    /// Returns `true` if the server reports that it is a member of `cluster`.
     pub(in crate::commands) fn is_member(&self, cluster: Option<u128>) -> bool {
         self.status().is_some_and(|status| is_member_of_cluster(status, cluster))
     }
 
-    /// Returns `true` if the server answered that it has diverged, and neither serves nor votes.
+    /// Returns `true` if the server reports that it has diverged, so that it neither serves nor
+    /// votes.
     pub(in crate::commands) fn has_diverged(&self) -> bool {
         self.answer.as_ref().is_ok_and(|status| status.diverged_at.is_some())
     }
 
-    /// Returns `true` for a member of this cluster that answered, and takes part in consensus.
+    /// Returns `true` if the server is a responding member of `cluster` that takes part in
+    /// consensus.
     pub(in crate::commands) fn is_available(&self, cluster: Option<u128>) -> bool {
         self.is_member(cluster) && !self.status().is_some_and(NodeStatus::is_out_of_service)
     }
 
-    /// Explains the silence of a member whose address belongs to another id, too.
+    /// Marks the member as "being replaced" if it does not respond and a newer member has the same
+    /// address.
     fn note_replacement(&mut self, members: &[KnownMember]) {
-        let other = members.iter().find(|it| it.address == self.address && it.id > self.id);
-        if let Some((old, new)) = self.id.zip(other.and_then(|it| it.id))
+        let newer = members.iter().find(|it| it.address == self.address && it.id > self.id);
+        if let Some(old) = self.id
+            && let Some(new) = newer.and_then(|member| member.id)
             && self.answer.is_err()
         {
             let text = format!("{new} replaces {old} as soon as it has caught up");
@@ -273,18 +315,20 @@ impl ServerRow {
         }
     }
 
-    /// Returns `true` for a member that answers with a new data directory, so that its stored data
-    /// is missing.
+    /// Returns `true` if a server with an empty data directory responds at this member's address,
+    /// which means that the member's data is missing.
     pub(in crate::commands) fn is_emptied(&self) -> bool {
         let is_new = |status: &NodeStatus| status.membership_state == MembershipState::New;
         self.id.is_some() && self.voter.is_some() && self.answer.as_ref().is_ok_and(is_new)
     }
 
-    /// Returns `true` if the server runs, and does not let this client in.
+    /// Returns `true` if the server is running but denies access to this client.
     pub(in crate::commands) fn is_denied(&self) -> bool {
         self.answer.as_ref().is_err_and(|error| error.is_denied)
     }
 
+    /// Fills in `issues` and `lag`. `commit` is the leader's commit index, and `contact` is the
+    /// member that suggested membership changes should be sent to.
     fn find_issues(
         &mut self,
         cluster: Option<u128>,
@@ -295,14 +339,16 @@ impl ServerRow {
         let status = match &self.answer {
             Ok(status) => status,
             Err(error) => {
-                let (kind, short) = match error.is_denied {
-                    true => (IssueKind::Denied, "access denied"),
-                    false => (IssueKind::Silent, "no answer"),
+                let (kind, short) = if error.is_denied {
+                    (IssueKind::Denied, "access denied")
+                } else {
+                    (IssueKind::Silent, "no response")
                 };
                 self.issues = vec![ServerIssue::new(kind, short, format!("{short} ({error})"))];
                 return;
             }
         };
+
         self.issues.extend(self.find_membership_issue(status, cluster, contact, route));
         for problem in &status.stats.problems {
             let kind = match problem.kind {
@@ -312,11 +358,15 @@ impl ServerRow {
             };
             self.issues.push(ServerIssue::new(kind, &problem.summary, problem.to_string()));
         }
+
         if self.voter.is_some() && is_member_of_cluster(status, cluster) {
             let durable = status.durable_index.0;
             self.lag = commit.map(|commit| commit.saturating_sub(durable));
         }
-        if let Some(lag) = self.lag.filter(|lag| *lag > LAG_HIGH && self.is_available(cluster)) {
+        if let Some(lag) = self.lag
+            && lag > LAG_HIGH
+            && self.is_available(cluster)
+        {
             let more = describe_incoming_snapshot(&status.snapshots)
                 .map_or_else(String::new, |text| format!("; {text}"));
             let text = format!("behind the leader by {lag} entries{more}");
@@ -324,8 +374,9 @@ impl ServerRow {
         }
     }
 
-    /// Returns the reason why this server is not a member of this cluster, or not the expected one.
-    /// The suggested command sends membership changes to `contact`, if any are possible.
+    /// Returns an issue if the server is not a member of `cluster`, or is not the member expected
+    /// at this address. `contact` is the member that a suggested membership change should be sent
+    /// to, or `None` if no change is currently possible.
     fn find_membership_issue(
         &self,
         status: &NodeStatus,
@@ -341,41 +392,42 @@ impl ServerRow {
                 if cluster.is_none() && status.awaits_init && !status.claims.is_empty() =>
             {
                 let text = format!(
-                    "an existing cluster looks for a member here, and the data directory is a new \
-                     one; to return to that cluster, {}",
+                    "an existing cluster expects a member at this address, but the data directory \
+                     is new; to rejoin that cluster, {}",
                     how_to_join(other_program(status))
                 );
                 (IssueKind::Foreign, "new directory", text)
             }
             MembershipState::New if cluster.is_none() => {
-                (IssueKind::New, "no cluster", "in no cluster yet".into())
+                (IssueKind::New, "no cluster", "not in a cluster yet".into())
             }
             MembershipState::New if self.voter.is_some() => {
                 let name = self.id.map_or_else(|| self.address.clone(), |id| id.to_string());
-                let resync = contact.map_or_else(String::new, |contact| {
+                let mut text = "running with a new data directory, not the member's".to_owned();
+                if let Some(contact) = contact {
                     let command = replace_command(&name, &self.address, contact, route);
-                    format!("; if that is lost, resync it from the others: {command}")
-                });
-                let text = format!("its data directory is a new one, not the member's{resync}");
+                    text += &format!("; if the old directory is lost, run: {command}");
+                }
                 (IssueKind::Foreign, "new directory", text)
             }
             MembershipState::New => {
-                (IssueKind::New, "no cluster", "in no cluster: it waits to be added".into())
+                (IssueKind::New, "no cluster", "not in a cluster; waiting to be added".into())
             }
             MembershipState::Member if status.cluster != cluster => {
                 let other = status.cluster.unwrap_or_default();
                 let text = format!("a member of another cluster ({other:032x})");
-                let kind = self.voter.map_or(IssueKind::Foreign, |_| IssueKind::TwoClusters);
+                let kind =
+                    if self.voter.is_some() { IssueKind::TwoClusters } else { IssueKind::Foreign };
                 (kind, "another cluster", text)
             }
             MembershipState::Member if self.voter.is_none() => {
-                let text = "not in the configuration of the others: it was removed and does not \
-                            know, or it has just been added";
-                (IssueKind::Foreign, "no member", text.into())
+                let text = "not in the cluster's configuration: either it was removed and has not \
+                            noticed, or it was just added";
+                (IssueKind::Foreign, "not a member", text.into())
             }
             MembershipState::Member if status.id != self.id => {
                 let who = status.id.map_or_else(|| "nobody".into(), |id| id.to_string());
-                (IssueKind::Foreign, "another member", format!("{who} answers there"))
+                (IssueKind::Foreign, "another member", format!("{who} responds at this address"))
             }
             MembershipState::Member => return None,
         };
@@ -396,6 +448,7 @@ pub(in crate::commands) fn is_member_of_cluster(
     status.membership_state == MembershipState::Member && status.cluster == cluster
 }
 
+/// Returns the statuses of the responding members of `cluster`.
 fn member_answers(
     seen: &[SurveyedServer],
     cluster: Option<u128>,
@@ -415,8 +468,9 @@ fn is_same_address(seen: &SurveyedServer, member: &KnownMember) -> bool {
     address(&member.address).is_ok_and(|address| seen.address.is_same_address(&address))
 }
 
-/// Returns the members in the latest known configuration: the leader's, or else that of the longest
-/// log. Before the cluster is created, these are the initial members.
+/// Returns the members in the latest known configuration. That is the leader's configuration or,
+/// without a leader, that of the member with the highest term and the most up-to-date log. Before
+/// the cluster is bootstrapped, returns the initial members.
 fn latest_members(seen: &[SurveyedServer], cluster: Option<u128>) -> Vec<KnownMember> {
     let latest = member_answers(seen, cluster).max_by_key(|status| {
         let log = status.last_log_id;
@@ -432,7 +486,7 @@ fn known_leader(seen: &[SurveyedServer], cluster: Option<u128>) -> Option<(NodeI
     knowing.max_by_key(|status| status.term)?.leader.clone()
 }
 
-/// Describes how much of a snapshot this server has received, if it is receiving one.
+/// Describes the progress of the snapshot that a server is receiving, if any.
 pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> Option<String> {
     let transfer = view.transfers.iter().find(|transfer| !transfer.outgoing)?;
     let percent = transfer.done * 100 / transfer.bytes.max(1);
@@ -440,7 +494,8 @@ pub(in crate::commands) fn describe_incoming_snapshot(view: &SnapshotsView) -> O
     Some(format!("it has received {percent}% of a snapshot of {size}"))
 }
 
-/// Returns the reason why no leader can be elected. Returns `None` if enough voters answer.
+/// Explains why no leader can be elected. Returns `None` if enough voters are available for an
+/// election.
 pub(in crate::commands) fn explain_missing_majority(
     rows: &[ServerRow],
     cluster: Option<u128>,
@@ -451,29 +506,36 @@ pub(in crate::commands) fn explain_missing_majority(
         return Some(format!("the state of the cluster is unknown: access denied by {by}"));
     }
     if rows.iter().all(|row| row.answer.is_err()) {
-        return Some("no leader is known: no server answers".into());
+        return Some("no leader is known: no server responds".into());
     }
     if cluster.is_none() {
         return Some(describe_no_cluster(rows));
     }
     if rows.iter().all(|row| row.voter.is_none()) {
-        let why = "no leader is known: the servers that answer were removed from the cluster; \
-                   contact a member";
+        let why = "no leader is known: the responding servers were removed from the cluster; \
+                   contact a current member";
         return Some(why.into());
     }
     if let Some(why) = describe_wait_for_lost_entries(rows, cluster) {
         return Some(why);
     }
+
     let [old, new]: [fn(VotingRights) -> bool; 2] = [|vote| vote.old, |vote| vote.new];
     if !rows.iter().any(|row| row.voter.is_some_and(old)) {
         return describe_missing_majority("", rows, cluster, new);
     }
-    // Both halves of a joint configuration have to elect.
+    // In a joint configuration, an election needs a majority of the old voters and of the new
+    // voters.
     describe_missing_majority("old ", rows, cluster, old)
         .or_else(|| describe_missing_majority("new ", rows, cluster, new))
 }
 
-/// Returns the voters whose lost entries are all that prevents an election: nobody who answers is known to have them.
+/// Returns the voters that block an election because they have lost log entries, together with
+/// those entries.
+///
+/// A voter that has lost entries to disk corruption votes only for a candidate that has them. The
+/// result is empty unless this is the only obstacle: a majority is available, but too few of its
+/// voters would vote for the best available candidate.
 pub(in crate::commands) fn blocking_losses(
     rows: &[ServerRow],
     cluster: Option<u128>,
@@ -485,10 +547,13 @@ pub(in crate::commands) fn blocking_losses(
     let loss = |row: &ServerRow| row.status()?.lost_entries.filter(|lost| !lost.allows(best));
     let is_blocked = has_majority(rows, |row| row.is_available(cluster))
         && !has_majority(rows, |row| row.is_available(cluster) && loss(row).is_none());
-    available().filter(|_| is_blocked).filter_map(|row| Some((row, loss(row)?))).collect()
+    if !is_blocked {
+        return Vec::new();
+    }
+    available().filter_map(|row| Some((row, loss(row)?))).collect()
 }
 
-/// Returns the voters that do not answer.
+/// Returns the addresses of the voters that do not respond.
 pub(in crate::commands) fn silent_voters(rows: &[ServerRow]) -> Vec<&str> {
     addresses(rows.iter().filter(|row| row.votes() && row.answer.is_err()))
 }
@@ -497,7 +562,9 @@ fn describe_wait_for_lost_entries(rows: &[ServerRow], cluster: Option<u128>) -> 
     let (row, lost) = *blocking_losses(rows, cluster).first()?;
     let wait = match silent_voters(rows).as_slice() {
         [] => "no other member is known to have a copy".into(),
-        silent => format!("the cluster waits for {}, which may have a copy", join_words(silent)),
+        silent => {
+            format!("the cluster is waiting for {}, which may have a copy", join_words(silent))
+        }
     };
     Some(format!(
         "no leader: {} has lost {lost}, which it may have acknowledged; {wait}",
@@ -505,7 +572,8 @@ fn describe_wait_for_lost_entries(rows: &[ServerRow], cluster: Option<u128>) -> 
     ))
 }
 
-/// Describes the voters that do not answer, if fewer answer than are needed for a majority.
+/// Describes the unavailable voters if the available voters are not a majority. `half` selects the
+/// old or the new set of voters, and `name` is the word for that set in the message.
 fn describe_missing_majority(
     name: &str,
     rows: &[ServerRow],
@@ -514,50 +582,55 @@ fn describe_missing_majority(
 ) -> Option<String> {
     let voters = || rows.iter().filter(|row| row.voter.is_some_and(half));
     let count = voters().count();
-    let needed = voters().count() / 2 + 1;
-    let (there, absent): (Vec<_>, Vec<_>) = voters().partition(|row| row.is_available(cluster));
-    let (diverged, absent): (Vec<_>, Vec<_>) =
-        absent.into_iter().partition(|row| row.is_member(cluster));
+    let needed = count / 2 + 1;
+    let (available, unavailable): (Vec<_>, Vec<_>) =
+        voters().partition(|row| row.is_available(cluster));
+    if available.len() >= needed {
+        return None;
+    }
+
+    // Group the unavailable voters by cause.
+    let (out_of_service, absent): (Vec<_>, Vec<_>) =
+        unavailable.into_iter().partition(|row| row.is_member(cluster));
     let (diverged, damaged): (Vec<_>, Vec<_>) =
-        diverged.into_iter().partition(|row| row.has_diverged());
+        out_of_service.into_iter().partition(|row| row.has_diverged());
     let (emptied, silent): (Vec<_>, Vec<_>) = absent.into_iter().partition(|row| row.is_emptied());
-    let tell = |rows: &[&ServerRow], one: &str, many: &str| {
-        let what = if rows.len() == 1 { one } else { many };
+    let describe = |rows: &[&ServerRow], singular: &str, plural: &str| {
+        let what = if rows.len() == 1 { singular } else { plural };
         (!rows.is_empty()).then(|| format!("{} {what}", join_names(rows)))
     };
     let causes = [
-        tell(&silent, "does not answer", "do not answer"),
-        tell(&emptied, "has lost all data", "have lost all data"),
-        tell(&damaged, "is damaged", "are damaged"),
-        tell(&diverged, "has diverged", "have diverged"),
+        describe(&silent, "does not respond", "do not respond"),
+        describe(&emptied, "has lost all data", "have lost all data"),
+        describe(&damaged, "has corrupt data", "have corrupt data"),
+        describe(&diverged, "has diverged", "have diverged"),
     ];
-    (there.len() < needed).then(|| {
-        format!(
-            "no leader: {needed} of {count} {name}voters {} needed, but {}; {}",
-            if needed == 1 { "is" } else { "are" },
-            match there.len() {
-                0 => "none is available".into(),
-                1 => format!("only {} is available", join_names(&there)),
-                _ => format!("only {} are available", join_names(&there)),
-            },
-            causes.into_iter().flatten().collect::<Vec<_>>().join("; "),
-        )
-    })
+
+    Some(format!(
+        "no leader: {needed} of {count} {name}voters {} needed, but {}; {}",
+        if needed == 1 { "is" } else { "are" },
+        match available.len() {
+            0 => "none is available".into(),
+            1 => format!("only {} is available", join_names(&available)),
+            _ => format!("only {} are available", join_names(&available)),
+        },
+        causes.into_iter().flatten().collect::<Vec<_>>().join("; "),
+    ))
 }
 
-/// Describes a cluster without a leader in which enough voters answer.
+/// Describes a cluster that has no leader although enough voters respond.
 fn describe_undecided(rows: &[ServerRow], cluster: Option<u128>) -> String {
     let voters = rows.iter().filter(|row| row.votes());
     let count = voters.clone().count();
     let there = voters.filter(|row| row.is_available(cluster));
     format!(
-        "no leader, although {} of {count} voters answer: an election is in progress, or the \
+        "no leader, although {} of {count} voters respond: an election is in progress, or the \
          voters cannot reach each other; try again in a moment",
         there.count()
     )
 }
 
-/// Describes the situation if no server that answers belongs to a cluster.
+/// Describes the situation in which no responding server belongs to a cluster.
 fn describe_no_cluster(rows: &[ServerRow]) -> String {
     let initial_members = || rows.iter().filter(|row| row.voter.is_some());
     let is_new = |row: &&ServerRow| {
@@ -565,20 +638,21 @@ fn describe_no_cluster(rows: &[ServerRow]) -> String {
     };
     let all: Vec<&ServerRow> = initial_members().collect();
     if rows.iter().any(|row| row.status().is_some_and(|status| status.awaits_init)) {
-        return "no cluster: the servers that answer wait to join one, or for raft member init"
+        return "no cluster: the responding servers are waiting to join one, or for raft member init"
             .into();
     }
     if all.is_empty() {
-        return "no cluster: the servers that answer wait to be added to one, or were removed from \
-                it"
-        .into();
+        return "no cluster: the responding servers are waiting to be added to a cluster, or were \
+                removed from one"
+            .into();
     }
     let absent: Vec<&ServerRow> = initial_members().filter(|row| !is_new(row)).collect();
-    let bootstrap = format!("no cluster yet: {} must all run to create it", join_names(&all));
+    let bootstrap =
+        format!("no cluster yet: {} must all be running to create it", join_names(&all));
     match absent.len() {
-        0 => format!("{bootstrap}; all answer, try again in a moment"),
-        1 => format!("{bootstrap}; {} does not answer", join_names(&absent)),
-        _ => format!("{bootstrap}; {} do not answer", join_names(&absent)),
+        0 => format!("{bootstrap}; all of them respond, so try again in a moment"),
+        1 => format!("{bootstrap}; {} does not respond", join_names(&absent)),
+        _ => format!("{bootstrap}; {} do not respond", join_names(&absent)),
     }
 }
 
@@ -586,40 +660,45 @@ fn join_names(rows: &[&ServerRow]) -> String {
     join_words(&rows.iter().map(|row| row.address.as_str()).collect::<Vec<_>>())
 }
 
-/// Next step if no client URL gives a report. The servers may run, and not know who may see it.
-const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down. Without a leader, only \
-    status, why and member accept-loss work there, and no login with a password";
+/// Hint for when no client URL returns a report. The servers may be running but unable to
+/// authenticate this client without a leader.
+const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members that are down. \
+    While there is no leader, client URLs support only raft status, raft why and raft member \
+    accept-loss, and password authentication does not work";
 
-/// Next step if two clusters claim one address.
-const END_ONE_CLUSTER: &str = "decide which cluster has the right data, and stop all \
-    servers of the other one now. Keep their directories, move their secret files away if they \
-    differ, start them with empty directories, and run raft status again";
+/// Hint for split brain, when two clusters claim the same address.
+const SPLIT_BRAIN_HINT: &str = "decide which cluster has the correct data, and immediately stop \
+    all servers of the other cluster. Keep their data directories, and move their secret files \
+    away if the secrets differ. Then start them with empty directories, and run raft status again";
 
-/// Returns the next step if servers deny access. `is_answered` is `true` if others allow it.
+/// Returns the hint for servers that deny access. `is_answered` is `true` if other servers allow
+/// access.
 fn hint_after_denial(is_answered: bool, route: &Route) -> String {
     if route.uses_client_urls() {
-        return "give the credentials of a user with the role root, as for etcdctl: --cacert, --cert and --key, or --user".into();
+        return "pass the credentials of a user with the role root, as for etcdctl: --cacert, \
+                --cert and --key, or --user"
+            .into();
     }
-    let login = "log in: run raft member join-token on the machine of a server, then raft auth login TOKEN here. \
-                 Or use a login with more rights";
-    match is_answered {
-        true => format!(
-            "{login}. If the login is right, those servers have another secret: read their output"
-        ),
-        false => login.into(),
+    let login = "to log in, run raft member join-token on a server's machine, then raft auth login \
+                 TOKEN on this machine. If you are logged in, use a user with more permissions";
+    if !is_answered {
+        return login.into();
     }
+    format!(
+        "{login}. If your credentials are correct, these servers have a different cluster secret; \
+         check their log output"
+    )
 }
 
-/// Returns the member that should receive a membership change: the leader if it answers, otherwise
-/// another member that answers. Returns `None` without a majority, because then no change is
-/// possible.
+/// Returns the address to send membership changes to: the leader if it responds, and otherwise any
+/// available member. Returns `None` if there is no quorum, because no change is possible then.
 fn member_for_changes(
     rows: &[ServerRow],
     cluster: Option<u128>,
     leader: Option<NodeId>,
 ) -> Option<&str> {
     let answering = || rows.iter().filter(|row| row.voter.is_some() && row.is_available(cluster));
-    // A leader has a majority, even if this machine cannot reach the others.
+    // If a leader exists, there is a quorum, even if this machine cannot reach the other members.
     if leader.is_none() && !has_majority(rows, |row| row.is_available(cluster)) {
         return None;
     }
@@ -627,21 +706,22 @@ fn member_for_changes(
     answering().find(leads).or_else(|| answering().next()).map(|row| row.address.as_str())
 }
 
-/// Only the leader writes the backup, so it would end in silence when a member without that setting is elected.
+/// Adds an issue to the leader's row if the leader lacks the `--backup` setting that other members
+/// have. Only the leader writes the backup, so electing such a member silently stops the backup.
 fn note_leader_without_backup(rows: &mut [ServerRow], leader: Option<NodeId>) {
     let target_of = |row: &ServerRow| Some(row.status()?.stats.backup.as_ref()?.target.clone());
     let Some(target) = rows.iter().find_map(target_of) else { return };
-    let lacks_it = |row: &&mut ServerRow| row.status().is_some() && target_of(row).is_none();
-    if let Some(row) =
-        rows.iter_mut().find(|row| leader.is_some() && row.id == leader).filter(lacks_it)
+    if let Some(row) = rows.iter_mut().find(|row| leader.is_some() && row.id == leader)
+        && row.status().is_some()
+        && target_of(row).is_none()
     {
         let text =
-            format!("no backup: it leads, and lacks the --backup {target} that other members have");
+            format!("no backup: the leader lacks the --backup {target} that other members have");
         row.issues.push(ServerIssue::new(IssueKind::Other, "no backup", text));
     }
 }
 
-/// Returns the first step to fix the problems that `raft status` reports.
+/// Returns the first step toward fixing the reported problems. The checks are in order of urgency.
 fn first_step_hint(report: &StatusReport) -> Option<String> {
     let StatusReport { rows, cluster, leader, route, .. } = report;
     let has = |row: &&ServerRow, kind| row.issues.iter().any(|issue| issue.kind == kind);
@@ -649,27 +729,30 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if cluster.is_some() && contact.is_none() {
         return hint_without_majority(report);
     }
+
     if leader.is_none()
         && let Some((row, _)) = blocking_losses(rows, *cluster).first()
     {
         let command = accept_loss_command(&row.address, route);
         return Some(match silent_voters(rows).as_slice() {
-            [] => format!("to go on without those entries: {command}"),
+            [] => format!("to continue without those entries: {command}"),
             silent => format!(
                 "{}. Only if that data is permanently lost: {command}",
                 describe_start_servers(silent)
             ),
         });
     }
+
     if rows.iter().any(|row| row.answer.as_ref().is_err_and(|error| error.is_wrong_address)) {
-        return Some(
-            "give --endpoints the addresses of --listen, or client URLs that begin with http:// or https://".into(),
-        );
+        let hint = "set --endpoints to the servers' --listen addresses, or to client URLs that \
+                    start with http:// or https://";
+        return Some(hint.into());
     }
     let silent: Vec<&str> = addresses(rows.iter().filter(|row| has(row, IssueKind::Silent)));
     if !silent.is_empty() {
         return Some(describe_start_servers(&silent));
     }
+
     let differs = |row: &&ServerRow| row.status().is_some_and(|it| it.state_differs_at.is_some());
     if let Some(row) = rows.iter().filter(differs).find(|row| row.has_diverged()) {
         return Some(resync_command(&row.address, contact?, route));
@@ -677,44 +760,50 @@ fn first_step_hint(report: &StatusReport) -> Option<String> {
     if let Some(hint) = rows.iter().find_map(hint_diverged) {
         return Some(hint);
     }
+
     let outside = |row: &&ServerRow| has(row, IssueKind::New) || has(row, IssueKind::Removed);
     let row = rows.iter().find(outside)?;
     if let Some(status) = row.status().filter(|status| cluster.is_none() && status.awaits_init) {
-        // Another of these servers may belong to a cluster that exists.
+        // If an existing cluster claims one of the servers, do not suggest creating a second
+        // cluster.
         let is_claimed = rows.iter().any(|row| has(&row, IssueKind::Foreign));
         return (!is_claimed).then(|| init_or_join(&row.address, other_program(status)));
     }
     Some(format!("to add {}: {}", row.address, add_command(&row.address, contact?, route)))
 }
 
-/// Returns the next step for a member with another history.
+/// Returns the hint for a member whose log has diverged, or `None` for any other server.
 fn hint_diverged(row: &ServerRow) -> Option<String> {
     row.status()?.diverged_at?;
     Some(format!(
-        "stop {}, and keep its directory. To read its data, run `raft backup recover` on a copy of it, \
-and start that copy where no client reaches it",
+        "stop {}, and keep its data directory. To read its data, run `raft backup recover` on a \
+         copy of the directory, and start that copy where no client can reach it",
         row.address
     ))
 }
 
-/// Returns the next step if no majority of the voters answers. Voters that are only down have to be
-/// started. If their data is lost for good, the remaining member with the newest log starts a new
-/// cluster.
+/// Returns the hint for quorum loss.
+///
+/// Voters that are merely down should be started. If their data is permanently lost, the surviving
+/// member with the most up-to-date log should start a new cluster.
 fn hint_without_majority(report: &StatusReport) -> Option<String> {
     let StatusReport { rows, cluster, .. } = report;
     let voters = || rows.iter().filter(|row| row.votes());
     let silent = silent_voters(rows);
     let is_damaged = |row: &ServerRow| row.status().is_some_and(|it| it.damage.is_some());
     let emptied = addresses(voters().filter(|row| row.is_emptied() || is_damaged(row)));
-    let left = voters().filter(|row| row.is_available(*cluster));
-    let left = left.filter_map(|row| Some((row, row.status()?)));
-    let newest = left.max_by_key(|(_, status)| (status.last_log_id.term, status.last_log_id.index));
+    let available = voters().filter(|row| row.is_available(*cluster));
+    let survivors = available.filter_map(|row| Some((row, row.status()?)));
+    let newest =
+        survivors.max_by_key(|(_, status)| (status.last_log_id.term, status.last_log_id.index));
     let start = describe_start_servers(&silent);
     let Some((row, status)) = newest else {
         return (!silent.is_empty()).then_some(start);
     };
+
     let others = addresses(voters().filter(|other| other.address != row.address));
     let recover = describe_recovery(&row.address, status, &others, &report.route);
+    // Starting the voters that do not respond could restore the quorum, so suggest that first.
     if has_majority(rows, |row| row.is_available(*cluster) || row.answer.is_err()) {
         let disks = if silent.len() == 1 { "its disk is" } else { "their disks are" };
         return Some(format!("{start}. Only if {disks} permanently lost: {recover}"));
@@ -722,9 +811,10 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
     if emptied.is_empty() {
         return None;
     }
+
     let first = match silent.as_slice() {
         [] => String::new(),
-        _ => format!(" First {start}, and try again, because the newest log counts."),
+        _ => format!(" First {start}, and check again in case there is a newer log."),
     };
     let count = emptied.len();
     let all = voters().count();
@@ -736,32 +826,33 @@ fn hint_without_majority(report: &StatusReport) -> Option<String> {
     ))
 }
 
-/// Describes how to start a new cluster from the data of one member.
+/// Describes how to start a new cluster from the data of the member at `own`.
 fn describe_recovery(own: &str, status: &NodeStatus, others: &[&str], route: &Route) -> String {
     let recover = match (other_program(status), status.stats.data_dir.as_str()) {
-        (Some(name), _) => format!("recover it with the program of `{name}`"),
+        (Some(name), _) => format!("recover it with the `{name}` application"),
         (None, "") => "run `raft backup recover` on its data directory".to_owned(),
         (None, dir) => format!("run `{}` on its machine", recover::recover_command_line(dir)),
     };
     let add = |other: &&str| format!("`raft member add '{other}' {}`", route.endpoints_option(own));
     let add: Vec<String> = others.iter().map(add).collect();
     format!(
-        "stop {own}, {recover}, start it again, then add the others, with empty directories: {}",
+        "stop {own}, {recover}, start it again, then add the other servers with empty \
+         directories: {}",
         add.join(", ")
     )
 }
 
 fn describe_start_servers(silent: &[&str]) -> String {
     let them = if silent.len() == 1 { "it" } else { "them" };
-    format!("start {}, or check the network to {them}", join_words(silent))
+    format!("start {}, or check the network connection to {them}", join_words(silent))
 }
 
 fn addresses<'a>(rows: impl Iterator<Item = &'a ServerRow>) -> Vec<&'a str> {
     rows.map(|row| row.address.as_str()).collect()
 }
 
-/// Returns `true` if a majority of the voters fulfils `is_there`. A joint configuration needs a
-/// majority in both halves.
+/// Returns `true` if a majority of the voters satisfies `is_there`. A joint configuration needs a
+/// majority of both the old and the new voters.
 fn has_majority(rows: &[ServerRow], is_there: impl Fn(&ServerRow) -> bool) -> bool {
     let halves: [fn(VotingRights) -> bool; 2] = [|vote| vote.new, |vote| vote.old];
     halves.iter().all(|half| {

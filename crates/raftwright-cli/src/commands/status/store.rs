@@ -1,4 +1,7 @@
-//! What `raft status` and `raft why` say about a store that accepts no writes: a standby, or a fenced one.
+//! The part of `raft status` and `raft why` that reports on a read-only store.
+//!
+//! A store rejects writes if it is a *standby*, which replicates a source cluster, or if it has
+//! been *fenced* by a cutover or by `raft standby fence`.
 
 use raftwright_etcd::date_ms;
 use raftwright_protocol::Consistency;
@@ -12,14 +15,17 @@ use crate::commands::standby::{STILL_FENCED, read_standby};
 use crate::output::Printer;
 use crate::output::text::{format_count, format_seconds};
 
+/// Whether the cluster's store is a standby or is fenced.
 #[derive(Debug, Default)]
 pub(in crate::commands) struct StoreState {
+    /// The standby's state, or `None` if the cluster is not a standby or has been promoted.
     standby: Option<Standby>,
     is_fenced: bool,
 }
 
 impl StoreState {
-    /// Takes the state of the most advanced member. Only a standby is asked again.
+    /// Takes the state from the member with the highest applied index. This needs an additional
+    /// request only if the store is a standby.
     pub(in crate::commands) fn of(
         report: &StatusReport,
         config: &ClientConfig,
@@ -33,28 +39,32 @@ impl StoreState {
             return Self::default();
         };
         let config = config.with_endpoints(row.address.parse().into_iter().collect());
-        let read = || read_standby(&config, output, Consistency::Local).ok().flatten();
-        let standby = store.is_standby.then(read).flatten();
+        let standby = if store.is_standby {
+            read_standby(&config, output, Consistency::Local).unwrap_or_default()
+        } else {
+            None
+        };
         Self {
             standby: standby.filter(|it| it.phase != Phase::Promoted),
             is_fenced: store.is_fenced,
         }
     }
 
-    /// Returns what an operator should look into.
+    /// Describes anything that needs an operator's attention.
     pub(in crate::commands) fn problem(&self) -> Option<String> {
         let Some(standby) = &self.standby else {
-            let text = "the cluster is fenced, and refuses writes; unless a cutover is in progress, \
-                        raft standby fence --lift ends that";
+            let text = "the cluster is fenced and rejects writes; unless a cutover is in progress, \
+                        lift the fence with raft standby fence --lift";
             return self.is_fenced.then(|| text.into());
         };
         let of_cutover = match standby.phase {
             Phase::Fencing | Phase::Stopping => Some(
-                "the source may be fenced; if raft standby cutover has ended, run it again, or with --abort",
+                "the source may be fenced; if raft standby cutover is no longer running, run it \
+                 again to resume, or add --abort",
             ),
             _ => standby.may_be_fenced.then_some(STILL_FENCED),
         };
-        // A source that is being stopped is meant to be silent.
+        // While the source is being stopped, it is expected not to respond.
         let is_stopping = standby.phase == Phase::Stopping && !standby.has_diverged;
         match (standby.diagnose(date_ms()).filter(|_| !is_stopping), of_cutover) {
             (Some(first), Some(second)) => Some(format!("{first}. Also, {second}")),
@@ -62,7 +72,8 @@ impl StoreState {
         }
     }
 
-    /// Returns the line about a standby.
+    /// Describes the standby's progress in one line. Returns `None` if the cluster is not a
+    /// standby.
     pub(in crate::commands) fn describe(&self) -> Option<String> {
         let standby = self.standby.as_ref()?;
         let lag = format_seconds(standby.lag_ms(date_ms()));
@@ -71,7 +82,8 @@ impl StoreState {
         Some(match standby.phase {
             Phase::Importing => format!("standby: importing the source, for {lag} so far"),
             Phase::Stopping => format!(
-                "standby: has all of the fenced source, up to revision {revision}; waits for it to stop"
+                "standby: caught up with the fenced source at revision {revision}; waiting for the \
+                 source to stop"
             ),
             _ if !standby.problem.is_empty() => format!(
                 "standby: interrupted at revision {revision}, up to {lag} behind the source"
@@ -83,7 +95,7 @@ impl StoreState {
         })
     }
 
-    /// Returns a standby as a JSON object.
+    /// Returns the standby's state as a JSON object, or `None` if the cluster is not a standby.
     pub(super) fn object(&self) -> Option<Value> {
         let standby = self.standby.as_ref()?;
         Some(json!({

@@ -1,4 +1,8 @@
-//! Status requests to all members at once, including those that were not named.
+//! Collects the status of all members of a cluster, including members that are not listed in
+//! `--endpoints`.
+//!
+//! The survey runs in rounds. The first round queries the endpoints in parallel, and each later
+//! round queries the members that the responses so far have revealed.
 
 use std::time::Duration;
 
@@ -12,34 +16,35 @@ use crate::exit::Exit;
 use crate::route::Route;
 use crate::values::address;
 
-/// Timeout for each member, so that one that is down does not delay the result for long. An answer takes five round trips.
+/// Default timeout per server. It is short so that a member that is down does not delay the result
+/// for long, but allows for the five round trips that a request takes.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Maximum number of rounds. Each round asks the members that the previous one reported.
+/// Maximum number of rounds, including the first.
 const ROUNDS_MAX: usize = 4;
 
-/// A server whose status was requested, with its answer or the error instead of one.
+/// A server that was queried for its status, and the result.
 #[derive(Clone, Debug)]
 pub struct SurveyedServer {
-    /// Address at which it was asked.
+    /// The address at which the server was queried.
     pub address: Address,
-    /// Its report.
+    /// The server's report, or the reason why there is none.
     pub answer: Result<ServerReport, NoAnswer>,
 }
 
-/// Reason why a server did not give its status.
+/// The reason why a server did not return its status.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct NoAnswer {
     pub(in crate::commands) what: String,
-    /// The server runs, and does not let this user or machine in.
+    /// Whether the server is running but denies access to this client.
     pub(in crate::commands) is_denied: bool,
-    /// Another protocol is spoken at the address.
+    /// Whether the address speaks a different protocol.
     pub(super) is_wrong_address: bool,
 }
 
 impl NoAnswer {
-    /// Creates the error for a server that was not reached.
+    /// Creates the error for a server that could not be reached. `what` describes the cause.
     pub fn silence(what: impl Into<String>) -> Self {
         Self { what: what.into(), is_denied: false, is_wrong_address: false }
     }
@@ -56,14 +61,13 @@ impl From<ClientError> for NoAnswer {
 }
 
 impl SurveyedServer {
-    /// Returns the status of the server, if it answered.
+    /// Returns the server's status, if it responded.
     pub(in crate::commands) fn status(&self) -> Option<&NodeStatus> {
         self.answer.as_ref().ok().map(|report| &report.status)
     }
 }
 
-/// Requests the status of the named servers, then of the members that they report, until all have
-/// been asked.
+/// Queries the configured endpoints, and then all other members that they report.
 pub(in crate::commands) fn survey_servers(
     config: &ClientConfig,
     sections: Sections,
@@ -72,7 +76,8 @@ pub(in crate::commands) fn survey_servers(
     survey_others(config, named, sections)
 }
 
-/// Adds the answers of all members that these servers lead to.
+/// Extends `seen` with the responses of all members that the servers in `seen` report, directly or
+/// indirectly.
 pub(in crate::commands) fn survey_others(
     config: &ClientConfig,
     mut seen: Vec<SurveyedServer>,
@@ -85,10 +90,12 @@ pub(in crate::commands) fn survey_others(
     Ok(seen)
 }
 
-/// Gives the servers that were asked at client URLs the addresses by which the members know them.
+/// Replaces the client URL of each responding server with its member address, so that it can be
+/// matched to the cluster's configuration.
 fn name_by_member_address(seen: &mut Vec<SurveyedServer>, route: &Route) {
     let Some(tunnel) = route.tunnel() else { return };
-    // A member that has not answered at its URL is asked again, through one that has.
+    // Forget a member that did not respond at its client URL. A later round queries it again,
+    // through a member that did respond.
     if seen.iter().any(|server| server.answer.is_ok()) {
         seen.retain(|server| server.answer.is_ok() || tunnel.member_at(&server.address).is_none());
     }
@@ -99,17 +106,17 @@ fn name_by_member_address(seen: &mut Vec<SurveyedServer>, route: &Route) {
     }
 }
 
-/// Returns the id of the cluster that `raft status` reports on: the one in most answers, and among
-/// equals the one that was named first.
+/// Chooses the cluster to report on, and returns its ID. This is the cluster that the most servers
+/// belong to. In a tie, the cluster of the server that was queried first wins.
 pub(in crate::commands) fn choose_cluster(seen: &[SurveyedServer]) -> Option<u128> {
     let clusters = || seen.iter().filter_map(|seen| seen.status()?.cluster);
     let count = |cluster| clusters().filter(|other| *other == cluster).count();
-    // `max_by_key` returns the last maximum, which is the first one in reversed order.
+    // `max_by_key` returns the last of several maxima, so reverse the order to get the first.
     clusters().collect::<Vec<_>>().into_iter().rev().max_by_key(|cluster| count(*cluster))
 }
 
-/// Returns the addresses of members or initial members of this cluster that have not been asked. A
-/// server that has lost its data knows only the members that dial it.
+/// Returns the addresses of the chosen cluster's members, or initial members, that have not been
+/// queried yet.
 pub(super) fn members_not_asked(seen: &[SurveyedServer]) -> Vec<Address> {
     let cluster = choose_cluster(seen);
     let answers = || seen.iter().filter_map(SurveyedServer::status);
@@ -127,14 +134,15 @@ pub(super) fn members_not_asked(seen: &[SurveyedServer]) -> Vec<Address> {
     wanted
 }
 
-/// Returns the addresses of the members that a server knows.
+/// Returns the addresses of the members that a server knows about. A server that has lost its data
+/// has no configuration, and knows only the members that connect to it.
 fn known_addresses(status: &NodeStatus) -> impl Iterator<Item = &String> {
     let claims = status.claims.iter().filter(|claim| claim.member.is_some());
-    let diallers = claims.filter(|_| status.cluster.is_none()).map(|claim| &claim.by);
-    status.members.iter().map(|member| &member.address).chain(diallers)
+    let callers = claims.filter(|_| status.cluster.is_none()).map(|claim| &claim.by);
+    status.members.iter().map(|member| &member.address).chain(callers)
 }
 
-/// Requests the status of all servers at once. The answers are in the order of `targets`.
+/// Queries all `targets` in parallel. The results are in the same order as `targets`.
 pub(in crate::commands) fn ask_servers(
     config: &ClientConfig,
     targets: &[Address],
@@ -146,7 +154,7 @@ pub(in crate::commands) fn ask_servers(
         let options = fill!(ClientOptions { timeout, fail_fast: true, ..config.options() });
         let client = Client::new([address.clone()], options).map_err(|error| {
             Problem::new(Exit::NotSent, format!("cannot start a client: {error}"))
-                .hint("check the limits on processes and open files of this user")
+                .hint("check this user's limits on processes and open files")
         })?;
         asked.push((address.clone(), client.report(sections), client));
     }

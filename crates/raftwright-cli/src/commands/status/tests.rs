@@ -1,4 +1,4 @@
-//! Tests of the status report's exact text.
+//! Tests for the exact text of the status report.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ fn example_member(id: u64) -> KnownMember {
     fill!(KnownMember { id: Some(NodeId(id)), address, voter: true })
 }
 
-/// Returns the test status of one of three members. n1 leads.
+/// Returns the status of member `id` in a healthy cluster of three, in which n1 is the leader.
 fn example_status(id: u64) -> NodeStatus {
     fill!(NodeStatus {
         id: Some(NodeId(id)),
@@ -75,7 +75,7 @@ fn answered_server(status: NodeStatus) -> SurveyedServer {
     SurveyedServer { address, answer: Ok(ServerReport::of(status, Sections::STATUS)) }
 }
 
-fn well(id: u64) -> SurveyedServer {
+fn healthy(id: u64) -> SurveyedServer {
     answered_server(example_status(id))
 }
 
@@ -90,7 +90,7 @@ fn new_server(port: u16) -> SurveyedServer {
 fn silent_server(port: u16) -> SurveyedServer {
     SurveyedServer {
         address: Address::local(port),
-        answer: Err(NoAnswer::silence("nobody listens there")),
+        answer: Err(NoAnswer::silence("connection refused")),
     }
 }
 
@@ -105,19 +105,19 @@ fn report_text(report: &StatusReport) -> String {
 /// Returns the reason why there is no leader.
 fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
     let report = report_of(seen);
-    assert_eq!(report.problem().expect("not well").exit, Exit::NotFound);
+    assert_eq!(report.problem().expect("a problem").exit, Exit::NotFound);
     report.why.expect("a reason")
 }
 
 #[test]
-fn all_is_well() {
+fn a_healthy_cluster() {
     let mut behind = example_status(3);
     behind.durable_index = Index(14);
     behind.stats.sync_p99_us = 0;
-    // A server that was asked under two names has one row.
-    let mut duplicate = well(2);
+    // A server that was queried at two addresses gets only one row.
+    let mut duplicate = healthy(2);
     duplicate.address = address("host:9991");
-    let report = report_of(vec![well(2), duplicate, well(1), answered_server(behind)]);
+    let report = report_of(vec![healthy(2), duplicate, healthy(1), answered_server(behind)]);
     assert_eq!(
         report_text(&report),
         "\
@@ -134,10 +134,14 @@ n3  :9992    follower     2    17      17       17    3         -     64 MiB  12
 }
 
 #[test]
-fn whatever_is_not_well_stands_below_the_table() {
+fn problems_are_listed_below_the_table() {
     let mut slow = example_status(1);
     slow.stats.problems = vec![
-        MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms"),
+        MemberProblem::new(
+            ProblemKind::SlowDisk,
+            "slow disk",
+            "the 99th percentile of fsync latency is 120 ms",
+        ),
         MemberProblem::new(ProblemKind::DiskNearlyFull, "disk nearly full", "12 MiB left"),
     ];
     let mut far = example_status(2);
@@ -177,21 +181,21 @@ n3  :9992    learner      2    17      17       17      1    1.2 ms     64 MiB  
 n4  :9993    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    another cluster
 n5  :9994    removed      2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    removed
 -   :9995    waiting      0     0       0        0      -         -          -       -  0.1.0    no cluster
-n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    no member
+n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    not a member
 
-:9990: slow disk: 1 of 100 syncs takes 120 ms
+:9990: slow disk: the 99th percentile of fsync latency is 120 ms
 :9990: disk nearly full: 12 MiB left
 :9991: behind the leader by 20001 entries; it has received 25% of a snapshot of 64 MiB
 :9993: a member of another cluster (000000000000beef0000000000000000)
 :9994: removed from its cluster at index 9
-:9995: in no cluster: it waits to be added
-:9996: not in the configuration of the others: it was removed and does not know, or it has just been added
+:9995: not in a cluster; waiting to be added
+:9996: not in the cluster's configuration: either it was removed and has not noticed, or it was just added
 "
     );
-    let problem = report.problem().expect("not well");
+    let problem = report.problem().expect("a problem");
     assert_eq!(
         (problem.exit, problem.what.as_str()),
-        (Exit::NotFound, "6 of 7 servers are not well")
+        (Exit::NotFound, "6 of 7 servers are unhealthy")
     );
     assert_eq!(problem.object()["error"]["outcome"], Value::Null, "a question");
     let hint = "to add :9994: raft -C addserver -m ':9994' -S ':9990'";
@@ -199,48 +203,49 @@ n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  
 }
 
 #[test]
-fn a_member_that_is_silent() {
-    let report = report_of(vec![well(1), silent_server(9991), well(3)]);
+fn a_member_that_does_not_respond() {
+    let report = report_of(vec![healthy(1), silent_server(9991), healthy(3)]);
     assert_eq!(
         report_text(&report),
         "\
 id  address  role      term  last  commit  applied  lag  sync p99  disk used    free  version  health
 n1  :9990    leader       2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
-n2  :9991    -            -     -       -        -    -         -          -       -  -        no answer
+n2  :9991    -            -     -       -        -    -         -          -       -  -        no response
 n3  :9992    follower     2    17      17       17    0    1.2 ms     64 MiB  12 GiB  0.1.0    ok
 
-:9991: no answer (nobody listens there)
+:9991: no response (connection refused)
 "
     );
-    let problem = report.problem().expect("not well");
-    assert_eq!(problem.what, "1 of 3 servers is not well");
-    let hint = "start :9991, or check the network to it";
+    let problem = report.problem().expect("a problem");
+    assert_eq!(problem.what, "1 of 3 servers is unhealthy");
+    let hint = "start :9991, or check the network connection to it";
     assert_eq!(problem.hint.as_deref(), Some(hint));
 }
 
 #[test]
 fn a_new_directory_at_a_members_address() {
-    let report = report_of(vec![well(1), new_server(9991), well(3)]);
-    let line = ":9991: its data directory is a new one, not the member's; if that is lost, resync \
-                it from the others: raft member replace 'n2' ':9991' --endpoints ':9990'";
+    let report = report_of(vec![healthy(1), new_server(9991), healthy(3)]);
+    let line = ":9991: running with a new data directory, not the member's; if the old directory \
+                is lost, run: raft member replace 'n2' ':9991' --endpoints ':9990'";
     assert_eq!(view::problem_lines(&report), [line]);
-    // Even if this machine cannot reach the leader, any member forwards the command.
-    let report = report_of(vec![silent_server(9990), new_server(9991), well(3)]);
+    // If this machine cannot reach the leader, the hint uses another member, which forwards the
+    // command.
+    let report = report_of(vec![silent_server(9990), new_server(9991), healthy(3)]);
     let lines = view::problem_lines(&report);
     assert!(lines[1].ends_with("--endpoints ':9992'"), "{lines:?}");
 }
 
 #[test]
-fn advice_for_another_program_names_no_option_of_this_one() {
+fn hints_for_an_embedding_application_use_no_options_of_the_binary() {
     let mut left = status_without_leader(1);
     let mut waiting = status_of_new_server(9990, &[]);
     left.stats.state_machine = "notes".into();
     waiting.stats.state_machine = "notes".into();
     waiting.awaits_init = true;
-    let hint = |seen| report_of(seen).problem().expect("not well").hint.expect("a hint");
+    let hint = |seen| report_of(seen).problem().expect("a problem").hint.expect("a hint");
     let [second, third] = [9991, 9992].map(new_server);
     let recover = hint(vec![answered_server(left), second, third]);
-    assert!(recover.contains("stop :9990, recover it with the program of `notes`,"), "{recover}");
+    assert!(recover.contains("stop :9990, recover it with the `notes` application,"), "{recover}");
     let join = hint(vec![answered_server(waiting)]);
     assert!(join.contains("restart this one with that token;"), "{join}");
 }
@@ -249,14 +254,15 @@ fn advice_for_another_program_names_no_option_of_this_one() {
 fn without_a_majority_the_advice_is_to_recover() {
     let mut left = status_without_leader(1);
     left.stats.data_dir = "/var/lib/it's here".into();
-    let hint = |seen| report_of(seen).problem().expect("not well").hint.expect("a hint");
-    let recover = "stop :9990, run `raft backup recover '/var/lib/it'\\''s here' --force-new-cluster` on its \
-                   machine, start it again, then add the others, with empty directories: `raft member \
-                   add ':9991' --endpoints ':9990'`, `raft member add ':9992' --endpoints ':9990'`";
+    let hint = |seen| report_of(seen).problem().expect("a problem").hint.expect("a hint");
+    let recover = "stop :9990, run `raft backup recover '/var/lib/it'\\''s here' \
+                   --force-new-cluster` on its machine, start it again, then add the other servers \
+                   with empty directories: `raft member add ':9991' --endpoints ':9990'`, \
+                   `raft member add ':9992' --endpoints ':9990'`";
     let [second, third] = [9991, 9992].map(new_server);
     let emptied = report_of(vec![answered_server(left.clone()), second.clone(), third]);
     assert_eq!(
-        emptied.problem().expect("not well").hint.expect("a hint"),
+        emptied.problem().expect("a problem").hint.expect("a hint"),
         format!(
             "2 of 3 members have lost their data. If their old disks are permanently lost: \
              {recover}"
@@ -268,11 +274,11 @@ fn without_a_majority_the_advice_is_to_recover() {
     assert_eq!(
         hint(vec![answered_server(left.clone()), silent_server(9991), silent_server(9992)]),
         format!(
-            "start :9991 and :9992, or check the network to them. Only if their disks are \
-             permanently lost: {recover}"
+            "start :9991 and :9992, or check the network connection to them. Only if their disks \
+             are permanently lost: {recover}"
         )
     );
-    // The silent member may return and form a majority with the remaining one.
+    // The member that does not respond may come back and form a quorum with the survivor.
     let one = hint(vec![answered_server(left.clone()), second, silent_server(9992)]);
     assert!(one.starts_with("start :9992, or check"), "{one}");
     // The member with the newest log starts the new cluster.
@@ -288,7 +294,7 @@ fn without_a_majority_the_advice_is_to_recover() {
 }
 
 #[test]
-fn why_nobody_leads() {
+fn a_missing_leader_is_explained() {
     let answers = vec![leaderless(1), silent_server(9991), silent_server(9992)];
     let report = report_of(answers.clone());
     let lines = view::problem_lines(&report);
@@ -296,21 +302,21 @@ fn why_nobody_leads() {
         lines,
         [
             "no leader: 2 of 3 voters are needed, but only :9990 is available; :9991 and :9992 do \
-             not answer",
-            ":9991: no answer (nobody listens there)",
-            ":9992: no answer (nobody listens there)",
+             not respond",
+            ":9991: no response (connection refused)",
+            ":9992: no response (connection refused)",
         ]
     );
     assert_eq!(missing_leader_reason(answers), lines[0]);
     assert_eq!(
         missing_leader_reason(vec![leaderless(1), leaderless(2), silent_server(9992)]),
-        "no leader, although 2 of 3 voters answer: an election is in progress, or the voters \
+        "no leader, although 2 of 3 voters respond: an election is in progress, or the voters \
          cannot reach each other; try again in a moment"
     );
-    // No server of the cluster answers.
+    // No server responds.
     assert_eq!(
         missing_leader_reason(vec![silent_server(9990)]),
-        "no leader is known: no server answers"
+        "no leader is known: no server responds"
     );
     // A removed member reports no other members.
     let removed = fill!(NodeStatus {
@@ -321,8 +327,8 @@ fn why_nobody_leads() {
     let removed = fill!(NodeStatus { members: vec![], ..removed });
     assert_eq!(
         missing_leader_reason(vec![answered_server(removed)]),
-        "no leader is known: the servers that answer were removed from the cluster; contact a \
-         member"
+        "no leader is known: the responding servers were removed from the cluster; contact a \
+         current member"
     );
 }
 
@@ -344,14 +350,14 @@ fn both_halves_of_a_joint_configuration_have_to_elect() {
     assert_eq!(
         missing_leader_reason(answers),
         "no leader: 2 of 3 old voters are needed, but only :9990 is available; :9991 and :9992 do \
-         not answer"
+         not respond"
     );
     let answers =
         vec![answered_server(status), leaderless(2), silent_server(9992), silent_server(9993)];
     assert_eq!(
         missing_leader_reason(answers),
         "no leader: 2 of 3 new voters are needed, but only :9990 is available; :9992 and :9993 do \
-         not answer"
+         not respond"
     );
 }
 
@@ -359,33 +365,34 @@ fn both_halves_of_a_joint_configuration_have_to_elect() {
 fn a_cluster_that_is_not_bootstrapped_yet() {
     let initial_members: Vec<KnownMember> =
         (1..=3).map(|id| fill!(KnownMember { id: None, ..example_member(id) })).collect();
-    let bootstrap = "no cluster yet: :9990, :9991 and :9992 must all run to create it";
+    let bootstrap = "no cluster yet: :9990, :9991 and :9992 must all be running to create it";
     let [first, second, third] = [9990, 9991, 9992]
         .map(|port| answered_server(status_of_new_server(port, &initial_members)));
     let wanted = members_not_asked(std::slice::from_ref(&first));
     assert_eq!(wanted, [Address::local(9991), Address::local(9992)]);
     assert_eq!(
         missing_leader_reason(vec![first.clone(), second.clone(), silent_server(9992)]),
-        format!("{bootstrap}; :9992 does not answer")
+        format!("{bootstrap}; :9992 does not respond")
     );
     assert_eq!(
         missing_leader_reason(vec![first, second, third]),
-        format!("{bootstrap}; all answer, try again in a moment")
+        format!("{bootstrap}; all of them respond, so try again in a moment")
     );
     assert_eq!(
         missing_leader_reason(vec![new_server(9995)]),
-        "no cluster: the servers that answer wait to be added to one, or were removed from it"
+        "no cluster: the responding servers are waiting to be added to a cluster, or were removed \
+         from one"
     );
 }
 
 #[test]
-fn members_that_nobody_named_are_asked() {
-    let mut one = well(1);
-    // The other members list it under another name.
+fn members_that_are_not_endpoints_are_queried() {
+    let mut one = healthy(1);
+    // The configuration lists this member under a different address.
     one.address = address("localhost:9990");
     assert_eq!(members_not_asked(&[one.clone()]), [Address::local(9991), Address::local(9992)]);
     assert_eq!(members_not_asked(&[one.clone(), silent_server(9991)]), [Address::local(9992)]);
-    // Members of another cluster are not asked.
+    // Members of another cluster are not queried.
     let mut foreign = fill!(NodeStatus { cluster: Some(7), ..example_status(4) });
     foreign.members = vec![example_member(8)];
     assert_eq!(
@@ -400,12 +407,15 @@ fn members_that_nobody_named_are_asked() {
 }
 
 #[test]
-fn one_document_with_all_of_it() {
+fn the_json_document_has_all_fields() {
     let mut leader = example_status(1);
     leader.stats.sync_durations.total_us = 3;
-    leader.stats.problems =
-        vec![MemberProblem::new(ProblemKind::SlowDisk, "slow disk", "1 of 100 syncs takes 120 ms")];
-    let report = report_of(vec![answered_server(leader), silent_server(9991), well(3)]);
+    leader.stats.problems = vec![MemberProblem::new(
+        ProblemKind::SlowDisk,
+        "slow disk",
+        "the 99th percentile of fsync latency is 120 ms",
+    )];
+    let report = report_of(vec![answered_server(leader), silent_server(9991), healthy(3)]);
     let line = view::report_json_line(&report);
     assert_eq!(line.lines().count(), 1);
     let document: Value = serde_json::from_str(&line).expect("JSON");
@@ -434,23 +444,26 @@ fn one_document_with_all_of_it() {
          sync_p99_us syncs uptime_ms usage wakeups"
     );
     assert_eq!(members[0]["stats"]["sync_durations"]["total_us"], 3);
-    assert_eq!(members[0]["problems"][0], "slow disk: 1 of 100 syncs takes 120 ms");
-    assert_eq!(members[1]["error"], "nobody listens there");
+    assert_eq!(
+        members[0]["problems"][0],
+        "slow disk: the 99th percentile of fsync latency is 120 ms"
+    );
+    assert_eq!(members[1]["error"], "connection refused");
     assert_eq!((&members[1]["id"], &members[1]["stats"]), (&2.into(), &Value::Null));
     assert_eq!((&members[2]["healthy"], &members[2]["lag"]), (&true.into(), &0.into()));
 }
 
 #[test]
-fn colours_tell_who_leads_and_who_is_ill() {
-    let text = view::format_report(&report_of(vec![well(1), silent_server(9991), well(3)]));
+fn the_leader_and_the_health_are_colored() {
+    let text = view::format_report(&report_of(vec![healthy(1), silent_server(9991), healthy(3)]));
     for painted in ["\u{1b}[1m\u{1b}[36mleader\u{1b}[0m", "\u{1b}[32mok\u{1b}[0m"] {
         assert!(text.contains(painted), "{text:?}");
     }
-    assert!(text.contains("\u{1b}[1m\u{1b}[31mno answer\u{1b}[0m\n"), "{text:?}");
+    assert!(text.contains("\u{1b}[1m\u{1b}[31mno response\u{1b}[0m\n"), "{text:?}");
 }
 
 #[test]
-fn watching_ends_when_told_or_when_nobody_reads() {
+fn watching_stops_on_request_or_when_the_output_is_closed() {
     let (stop, stopped) = mpsc::channel();
     let mut looked = 0;
     let mut drawn = 0;

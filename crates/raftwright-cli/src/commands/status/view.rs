@@ -1,4 +1,4 @@
-//! Output of the status report: a table and lines for people, one document for programs.
+//! Formats the report of `raft status`, as a table with a list of problems or as a JSON document.
 
 use anstyle::{AnsiColor, Style};
 use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
@@ -24,7 +24,7 @@ const HEADINGS: [&str; 13] = [
     "health",
 ];
 
-const WELL: &str = "ok";
+const HEALTHY: &str = "ok";
 
 /// Returns the report of `raft status` as text: the table, followed by the problems.
 pub(super) fn format_report(report: &StatusReport) -> String {
@@ -33,7 +33,10 @@ pub(super) fn format_report(report: &StatusReport) -> String {
     if !lines.is_empty() {
         text.push('\n');
     }
-    lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
+    for line in &lines {
+        text.push_str(&format!("{line}\n"));
+    }
+
     let paragraphs =
         [report.store.describe(), report.describe_backup(), unfinished_upgrade(report)];
     for paragraph in paragraphs.into_iter().flatten() {
@@ -49,8 +52,8 @@ fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
     let newest = statuses().map(|status| status.newest_format).max()?;
     (format < newest).then(|| {
         format!(
-            "An upgrade is not finished: the cluster uses format version {format} of {newest}. When \
-             every server runs the new program: raft member finish-upgrade"
+            "An upgrade is not finished: the cluster uses format version {format} of {newest}. \
+             Once every server runs the new binary, run: raft member finish-upgrade"
         )
     })
 }
@@ -59,20 +62,22 @@ pub(super) fn member_table(report: &StatusReport) -> Table {
     let mut table = Table::new(&HEADINGS);
     table.set_column_colour("role", role_colour);
     table.set_column_colour("health", |health| match health {
-        WELL => AnsiColor::Green.on_default(),
+        HEALTHY => AnsiColor::Green.on_default(),
         _ => AnsiColor::Red.on_default().bold(),
     });
-    report.rows.iter().for_each(|row| table.add_row(member_cells(row)));
+    for row in &report.rows {
+        table.add_row(member_cells(row));
+    }
     table
 }
 
-/// Returns the reason why there is no leader, then all other problems, one a line.
+/// Returns one line per problem, starting with the reason why there is no leader.
 pub(super) fn problem_lines(report: &StatusReport) -> Vec<String> {
     let mut lines: Vec<String> = report.why.clone().into_iter().collect();
     for row in &report.rows {
-        // A missing leader is reported once, not for each member.
-        let told = |kind| kind != IssueKind::NoLeader || report.why.is_none();
-        let issues = row.issues.iter().filter(|issue| told(issue.kind));
+        // A missing leader is reported once, instead of for each member.
+        let is_listed = |kind| kind != IssueKind::NoLeader || report.why.is_none();
+        let issues = row.issues.iter().filter(|issue| is_listed(issue.kind));
         lines.extend(issues.map(|issue| format!("{}: {}", row.address, issue.text)));
     }
     lines
@@ -81,7 +86,7 @@ pub(super) fn problem_lines(report: &StatusReport) -> Vec<String> {
 fn member_cells(row: &ServerRow) -> Vec<String> {
     let none = || "-".to_owned();
     let id = row.id.map_or_else(none, |id| id.to_string());
-    let health = row.issues.first().map_or_else(|| WELL.into(), |first| first.short.clone());
+    let health = row.issues.first().map_or_else(|| HEALTHY.into(), |first| first.short.clone());
     let Ok(status) = &row.answer else {
         let mut cells = vec![none(); HEADINGS.len()];
         cells[0] = id;
@@ -110,7 +115,7 @@ fn role_of(row: &ServerRow, status: &NodeStatus) -> ServerRole {
     status.role.with_vote(row.voter.is_none_or(|vote| vote.new || vote.old))
 }
 
-/// Returns the colour of the cell that shows a role.
+/// Returns the style for a cell in the `role` column.
 fn role_colour(cell: &str) -> Style {
     match serde_json::from_value(cell.into()) {
         Ok(ServerRole::Leader) => AnsiColor::Cyan.on_default().bold(),
@@ -159,16 +164,18 @@ pub(super) fn row_object(row: &ServerRow) -> Value {
     status_object(status, findings)
 }
 
-/// Returns a server's status as a JSON object, with the keys of `more` added. Without a status, its
-/// keys are null.
+/// Returns a server's status as a JSON object, merged with the keys of `more`. If `status` is
+/// `None`, the status keys are present but null.
 pub(in crate::commands) fn status_object(status: Option<&NodeStatus>, more: Value) -> Value {
     let fields = |object| if let Value::Object(fields) = object { fields } else { Map::new() };
-    // The status of a removed server has all keys.
+    // Get the list of keys by serializing the status of a removed server, which has every key.
     let membership_state = MembershipState::Removed { at: Index(0) };
     let mut object = fields(json!(fill!(NodeStatus { membership_state })));
-    object.values_mut().for_each(|value| *value = Value::Null);
+    for value in object.values_mut() {
+        *value = Value::Null;
+    }
     object.extend(fields(json!(status)).into_iter().chain(fields(more)));
-    // The document that contains this object lists the members.
+    // The enclosing document already lists the members.
     object.remove("members");
     object.into()
 }

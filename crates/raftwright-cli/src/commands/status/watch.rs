@@ -1,4 +1,5 @@
-//! Repeated reports of `raft status` and `raft top`: in place on a terminal, otherwise one document after the other.
+//! The refresh loop of `raft status --watch` and `raft top`. On a terminal, it redraws the report
+//! in place. Otherwise it prints one report after another.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -13,8 +14,11 @@ use crate::host::signals;
 use crate::output::terminal::Interactive;
 use crate::output::{Format, Printer, is_still_open};
 
-/// Repeats a report until the user stops it. Returns the last one. `text` formats it for a terminal, and `document` for
-/// other outputs.
+/// Calls `poll` and prints the result every `interval` until the user quits, and returns the last
+/// result.
+///
+/// `text` formats a result for drawing in place on a terminal, and `document` formats it for any
+/// other output.
 pub(in crate::commands) fn run<T>(
     poll: impl FnMut() -> Result<T, Problem>,
     text: impl Fn(&T) -> String,
@@ -28,26 +32,27 @@ pub(in crate::commands) fn run<T>(
     signals::stop_on_signal(move || stop.send(()).is_ok())?;
     let footer = format!("refreshed every {}; q or Ctrl-C to quit", format_interval(interval));
     let draw = |report: &T| {
-        let picture = match in_place {
-            true => full_screen_text(&strip_unwanted_colours(text(report)), &footer),
-            false => document(report),
+        let frame = if in_place {
+            full_screen_text(&strip_unwanted_colours(text(report)), &footer)
+        } else {
+            document(report)
         };
-        is_still_open(
-            io::stdout().write_all(picture.as_bytes()).and_then(|()| io::stdout().flush()),
-        )
-        .map_err(|problem| problem.hint("check the file or terminal that it is connected to"))
+        is_still_open(io::stdout().write_all(frame.as_bytes()).and_then(|()| io::stdout().flush()))
+            .map_err(|problem| problem.hint("check the file or terminal behind standard output"))
     };
+
     let last = repeat_report(poll, draw, &stopped, interval);
     drop(screen);
     let last = last?;
+    // Leaving full-screen mode has erased the report, so print it once more.
     if in_place {
         output.write_text(&text(&last))?;
     }
     Ok(last)
 }
 
-/// Repeats `look` and `draw` until `stopped` receives a message, or `draw` returns `false` because
-/// the output is closed.
+/// Calls `poll` and `draw` in a loop until `stopped` receives a message, or until `draw` returns
+/// `false` because the output was closed.
 pub(super) fn repeat_report<T>(
     mut poll: impl FnMut() -> Result<T, Problem>,
     mut draw: impl FnMut(&T) -> Result<bool, Problem>,
@@ -62,7 +67,7 @@ pub(super) fn repeat_report<T>(
     }
 }
 
-/// Returns the text that clears the screen and draws the report in one step.
+/// Returns a string that clears the screen and draws the report in a single write.
 pub(super) fn full_screen_text(text: &str, footer: &str) -> String {
     format!("\x1b[H\x1b[2J{text}\n{footer}\n")
 }
@@ -72,8 +77,8 @@ pub(super) fn format_interval(interval: Duration) -> String {
     format!("{} s", interval.as_secs_f64())
 }
 
-/// Removes colours from the report if they are not wanted. Cursor movements are added later,
-/// because they must stay.
+/// Removes colors from the report if color output is disabled. This runs before the cursor
+/// movements are added, because it would strip those too.
 fn strip_unwanted_colours(text: String) -> String {
     match AutoStream::choice(&io::stdout()) {
         ColorChoice::Never => strip_str(&text).to_string(),
@@ -87,13 +92,13 @@ pub(in crate::commands) fn draws_in_place(output: &Printer) -> bool {
     output.format == Format::Table && io::stdout().is_terminal() && is_capable
 }
 
-/// Ends the repeated report on q, on Ctrl-D and at the end of the input.
+/// Returns a key handler that stops the loop on q, on Ctrl-D and at the end of the input.
 fn stop_on_key(stop: Sender<()>) -> impl Fn(Option<u8>) + Send + 'static {
     move |key| {
-        // Ctrl-D arrives as an ordinary byte here.
+        // In this terminal mode, Ctrl-D arrives as the ordinary byte 4.
         if matches!(key, None | Some(b'q' | b'Q' | 4)) {
-            // The loop may have ended already.
-            let _told = stop.send(());
+            // Sending fails if the loop has already finished, which is harmless.
+            let _ = stop.send(());
         }
     }
 }

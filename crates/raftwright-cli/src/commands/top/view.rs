@@ -1,4 +1,5 @@
-//! The tables of `raft top`. All have the same columns, so that they read as one page.
+//! Formats the tables of `raft top`. All tables use the same column widths, so that they line up on
+//! the screen.
 
 use std::cmp::Reverse;
 use std::io;
@@ -15,28 +16,33 @@ use crate::output::text::{format_count, format_duration, format_size_or_dash};
 const HEADING: Style = Style::new().bold();
 const BAR: Style = AnsiColor::Cyan.on_default();
 
-/// Default number of rows of a table.
+/// Default number of rows per table.
 const ROWS: usize = 10;
 
-/// Widths of the columns after the name, and of the bar for a share.
+/// Widths of the five columns after the name, in characters.
 const WIDTHS: [usize; 5] = [8, 9, 9, 9, 6];
+/// Width of the bar that shows a share of 100 %, in characters.
 const BAR_WIDTH: usize = 10;
 
-/// Size of a terminal from which on there are bars, and empty lines between the tables.
+/// Minimum terminal width, in columns, at which bars are drawn.
 const WIDE: usize = 100;
+/// Minimum terminal height, in lines, at which tables are separated by blank lines.
 const TALL: usize = 36;
 
-/// Lines below the tables in a full screen, with that of the cursor.
+/// Lines to reserve below the tables in full-screen mode, including the cursor's line.
 const FOOTER_LINES: usize = 3;
 
-/// How the tables are shown.
+/// Display options for the tables.
 #[derive(Clone, Copy)]
 pub(super) struct Layout {
     pub(super) order: Order,
+    /// Maximum number of rows per table, or `None` for [`ROWS`].
     pub(super) rows: Option<usize>,
+    /// Whether to drop rows so that the output fits the terminal's height.
     pub(super) fits_height: bool,
 }
 
+/// One table. Leading columns with an empty heading are unused, and their space goes to the names.
 struct Section {
     title: String,
     headings: [&'static str; 5],
@@ -46,7 +52,7 @@ struct Section {
 struct Row {
     name: String,
     cells: [String; 4],
-    /// The row's part of its table, and the whole.
+    /// The row's value and the table's total, from which the `share` column is computed.
     share: Option<(u64, u64)>,
 }
 
@@ -63,7 +69,7 @@ pub(in crate::commands) fn describe_prefix(prefix: &Prefix) -> String {
     if prefix.prefix.is_empty() { "(no prefix)".into() } else { escaped(&prefix.prefix).into() }
 }
 
-/// Formats a part of a whole, as in `42 %`.
+/// Formats `part` as a percentage of `whole`, as in `42 %`.
 pub(in crate::commands) fn format_share(part: u64, whole: u64) -> String {
     format!("{:.0} %", 100.0 * part as f64 / whole.max(1) as f64)
 }
@@ -72,7 +78,7 @@ fn per_second(count: u64, report: &Report) -> f64 {
     count as f64 * 1000.0 / report.period_ms.max(1) as f64
 }
 
-/// Formats calls, bytes in and bytes out, each for one second, and the mean time.
+/// Formats the requests/s, bytes/s received, bytes/s sent, and mean duration.
 fn load_cells(load: &Load, report: &Report) -> [String; 4] {
     let calls = per_second(load.calls, report);
     let bytes = |bytes| format_size_or_dash(per_second(bytes, report).ceil() as u64);
@@ -89,20 +95,29 @@ fn format_age(date: u64) -> String {
 }
 
 impl Layout {
-    /// Returns the summary and the tables, cut to the size of the terminal.
+    /// Returns the summary and the tables, truncated to the size of the terminal.
     pub(super) fn format(self, top: &ClusterTop) -> String {
         let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0);
-        let (width, height) =
-            size.map_or((usize::MAX, usize::MAX), |it| (it.ws_col.into(), it.ws_row.into()));
+        let (width, height) = match size {
+            Some(size) => (usize::from(size.ws_col), usize::from(size.ws_row)),
+            None => (usize::MAX, usize::MAX),
+        };
         let height = if self.fits_height { height } else { usize::MAX };
         let mut lines = summary(top);
         let mut sections = self.sections(&top.report);
-        lines.iter_mut().for_each(|line| *line = cut(line, width));
+        for line in &mut lines {
+            *line = truncate(line, width);
+        }
+
+        // Drop rows from the longest table until everything fits.
         let gap = usize::from(height >= TALL);
         let room = height.saturating_sub(lines.len() + FOOTER_LINES + (1 + gap) * sections.len());
         while sections.iter().map(|section| section.rows.len()).sum::<usize>() > room {
-            sections.iter_mut().max_by_key(|section| section.rows.len()).map(|it| it.rows.pop());
+            if let Some(longest) = sections.iter_mut().max_by_key(|section| section.rows.len()) {
+                longest.rows.pop();
+            }
         }
+
         let bar_width = if width >= WIDE { 1 + BAR_WIDTH } else { 0 };
         let line_width = sections.iter().map(Section::width).max().unwrap_or(0);
         let line_width = line_width.min(width.saturating_sub(bar_width + 1));
@@ -111,7 +126,7 @@ impl Layout {
             let line = |name: &str, cells: [&str; 5]| {
                 let columns = cells.iter().zip(WIDTHS).skip(unused_columns(*headings));
                 let cells = columns.map(|(cell, width)| format!(" {cell:>0$}", width - 1));
-                format!("{:name_width$}{}", cut(name, name_width), cells.collect::<String>())
+                format!("{:name_width$}{}", truncate(name, name_width), cells.collect::<String>())
             };
             lines.extend(std::iter::repeat_n(String::new(), gap));
             lines.push(format!("{HEADING}{}{HEADING:#}", line(title, *headings).trim_end()));
@@ -125,7 +140,8 @@ impl Layout {
         lines.join("\n") + "\n"
     }
 
-    /// Returns one line for each row: the first word of its table, its name and its cells, separated by tabs.
+    /// Returns one tab-separated line per row: the first word of the table's title, the row's name,
+    /// and its cells.
     pub(super) fn format_plain(self, top: &ClusterTop) -> String {
         let mut text = String::new();
         for Section { title, rows, .. } in self.sections(&top.report) {
@@ -137,7 +153,7 @@ impl Layout {
         text
     }
 
-    /// Returns the tables that have rows.
+    /// Returns all non-empty tables.
     fn sections(self, report: &Report) -> Vec<Section> {
         let calls = &report.calls;
         let mut sections = vec![
@@ -148,7 +164,9 @@ impl Layout {
         sections.extend(size_section(report));
         sections.extend([watcher_section(report), slow_section(report)]);
         sections.retain(|section| !section.rows.is_empty());
-        sections.iter_mut().for_each(|section| section.rows.truncate(self.rows.unwrap_or(ROWS)));
+        for section in &mut sections {
+            section.rows.truncate(self.rows.unwrap_or(ROWS));
+        }
         sections
     }
 
@@ -196,7 +214,7 @@ impl Row {
     }
 }
 
-/// Returns the number of columns that a table leaves to its names.
+/// Returns the number of leading columns that a table does not use.
 fn unused_columns(headings: [&str; 5]) -> usize {
     headings.iter().take_while(|heading| heading.is_empty()).count()
 }
@@ -218,13 +236,10 @@ fn summary(top: &ClusterTop) -> Vec<String> {
     let names = Vec::from_iter(top.members.iter().map(|address| top.name_of(address)));
     let mut lines = vec![format!("{first} ({})", escaped(&names.join(", ")))];
     if report.calls.delayed > 0 {
-        lines.push(format!(
-            "busy clients had to wait for their turn {} times",
-            report.calls.delayed
-        ));
+        lines.push(format!("busy clients were throttled {} times", report.calls.delayed));
     }
     if report.sizes.is_none() && !top.members.is_empty() {
-        lines.push("the sizes are not counted yet".into());
+        lines.push("the prefix sizes have not been counted yet".into());
     }
     lines.into_iter().chain(top.missing_lines()).collect()
 }
@@ -276,7 +291,7 @@ fn watcher_section(report: &Report) -> Section {
 
 fn slow_section(report: &Report) -> Section {
     let rows = report.calls.slowest.iter().map(|slow| {
-        let call = format!("{} {}", slow.call, cut(&slow.key, 40));
+        let call = format!("{} {}", slow.call, truncate(&slow.key, 40));
         Row {
             name: format!("{}  {}", escaped(call.trim_end()), describe_client(&slow.client)),
             cells: [
@@ -298,10 +313,10 @@ fn draw_bar((part, whole): (u64, u64)) -> String {
     }
 }
 
-/// Shortens a text to a number of characters.
-fn cut(text: &str, width: usize) -> String {
-    match text.chars().count() > width {
-        true => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
-        false => text.into(),
+/// Truncates `text` to `width` characters, with an ellipsis if anything was removed.
+fn truncate(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
+        return text.into();
     }
+    text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }

@@ -1,10 +1,22 @@
-//! Derives findings from the servers' answers. This is a pure function: it sends no requests, so
-//! that it can be read and tested without a cluster.
+//! Derives the findings of `raft why` from the servers' responses.
 //!
-//! Findings come in the order in which they should be fixed: the leader first, because nothing else
-//! works without one, then single members, the pending membership change, and refused client
-//! requests. Answers may be missing, out of date, or contradict each other: the latest term counts,
-//! and the finding names the servers that contradict it.
+//! Besides its status, each server reports the requests that it has recently rejected, and the
+//! leader reports its view of each follower. A *finding* is a conclusion drawn from these reports,
+//! together with the statements that support it. For example, if `:9992` has 3 entries, the leader
+//! has committed 12, and the leader has no connection to `:9992`, the finding is:
+//!
+//! ```text
+//! :9992: behind the leader by 9 entries: it does not respond to the leader
+//!   :9990  is the leader, and has no connection to :9992
+//! ```
+//!
+//! Findings are ordered as they should be fixed. The leader comes first, because nothing works
+//! without a leader. Then come individual members, the pending membership change, and rejected
+//! client requests.
+//!
+//! Responses can be missing, stale or contradictory. In a conflict the highest term wins, and the
+//! finding lists the servers that disagree. This module sends no requests, so it can be tested
+//! without a cluster.
 
 use std::fmt;
 
@@ -28,35 +40,36 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::route::Route;
 
-/// Age in milliseconds up to which a refusal counts as a current problem.
-pub(super) const RECENT: u64 = 10_000;
+/// A rejected request counts as a current problem for this many milliseconds.
+pub(super) const RECENT_MS: u64 = 10_000;
 
-/// Milliseconds without an answer to the leader after which a member counts as absent.
-const SILENCE: u64 = 2_000;
+/// A member counts as unreachable after it has not responded to the leader for this many
+/// milliseconds.
+const UNREACHABLE_MS: u64 = 2_000;
 
-/// Milliseconds for which a refused connection counts. A refused member retries every second, so
-/// that after this time it was accepted or has ended.
-const UNWELCOME: u64 = 4_000;
+/// A rejected peer connection counts as a current problem for this many milliseconds. A rejected
+/// member retries every second, so after a longer gap it has either been accepted or exited.
+const REFUSED_CONNECTION_MS: u64 = 4_000;
 
-/// Number of missing entries up to which they may just be in transit, and are no problem.
-const ON_THEIR_WAY: u64 = 10_000;
+/// A lag of up to this many entries is not a problem in itself, because the entries may be in
+/// transit.
+const IN_TRANSIT_MAX: u64 = 10_000;
 
-/// Milliseconds for which a refused membership change is reported.
-const CHANGE_RECENT: u64 = 60_000;
+/// A rejected membership change is reported for this many milliseconds.
+const REFUSED_CHANGE_MS: u64 = 60_000;
 
-/// Maximum number of earlier refusals that are shown when nothing is wrong.
+/// Maximum number of past rejections to show when nothing is wrong.
 const EARLIER_MAX: usize = 5;
 
-/// Problems that `raft why` found in the cluster, or a single finding which says that there is
-/// none.
+/// The result of `raft why`: the problems found, or a finding which says that there are none.
 #[derive(Debug)]
 pub(super) struct ClusterFindings {
     pub(super) findings: Vec<Finding>,
-    /// Error for standard error and the exit code; `None` if nothing is wrong.
+    /// The command's error and exit code, or `None` if nothing is wrong.
     pub(super) problem: Option<Problem>,
 }
 
-/// One problem that `raft why` found, with the evidence for it.
+/// One conclusion of `raft why`, with the evidence for it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) about: FindingSubject,
@@ -64,7 +77,7 @@ pub(super) struct Finding {
     pub(super) evidence: Vec<Evidence>,
 }
 
-/// Part of the cluster that a finding of `raft why` is about.
+/// The part of the cluster that a finding is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum FindingSubject {
@@ -76,66 +89,74 @@ pub(super) enum FindingSubject {
     Requests,
 }
 
-/// One statement of a server, as evidence for a problem that `raft why` found.
+/// A statement by one server that supports a finding.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Evidence {
     /// Address of the server.
     pub(super) who: String,
-    /// Milliseconds since the event; `None` for a current state.
+    /// Milliseconds since the event last happened, or `None` if this describes the current state.
     #[serde(rename = "ago_ms")]
     pub(super) ago: Option<u64>,
+    /// How often the event has happened.
     pub(super) times: u64,
     pub(super) says: String,
 }
 
-/// Answers of the cluster's members to `raft why`, and the status report of all servers that were
-/// asked.
+/// The input of the diagnosis: the members' responses, and the status report for all servers that
+/// were queried.
 pub(super) struct ClusterAnswers<'a> {
-    /// Answers of this cluster's members, in the order of their ids.
-    said: Vec<&'a ServerReport>,
+    /// The responses of this cluster's members, in ID order.
+    responses: Vec<&'a ServerReport>,
     pub(super) report: StatusReport,
 }
 
-/// Returns all problems of the cluster that the servers' answers show.
+/// Returns all problems that the servers' responses reveal. `top` contains the load statistics.
 pub(super) fn find_problems(
-    heard: &[SurveyedServer],
+    surveyed: &[SurveyedServer],
     store: &StoreState,
     top: &Report,
     route: &Route,
 ) -> ClusterFindings {
-    let report = StatusReport::of(heard.to_vec(), route);
-    let all = heard.iter().filter_map(|seen| seen.answer.as_ref().ok());
-    let is_member = |said: &&ServerReport| is_member_of_cluster(&said.status, report.cluster);
-    let mut said: Vec<&ServerReport> = all.filter(is_member).collect();
-    said.sort_by_key(|said| (said.status.id, &said.status.address));
-    // One server may have answered under two addresses.
-    said.dedup_by_key(|said| (said.status.id, &said.status.address));
-    let case = ClusterAnswers { said, report };
-    let mut findings: Vec<Finding> = case.find_leader_problems();
-    for row in &case.report.rows {
-        findings.extend(case.find_refused_member(row));
-        findings.extend(case.find_status_problems(row));
-        findings.extend(case.find_lagging_member(row));
+    let report = StatusReport::of(surveyed.to_vec(), route);
+    let all = surveyed.iter().filter_map(|seen| seen.answer.as_ref().ok());
+    let is_member =
+        |response: &&ServerReport| is_member_of_cluster(&response.status, report.cluster);
+    let mut responses: Vec<&ServerReport> = all.filter(is_member).collect();
+    responses.sort_by_key(|response| (response.status.id, &response.status.address));
+    // The same server may have responded at two addresses.
+    responses.dedup_by_key(|response| (response.status.id, &response.status.address));
+    let cluster = ClusterAnswers { responses, report };
+
+    let mut findings: Vec<Finding> = cluster.find_leader_problems();
+    for row in &cluster.report.rows {
+        findings.extend(cluster.find_refused_member(row));
+        findings.extend(cluster.find_status_problems(row));
+        findings.extend(cluster.find_lagging_member(row));
     }
-    findings.extend(case.find_change_problems());
+    findings.extend(cluster.find_change_problems());
     let of_store = |says| Finding::new(FindingSubject::Requests, says, Vec::new());
     findings.extend(store.problem().map(of_store));
-    findings.extend(case.find_refused_requests());
+    findings.extend(cluster.find_refused_requests());
     findings.extend(load::find_refused_client(top));
-    let problem = (!findings.is_empty()).then(|| case.problem(&findings));
+    let problem = (!findings.is_empty()).then(|| cluster.problem(&findings));
+
     let busiest = load::find_busiest_client(top);
     if findings.is_empty() {
-        let mut well = case.report_no_problem();
-        // Old refusals would hide what happens now.
-        well.evidence.retain(|_| busiest.is_none());
-        findings.push(well);
+        let mut healthy = cluster.report_no_problem();
+        // While clients are being throttled, a list of old rejections would distract from that.
+        if busiest.is_some() {
+            healthy.evidence.clear();
+        }
+        findings.push(healthy);
     }
-    // These explain the problems above. Throttling alone is none: it protects the other clients.
-    findings.extend(case.find_largest_prefix(top));
+
+    // The remaining findings add context, and do not affect the exit code. Throttling alone is not
+    // a problem, because it protects the other clients.
+    findings.extend(cluster.find_largest_prefix(top));
     findings.extend(busiest);
     findings.extend(store.describe().map(of_store));
     let of_member = |says| Finding::new(FindingSubject::Member, says, Vec::new());
-    findings.extend(case.report.describe_backup().map(of_member));
+    findings.extend(cluster.report.describe_backup().map(of_member));
     ClusterFindings { findings, problem }
 }
 
@@ -162,23 +183,24 @@ impl Evidence {
 }
 
 impl<'a> ClusterAnswers<'a> {
-    // ---- answers ----
+    // ---- responses ----
 
     pub(super) fn answers(&self) -> impl Iterator<Item = &'a ServerReport> {
-        self.said.iter().copied()
+        self.responses.iter().copied()
     }
 
     pub(super) fn answer_of(&self, id: NodeId) -> Option<&'a ServerReport> {
-        self.answers().find(|said| said.status.id == Some(id))
+        self.answers().find(|response| response.status.id == Some(id))
     }
 
-    /// Returns the leader's answer, if it answered and reports itself as the leader.
+    /// Returns the leader's response, if the leader responded and still considers itself the
+    /// leader.
     pub(super) fn leader_answer(&self) -> Option<&'a ServerReport> {
         let (id, _) = self.report.leader.as_ref()?;
-        self.answer_of(*id).filter(|said| said.status.role == ServerRole::Leader)
+        self.answer_of(*id).filter(|response| response.status.role == ServerRole::Leader)
     }
 
-    /// Returns the address of a member, or its id if the address is unknown.
+    /// Returns a member's address, or its ID if the address is unknown.
     pub(super) fn address_or_id(&self, id: NodeId) -> String {
         let row = self.report.rows.iter().find(|row| row.id == Some(id));
         row.map_or_else(|| id.to_string(), |row| row.address.clone())
@@ -193,14 +215,15 @@ impl<'a> ClusterAnswers<'a> {
         }
     }
 
-    /// Returns the matching refusals that the members report, the latest first.
+    /// Returns the members' recent rejections that match `wanted`, newest first.
     pub(super) fn matching_refusals(
         &self,
         wanted: impl Fn(&ServerReport, &PastRefusal) -> bool,
     ) -> Vec<(&'a ServerReport, &'a PastRefusal)> {
-        let of = |said: &'a ServerReport| said.refused.iter().map(move |past| (said, past));
+        let of =
+            |response: &'a ServerReport| response.refused.iter().map(move |past| (response, past));
         let mut found: Vec<_> =
-            self.answers().flat_map(of).filter(|(said, past)| wanted(said, past)).collect();
+            self.answers().flat_map(of).filter(|(response, past)| wanted(response, past)).collect();
         found.sort_by_key(|(_, past)| past.last_ms);
         found
     }
@@ -218,14 +241,16 @@ impl<'a> ClusterAnswers<'a> {
             };
             let silent = self.report.rows.iter().filter_map(|row| {
                 let error = row.answer.as_ref().err()?;
-                let does = if error.is_denied { "denies access" } else { "does not answer" };
+                let does = if error.is_denied { "denies access" } else { "does not respond" };
                 Some(Evidence::current_statement(&row.address, format!("{does} ({error})")))
             });
             return vec![Finding::new(FindingSubject::Leader, why, silent.collect())];
         }
-        let latest = self.answers().map(|said| said.status.term).max();
-        let led = self.answers().filter(|said| said.status.leader == self.report.leader);
-        if let (Some(latest), Some(led)) = (latest, led.map(|said| said.status.term).max())
+
+        let following =
+            self.answers().filter(|response| response.status.leader == self.report.leader);
+        if let Some(latest) = self.answers().map(|response| response.status.term).max()
+            && let Some(led) = following.map(|response| response.status.term).max()
             && led < latest
         {
             return vec![self.report_newer_term(latest.0, led.0)];
@@ -235,63 +260,72 @@ impl<'a> ClusterAnswers<'a> {
         findings
     }
 
-    /// Reports a leader that other members follow, but that does not answer this client.
+    /// Reports a leader that other members follow, but that does not respond to this client.
     fn find_silent_leader(&self) -> Option<Finding> {
         let (id, address) = self.report.leader.as_ref()?;
         let row = self.report.rows.iter().find(|row| row.id == Some(*id))?;
         let error = row.answer.as_ref().err().filter(|error| !error.is_denied)?;
-        let follows = |said: &&ServerReport| said.status.leader == self.report.leader;
-        let by: Vec<&str> =
-            self.answers().filter(follows).map(|said| said.status.address.as_str()).collect();
+        let follows = |response: &&ServerReport| response.status.leader == self.report.leader;
+        let by: Vec<&str> = self
+            .answers()
+            .filter(follows)
+            .map(|response| response.status.address.as_str())
+            .collect();
         let says = format!(
-            "{address} is the leader according to {}, but does not answer this client ({error})",
+            "{address} is the leader according to {}, but does not respond to this client \
+             ({error})",
             join_words(&by)
         );
         Some(Finding::new(FindingSubject::Leader, says, Vec::new()))
     }
 
-    /// Explains why there is no leader although enough voters answer: they refuse votes, cannot
-    /// reach each other, a disk hangs, or an election is still in progress.
+    /// Explains why there is no leader although enough voters respond. The possible causes, in the
+    /// order in which they are checked, are a network partition, a hung disk, rejected votes, and
+    /// an election that is still in progress.
     fn explain_missing_leader(&self) -> Finding {
         let votes =
-            self.matching_refusals(|_, past| is_refused_vote(past) && past.last_ms <= RECENT);
+            self.matching_refusals(|_, past| is_refused_vote(past) && past.last_ms <= RECENT_MS);
         let evidence =
             || votes.iter().map(|(who, past)| self.refusal_evidence(&who.status, past)).collect();
         let finding = |says: String| Finding::new(FindingSubject::Leader, says, evidence());
         if let Some(says) = self.find_partition() {
             return finding(says);
         }
-        let hanging = |said: &'a ServerReport| {
-            Some((said, said.status.stats.problem(ProblemKind::DiskHangs)?))
+
+        let hanging = |response: &'a ServerReport| {
+            Some((response, response.status.stats.problem(ProblemKind::DiskHangs)?))
         };
-        if let Some((said, problem)) = self.answers().find_map(hanging) {
-            let who = &said.status.address;
-            return finding(format!("no leader: {who} starts no election while its {problem}"));
+        if let Some((response, problem)) = self.answers().find_map(hanging) {
+            let who = &response.status.address;
+            return finding(format!("no leader: {who} cannot start an election: {problem}"));
         }
-        // Waiting does not help a log that is behind, so this refusal comes first.
-        let telling =
+
+        // Prefer a vote that was rejected because the candidate's log is behind. Unlike the other
+        // reasons, that does not resolve itself over time.
+        let is_log_behind =
             |(_, past): &&(&ServerReport, &PastRefusal)| is_vote_refused_for_old_log(past);
-        if let Some((who, past)) = votes.iter().find(telling).or(votes.first()) {
+        if let Some((who, past)) = votes.iter().find(is_log_behind).or(votes.first()) {
             let Evidence { who, says, .. } = self.refusal_evidence(&who.status, past);
             return finding(format!("no leader: {who} {says}"));
         }
+
         let count = self.voters().count();
         let there = self.voters().filter(|row| row.is_available(self.report.cluster)).count();
         finding(format!(
-            "no leader, although {there} of {count} voters answer: an election is in progress, try \
-             again in a moment"
+            "no leader, although {there} of {count} voters respond: an election is in progress; \
+             try again in a moment"
         ))
     }
 
-    /// Reports voters that answer this client, but of which none reaches enough others for a
-    /// majority.
+    /// Describes a network partition in which this client reaches the voters, but no voter reaches
+    /// a majority. Returns `None` if any voter reaches a majority.
     fn find_partition(&self) -> Option<String> {
         let voters: Vec<NodeId> = self.voters().filter_map(|row| row.id).collect();
         let needed = voters.len() / 2 + 1;
         let mut who = Vec::new();
-        for said in self.answers() {
-            let Some(own) = said.status.id.filter(|id| voters.contains(id)) else { continue };
-            let reached = voters.iter().filter(|id| **id != own && said.reaches.contains(id));
+        for response in self.answers() {
+            let Some(own) = response.status.id.filter(|id| voters.contains(id)) else { continue };
+            let reached = voters.iter().filter(|id| **id != own && response.reaches.contains(id));
             let names: Vec<String> = reached.map(|id| self.address_or_id(*id)).collect();
             if names.len() + 1 >= needed {
                 return None;
@@ -299,23 +333,24 @@ impl<'a> ClusterAnswers<'a> {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let others =
                 if names.is_empty() { "no other voter".into() } else { join_words(&names) };
-            who.push(format!("{} reaches {others}", said.status.address));
+            who.push(format!("{} reaches {others}", response.status.address));
         }
         let count = who.len();
         let who = who.join(", ");
         (count > 0).then(|| {
-            format!("no leader: {count} voters answer, but they cannot reach each other: {who}")
+            format!("no leader: {count} voters respond, but they cannot reach each other: {who}")
         })
     }
 
-    /// Reports that a member is in a later term than the latest one with a known leader.
+    /// Reports that a member has moved on to term `latest`, while the last known leader is that of
+    /// the earlier term `led`.
     fn report_newer_term(&self, latest: u64, led: u64) -> Finding {
         let (_, leader) = self.report.leader.clone().unwrap_or((NodeId(0), String::new()));
         let says = format!(
             "no leader: term {latest} has no leader yet; {leader} was the leader of term {led}"
         );
-        let own = |said: &ServerReport| {
-            let status = &said.status;
+        let own = |response: &ServerReport| {
+            let status = &response.status;
             let leader = status.leader.as_ref().map_or("unknown", |(_, address)| address);
             let says = format!("is in term {}, leader: {leader}", status.term);
             Evidence::current_statement(&status.address, says)
@@ -323,18 +358,23 @@ impl<'a> ClusterAnswers<'a> {
         Finding::new(FindingSubject::Leader, says, self.answers().map(own).collect())
     }
 
-    /// Reports members that claim to lead while another member does, too.
+    /// Reports multiple members that consider themselves the leader. This is harmless if their
+    /// terms differ, and a safety violation if the terms are equal.
     fn find_rival_leaders(&self) -> Vec<Finding> {
-        let leaders = || self.answers().filter(|said| said.status.role == ServerRole::Leader);
-        let Some(latest) = leaders().map(|said| said.status.term).max() else { return Vec::new() };
-        let leads = |said: &ServerReport| {
-            let says = format!("is the leader of term {}", said.status.term);
-            Evidence::current_statement(&said.status.address, says)
+        let leaders =
+            || self.answers().filter(|response| response.status.role == ServerRole::Leader);
+        let Some(latest) = leaders().map(|response| response.status.term).max() else {
+            return Vec::new();
+        };
+        let leads = |response: &ServerReport| {
+            let says = format!("is the leader of term {}", response.status.term);
+            Evidence::current_statement(&response.status.address, says)
         };
         let evidence = || leaders().map(leads).collect();
+
         let current: Vec<&str> = leaders()
-            .filter(|said| said.status.term == latest)
-            .map(|said| said.status.address.as_str())
+            .filter(|response| response.status.term == latest)
+            .map(|response| response.status.address.as_str())
             .collect();
         if current.len() > 1 {
             let says = format!(
@@ -344,14 +384,16 @@ impl<'a> ClusterAnswers<'a> {
             );
             return vec![Finding::new(FindingSubject::Leader, says, evidence())];
         }
-        let stale = leaders().filter(|said| said.status.term < latest);
+
+        let stale = leaders().filter(|response| response.status.term < latest);
         stale
-            .map(|said| {
-                let who = &said.status.address;
-                let term = said.status.term;
+            .map(|response| {
+                let who = &response.status.address;
+                let term = response.status.term;
                 let says = format!(
-                    "{who} is still the leader of term {term}, but {} leads term {latest}: {who} \
-                     cannot commit entries, and steps down when it learns of the new term",
+                    "{who} is a stale leader from term {term}, and {} is the leader of term \
+                     {latest}: {who} cannot commit entries, and will step down when it learns of \
+                     the new term",
                     join_words(&current)
                 );
                 Finding::new(FindingSubject::Leader, says, evidence())
@@ -359,13 +401,13 @@ impl<'a> ClusterAnswers<'a> {
             .collect()
     }
 
-    // ---- refused client requests ----
+    // ---- rejected client requests ----
 
-    /// Reports requests that were refused because the cluster is overloaded or full, not because of
-    /// their content. A missing leader is reported elsewhere.
+    /// Reports requests that were rejected because the cluster is overloaded or full. Invalid
+    /// requests are ignored, and a missing leader has its own finding.
     fn find_refused_requests(&self) -> Vec<Finding> {
         let mut found: Vec<(Asked, String, Vec<Evidence>)> = Vec::new();
-        for (who, past) in self.matching_refusals(|_, past| past.last_ms <= RECENT) {
+        for (who, past) in self.matching_refusals(|_, past| past.last_ms <= RECENT_MS) {
             let Some((asked, why)) = refused_for_overload(past) else { continue };
             let evidence = self.refusal_evidence(&who.status, past);
             match found.iter_mut().find(|(other, known, _)| *other == asked && *known == why) {
@@ -375,7 +417,11 @@ impl<'a> ClusterAnswers<'a> {
         }
         let finding = |(asked, why, evidence)| {
             let what = wording::describe_requests(asked);
-            Finding::new(FindingSubject::Requests, format!("{what} are refused: {why}"), evidence)
+            Finding::new(
+                FindingSubject::Requests,
+                format!("{what} are being rejected: {why}"),
+                evidence,
+            )
         };
         found.into_iter().map(finding).collect()
     }
@@ -398,7 +444,7 @@ impl<'a> ClusterAnswers<'a> {
 
     fn report_no_problem(&self) -> Finding {
         let members = self.report.rows.iter().filter(|row| row.voter.is_some()).count();
-        let (leader, term, last) = match self.leader_answer().map(|said| &said.status) {
+        let (leader, term, last) = match self.leader_answer().map(|response| &response.status) {
             Some(status) => (&*status.address, status.term.0, status.commit_index.0),
             None => ("no server", 0, 0),
         };
@@ -412,28 +458,32 @@ impl<'a> ClusterAnswers<'a> {
              index is {last}"
         );
         let earlier = self.matching_refusals(|_, _| true);
-        let told = earlier.iter().take(EARLIER_MAX);
-        let evidence = told.map(|(who, past)| self.refusal_evidence(&who.status, past)).collect();
+        let shown = earlier.iter().take(EARLIER_MAX);
+        let evidence = shown.map(|(who, past)| self.refusal_evidence(&who.status, past)).collect();
         Finding::new(FindingSubject::Nothing, says, evidence)
     }
 
-    /// Reports a member whose connections the others refuse, for example because a copy of it runs.
+    /// Reports a member whose connections the other members reject, for example because a copy of
+    /// it is also running.
     fn find_refused_member(&self, row: &ServerRow) -> Option<Finding> {
-        let is_it = |past: &PastRefusal| match &past.what {
+        let is_from_member = |past: &PastRefusal| match &past.what {
             RefusedItem::Hello { from, .. } => Some(*from) == row.id,
             _ => false,
         };
-        let refused = self.matching_refusals(|_, past| is_it(past) && past.last_ms <= UNWELCOME);
+        let refused = self.matching_refusals(|_, past| {
+            is_from_member(past) && past.last_ms <= REFUSED_CONNECTION_MS
+        });
         let RefusedItem::Hello { why, .. } = &refused.first()?.1.what else { return None };
         let evidence = refused.iter().map(|(who, past)| self.refusal_evidence(&who.status, past));
-        let says = format!("the other members refuse {}: {why}", row.address);
+        let says = format!("the other members reject connections from {}: {why}", row.address);
         Some(Finding::new(FindingSubject::Member, says, evidence.collect()))
     }
 
-    /// Reports the member's problems in `raft status`, with the leader's view of it.
+    /// Turns the member's issues from `raft status` into findings. For a member that does not
+    /// respond, the leader's view of that member is added as evidence.
     fn find_status_problems(&self, row: &ServerRow) -> Vec<Finding> {
-        // A missing leader, and the silent members in that case, are reported elsewhere; a member
-        // that is behind, below.
+        // Skip the issues that other findings cover: `find_leader_problems` reports a missing
+        // leader and its causes, and `find_lagging_member` reports lag.
         let no_leader = self.report.leader.is_none();
         let leads = row.id.is_some() && row.id == self.report.leader.as_ref().map(|(id, _)| *id);
         let issues = row.issues.iter().filter(|issue| match issue.kind {
@@ -443,15 +493,19 @@ impl<'a> ClusterAnswers<'a> {
             _ => true,
         });
         let findings = issues.map(|issue| {
-            let about = self.leader_view_of(row).filter(|_| issue.kind == IssueKind::Silent);
-            let evidence = about.map(|(leader, peer)| self.leader_evidence(&leader.status, peer));
+            let mut evidence = Vec::new();
+            if issue.kind == IssueKind::Silent
+                && let Some((leader, peer)) = self.leader_view_of(row)
+            {
+                evidence.push(self.leader_evidence(&leader.status, peer));
+            }
             let says = format!("{}: {}", row.address, issue.text);
-            Finding::new(FindingSubject::Member, says, evidence.into_iter().collect())
+            Finding::new(FindingSubject::Member, says, evidence)
         });
         findings.collect()
     }
 
-    /// Returns the leader's answer and its view of another member.
+    /// Returns the leader's response, and the leader's view of the member in `row`.
     fn leader_view_of(&self, row: &ServerRow) -> Option<(&ServerReport, &PeerView)> {
         let leader = self.leader_answer()?;
         let peer = leader.peers.iter().find(|peer| Some(peer.id) == row.id)?;
@@ -462,26 +516,27 @@ impl<'a> ClusterAnswers<'a> {
         let name = self.address_or_id(peer.id);
         let says = match (peer.connected, peer.answered_ms) {
             (false, _) => format!("is the leader, and has no connection to {name}"),
-            (true, None) => format!("is the leader; no answer from {name} in this term"),
+            (true, None) => format!("is the leader; no response from {name} in this term"),
             (true, Some(ms)) => {
-                format!("is the leader; last answer from {name} {}", wording::format_age(ms))
+                format!("is the leader; last response from {name} {}", wording::format_age(ms))
             }
         };
         Evidence::current_statement(&leader.address, says)
     }
 
-    /// Reports a member that answers, but lacks entries that the leader has committed.
+    /// Reports a member that responds, but lacks entries that the leader has committed.
     fn find_lagging_member(&self, row: &ServerRow) -> Option<Finding> {
         let (leader, peer) = self.leader_view_of(row)?;
         let own = row.id.and_then(|id| self.answer_of(id))?;
-        // These explain the lag, and are reported as problems of their own.
+        // These conditions explain the lag, and already have their own findings.
         if own.status.is_out_of_service()
             || own.status.stats.problem(ProblemKind::DiskHangs).is_some()
         {
             return None;
         }
+
         let lag = row.lag.filter(|lag| *lag > 0)?;
-        let refused = own.refused.iter().filter(|past| past.last_ms <= SILENCE);
+        let refused = own.refused.iter().filter(|past| past.last_ms <= UNREACHABLE_MS);
         let no_room = refused.clone().find(|past| matches!(past.what, RefusedItem::Entries { .. }));
         let why = if let Some(past) = no_room {
             let what = wording::describe_refusal(past, &|id| self.address_or_id(id));
@@ -489,34 +544,40 @@ impl<'a> ClusterAnswers<'a> {
         } else if let Some(text) = describe_incoming_snapshot(&own.status.snapshots) {
             text
         } else if peer.installing {
-            "it needs entries that the others have compacted, and waits for a snapshot".into()
+            "it needs entries that the leader has compacted, and is waiting for a snapshot".into()
         } else if is_unreachable(peer) {
-            "it does not answer the leader".into()
-        } else if lag > ON_THEIR_WAY {
+            "it does not respond to the leader".into()
+        } else if lag > IN_TRANSIT_MAX {
             "it is catching up".into()
         } else {
             return None;
         };
-        let evidence = [self.leader_evidence(&leader.status, peer)].into_iter();
-        let evidence = evidence.chain(refused.map(|past| self.refusal_evidence(&own.status, past)));
+
+        let mut evidence = vec![self.leader_evidence(&leader.status, peer)];
+        evidence.extend(refused.map(|past| self.refusal_evidence(&own.status, past)));
         let entries = if lag == 1 { "entry" } else { "entries" };
         let says = format!("{}: behind the leader by {lag} {entries}: {why}", row.address);
-        Some(Finding::new(FindingSubject::Member, says, evidence.collect()))
+        Some(Finding::new(FindingSubject::Member, says, evidence))
     }
 
-    /// Reports why a membership change is waiting, and the changes that were refused recently.
+    /// Reports recently rejected membership changes, and what a pending change is waiting for.
     fn find_change_problems(&self) -> Vec<Finding> {
         let refused = self.matching_refusals(|_, past| is_refused_change(past));
         let mut findings = Vec::new();
-        for (who, past) in refused.into_iter().filter(|(_, past)| past.last_ms <= CHANGE_RECENT) {
+        for (who, past) in refused.into_iter().filter(|(_, past)| past.last_ms <= REFUSED_CHANGE_MS)
+        {
             let RefusedItem::Client { refusal, .. } = &past.what else { continue };
-            let says = format!("a membership change was refused: {}", refusal.reason);
+            let says = format!("a membership change was rejected: {}", refusal.reason);
             let evidence = vec![self.refusal_evidence(&who.status, past)];
             findings.push(Finding::new(FindingSubject::Change, says, evidence));
         }
-        let latest = |said: &&ServerReport| said.change.as_ref().map(|change| change.index);
+
+        // Without a leader, use the member that has the newest pending change.
+        let latest = |response: &&ServerReport| response.change.as_ref().map(|change| change.index);
         let by = self.leader_answer().or_else(|| self.answers().max_by_key(latest));
-        if let Some((by, change)) = by.and_then(|by| Some((by, by.change.as_ref()?))) {
+        if let Some(by) = by
+            && let Some(change) = &by.change
+        {
             findings.push(self.explain_waiting_change(by, change));
         }
         findings
@@ -527,13 +588,16 @@ impl<'a> ClusterAnswers<'a> {
         let name = self.address_or_id(*about);
         let peer = by.peers.iter().find(|peer| peer.id == *about);
         let (why, evidence) = if self.leader_answer().is_none() {
-            ("a new leader, which continues it".into(), Vec::new())
+            ("a new leader to continue it".into(), Vec::new())
         } else if change.joint {
             let absent = by.peers.iter().filter(|peer| is_unreachable(peer));
             let evidence = absent.map(|peer| self.leader_evidence(&by.status, peer)).collect();
             ("a majority of the old voters and a majority of the new ones".to_owned(), evidence)
         } else if let Some(peer) = peer.filter(|peer| is_unreachable(peer)) {
-            (format!("{name}, which does not answer"), vec![self.leader_evidence(&by.status, peer)])
+            (
+                format!("{name}, which does not respond"),
+                vec![self.leader_evidence(&by.status, peer)],
+            )
         } else if let Some((peer, ms)) = peer.zip(change.stuck_ms) {
             let has = peer.match_index;
             let of = by.status.last_log_id.index;
@@ -543,7 +607,7 @@ impl<'a> ClusterAnswers<'a> {
         } else {
             ("a majority to store it".into(), Vec::new())
         };
-        let says = format!("{what} ({}) waits for {why}", self.address_or_id(*about));
+        let says = format!("{what} ({}) is waiting for {why}", self.address_or_id(*about));
         Finding::new(FindingSubject::Change, says, evidence)
     }
 }
@@ -559,7 +623,8 @@ const fn is_vote_refused_for_old_log(past: &PastRefusal) -> bool {
     matches!(why, VoteRefusal::LogBehind { .. })
 }
 
-/// Returns the kind of request and the exhausted resource, if that is why it was refused.
+/// If a request was rejected because a resource is exhausted, returns the kind of request and a
+/// description of the cause.
 fn refused_for_overload(past: &PastRefusal) -> Option<(Asked, String)> {
     let RefusedItem::Client { asked, refusal } = &past.what else { return None };
     let why = match &refusal.reason {
@@ -572,11 +637,11 @@ fn refused_for_overload(past: &PastRefusal) -> Option<(Asked, String)> {
 }
 
 fn is_unreachable(peer: &PeerView) -> bool {
-    !peer.connected || peer.answered_ms.is_none_or(|ms| ms > SILENCE)
+    !peer.connected || peer.answered_ms.is_none_or(|ms| ms > UNREACHABLE_MS)
 }
 
-/// Returns `true` for a refused membership change that needs attention. Those sent to the wrong
-/// server, or too early, are retried automatically.
+/// Returns `true` for a rejected membership change that needs attention. Changes that were sent to
+/// the wrong server or sent too early do not count, because the client retries them automatically.
 fn is_refused_change(past: &PastRefusal) -> bool {
     let RefusedItem::Client { asked: Asked::Change, refusal } = &past.what else { return false };
     matches!(refusal.reason, Reason::NoNewQuorum { .. } | Reason::Unreachable { .. })

@@ -1,21 +1,23 @@
-//! Findings that name the prefix that fills the store, and the client that causes the load.
+//! Findings from the load statistics: which key prefix fills the store, and which client causes the
+//! load.
 
 use raftwright_etcd::top::{Amount, Report};
 use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::{ProblemKind, Reason, ServerReport};
 use raftwright_store::StoreStatus;
 
-use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT};
+use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT_MS};
 use super::wording::format_size;
 use crate::commands::top::{describe_client, describe_prefix, format_share};
 use crate::output::text::format_count;
 
-/// Returns `true` if a member is short of room, and its keys take more than its text log.
-pub(super) fn is_full_of_keys(said: &ServerReport) -> bool {
-    let stats = &said.status.stats;
-    let is_refused = said.refused.iter().any(|past| {
+/// Returns `true` if a member's store is full or nearly full, and the keys take up at least as much
+/// space as the message log.
+pub(super) fn is_full_of_keys(response: &ServerReport) -> bool {
+    let stats = &response.status.stats;
+    let is_refused = response.refused.iter().any(|past| {
         let RefusedItem::Client { refusal, .. } = &past.what else { return false };
-        past.last_ms <= RECENT && matches!(refusal.reason, Reason::Full { .. })
+        past.last_ms <= RECENT_MS && matches!(refusal.reason, Reason::Full { .. })
     });
     let is_short = [ProblemKind::StateNearlyFull, ProblemKind::HistoryShortened]
         .into_iter()
@@ -25,12 +27,15 @@ pub(super) fn is_full_of_keys(said: &ServerReport) -> bool {
 }
 
 impl ClusterAnswers<'_> {
-    /// Names the largest prefix of a store that is nearly full.
+    /// Reports the largest key prefix, if the store is nearly full.
     pub(super) fn find_largest_prefix(&self, top: &Report) -> Option<Finding> {
-        let table = &top.sizes.as_ref().filter(|_| self.answers().any(is_full_of_keys))?.prefixes;
+        let table = &top.sizes.as_ref()?.prefixes;
+        if !self.answers().any(is_full_of_keys) {
+            return None;
+        }
         let (prefix, size) = *table.rows().first()?;
         let says = format!(
-            "{} takes {} of the store: {} in {}, and {} of history; for the rest, run: raft top",
+            "{} takes {} of the store: {} in {}, and {} of history; for details, run: raft top",
             describe_prefix(prefix),
             format_share(size.weight(), table.total().weight()),
             format_size(size.bytes),
@@ -41,13 +46,14 @@ impl ClusterAnswers<'_> {
     }
 }
 
-/// Names the client with the most refused calls.
+/// Reports the client with the most rejected requests.
 pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
     let rows = top.calls.clients.rows().into_iter();
     let (client, load) =
         rows.filter(|(_, load)| load.refused > 0).max_by_key(|(_, load)| load.refused)?;
     let says = format!(
-        "the client {} sends too much at once: {} of its {} calls in the last {} s were refused",
+        "client {} sends too many concurrent requests: {} of its {} requests in the last {} s were \
+         rejected",
         describe_client(client),
         load.refused,
         load.calls,
@@ -56,18 +62,20 @@ pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
     Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
 }
 
-/// Names the busiest client, if clients are throttled.
+/// Reports the busiest client, if any requests were throttled or rejected.
 pub(super) fn find_busiest_client(top: &Report) -> Option<Finding> {
     let clients = &top.calls.clients;
-    let total = top.calls.clients.total();
-    let (client, load) =
-        *clients.rows().first().filter(|_| top.calls.delayed + total.refused > 0)?;
+    let total = clients.total();
+    if top.calls.delayed + total.refused == 0 {
+        return None;
+    }
+    let (client, load) = *clients.rows().first()?;
     let says = format!(
-        "busy clients are throttled: {} causes {} of the load, with {} and {} in the last {} s; for the rest, \
-         run: raft top",
+        "busy clients are throttled: {} causes {} of the load, with {} and {} in the last {} s; \
+         for details, run: raft top",
         describe_client(client),
         format_share(load.weight(), total.weight()),
-        format_count(load.calls as usize, "call"),
+        format_count(load.calls as usize, "request"),
         format_size(load.bytes()),
         top.period_ms / 1000,
     );

@@ -1,5 +1,4 @@
-//! Output of the findings: for people, each conclusion with its evidence below; for programs, one
-//! document.
+//! Formats the findings of `raft why` as text, as tab-separated lines, or as a JSON document.
 
 use raftwright_protocol::NodeId;
 use raftwright_protocol::diagnosis::{Asked, PastRefusal, RefusedItem, RefusedRequest};
@@ -11,8 +10,8 @@ use crate::commands::status::survey::SurveyedServer;
 use crate::commands::status::view::status_object;
 use crate::output::json_line;
 
-/// Formats the findings of `raft why` for people. The evidence has aligned columns: server, age,
-/// count, text.
+/// Formats each finding with its evidence indented below it. The evidence has the aligned columns
+/// server, age, count and text.
 pub(super) fn format_findings(verdict: &ClusterFindings) -> String {
     let rows = || verdict.findings.iter().flat_map(|finding| &finding.evidence).map(evidence_cells);
     let width = |column: usize| rows().map(|row| row[column].chars().count()).max().unwrap_or(0);
@@ -22,7 +21,7 @@ pub(super) fn format_findings(verdict: &ClusterFindings) -> String {
         text.push_str(&finding.says);
         text.push('\n');
         if matches!(finding.about, FindingSubject::Nothing) && !finding.evidence.is_empty() {
-            text.push_str("earlier refusals (some are normal at a start or an election):\n");
+            text.push_str("earlier rejections (some are normal during startup or an election):\n");
         }
         for evidence in &finding.evidence {
             let [who, when, times, says] = evidence_cells(evidence);
@@ -44,8 +43,8 @@ fn evidence_cells(evidence: &Evidence) -> [String; 4] {
     [who.clone(), ago.map(wording::format_age).unwrap_or_default(), often, says.clone()]
 }
 
-/// Formats the findings of `raft why` with columns separated by tabs: subject, server, age in
-/// milliseconds, count, text. In a conclusion, the three columns in the middle are empty.
+/// Formats the findings as tab-separated columns: subject, server, age in milliseconds, count and
+/// text. The line for a finding itself leaves the three middle columns empty.
 pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
     let mut text = String::new();
     for Finding { about, says, evidence } in &verdict.findings {
@@ -58,31 +57,33 @@ pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
     text
 }
 
-/// Returns the findings of `raft why` and the servers' answers as one line of JSON.
-pub(super) fn findings_json_line(verdict: &ClusterFindings, heard: &[SurveyedServer]) -> String {
+/// Returns the findings and the servers' responses as one line of JSON.
+pub(super) fn findings_json_line(verdict: &ClusterFindings, surveyed: &[SurveyedServer]) -> String {
     json_line(json!({
         "healthy": verdict.problem.is_none(),
         "findings": verdict.findings,
-        "servers": heard.iter().map(server_answer_object).collect::<Vec<_>>(),
+        "servers": surveyed.iter().map(server_answer_object).collect::<Vec<_>>(),
     }))
 }
 
-/// Returns a server's answer as a JSON object.
+/// Returns a server's response as a JSON object.
 fn server_answer_object(seen: &SurveyedServer) -> Value {
-    let said = seen.answer.as_ref().ok();
+    let response = seen.answer.as_ref().ok();
+    let refused: Option<Vec<Value>> =
+        response.map(|response| response.refused.iter().map(refusal_object).collect());
     let more = json!({
         "address": seen.address.to_string(),
         "error": seen.answer.as_ref().err().map(|error| &error.what),
-        "peers": said.map(|said| &said.peers),
-        "reaches": said.map(|said| &said.reaches),
-        "change": said.and_then(|said| said.change.as_ref()).map(|change| &change.what),
-        "write_out_ms": said.and_then(|said| said.write_out_ms),
-        "refused": said.map(|said| said.refused.iter().map(refusal_object).collect::<Vec<_>>()),
+        "peers": response.map(|response| &response.peers),
+        "reaches": response.map(|response| &response.reaches),
+        "change": response.and_then(|response| response.change.as_ref()).map(|change| &change.what),
+        "write_out_ms": response.and_then(|response| response.write_out_ms),
+        "refused": refused,
     });
     status_object(seen.status(), more)
 }
 
-/// Returns a recent refusal as a JSON object, with the details of its latest occurrence.
+/// Returns a recent rejection as a JSON object, with the details of its latest occurrence.
 fn refusal_object(past: &PastRefusal) -> Value {
     let (kind, from) = match &past.what {
         RefusedItem::Peer { from, request } => {
@@ -96,7 +97,7 @@ fn refusal_object(past: &PastRefusal) -> Value {
         }
         RefusedItem::Entries { from, .. } => ("append", Some(from.0)),
         RefusedItem::Hello { from, .. } => ("connection", Some(from.0)),
-        // This value is part of the document's format.
+        // This differs from the text in messages, but is a stable value in the JSON format.
         RefusedItem::Client { asked: Asked::Change, .. } => ("changes of members", None),
         RefusedItem::Client { asked, .. } => (wording::describe_requests(*asked), None),
         _ => ("other", None),

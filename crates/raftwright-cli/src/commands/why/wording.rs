@@ -1,4 +1,4 @@
-//! Texts for refusals.
+//! Wording for the evidence in `raft why`: rejected requests, ages and sizes.
 
 use raftwright_protocol::NodeId;
 use raftwright_protocol::diagnosis::{
@@ -8,8 +8,8 @@ use raftwright_protocol::diagnosis::{
 
 use crate::output::text::format_size_or_dash;
 
-/// Describes a request that a server refused, as in `refused to vote for :9991 in term 7: its log
-/// ends at 12@3, ...`.
+/// Describes a request that a server rejected, as in `refused to vote for :9991 in term 7: it is
+/// already in term 8`. `named` returns the name to print for a member ID.
 pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> String) -> String {
     let knew = &past.knew;
     match &past.what {
@@ -27,7 +27,7 @@ pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> Str
                 };
                 let from = named(*from);
                 format!(
-                    "refused entries after {prev_log_id} from {from}, the leader of term {term}: \
+                    "rejected entries after {prev_log_id} from {from}, the leader of term {term}: \
                      {why}"
                 )
             }
@@ -51,12 +51,12 @@ pub(super) fn describe_refusal(past: &PastRefusal, named: &dyn Fn(NodeId) -> Str
             format_size(*free)
         ),
         RefusedItem::Hello { from, why } => {
-            format!("refused a connection from {}: {why}", named(*from))
+            format!("rejected a connection from {}: {why}", named(*from))
         }
         RefusedItem::Client { asked, refusal } => {
-            format!("refused {}: {}", describe_request(*asked), refusal.reason)
+            format!("rejected {}: {}", describe_request(*asked), refusal.reason)
         }
-        other => format!("refused {other:?}"),
+        other => format!("rejected {other:?}"),
     }
 }
 
@@ -76,7 +76,7 @@ fn describe_refused_vote(
         }
         VoteRefusal::LogBehind { last_log_id: own } => {
             let last = request.last_log_id;
-            format!("its log ends at {own}, the log of {who} at {last}")
+            format!("its log ends at {own}, while the log of {who} ends at {last}")
         }
         VoteRefusal::LeaderAlive { leader } => {
             format!("it is in contact with {}, the leader of term {}", named(leader), knew.term)
@@ -104,7 +104,7 @@ pub(super) const fn describe_requests(asked: Asked) -> &'static str {
     }
 }
 
-/// Formats the age of an event.
+/// Formats an age in milliseconds, as in `just now` or `3 min ago`.
 pub(super) fn format_age(ms: u64) -> String {
     match ms / 1_000 {
         0 => "just now".into(),
@@ -115,7 +115,7 @@ pub(super) fn format_age(ms: u64) -> String {
     }
 }
 
-/// Formats a number of bytes as `raft status` does.
+/// Formats a number of bytes as `raft status` does, except that zero becomes `0 B`.
 pub(super) fn format_size(count: u64) -> String {
     if count == 0 { "0 B".into() } else { format_size_or_dash(count) }
 }

@@ -1,4 +1,7 @@
-//! Asks all members of a standby for an [`Inspection`].
+//! Requests an [`Inspection`] from every member of a standby.
+//!
+//! In an inspection, a member contacts the source itself. It reports which of the source's
+//! addresses respond, and how its own TLS and authentication settings differ from the source's.
 
 use std::time::{Duration, Instant};
 
@@ -11,25 +14,30 @@ use tokio::time::sleep;
 use crate::client::ClientConfig;
 use crate::commands::status::survey::{SurveyedServer, ask_servers, survey_others};
 
-/// Time limit of an inspection, which waits for each address of the source that is silent.
+/// Timeout for an inspection. It is long because the member waits for each address of the source
+/// that does not respond.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time for a member to show that it runs, and the pause before it is asked again.
+/// How long a member may take to show that it is running.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(250);
+/// Delay before the members are queried again after a failed inspection.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The address of a member, and its inspection or the reason why it has given none.
+/// A member's address, and either its inspection or the reason why there is none.
 type Inspected = (String, Result<Inspection, String>);
 
-/// Returns what clients would find different from the source, at any member. One that cannot tell counts, too.
+/// Lists the ways in which any member would treat clients differently from the source. A member
+/// that cannot be checked also counts as a difference.
 pub(super) async fn differences(config: &ClientConfig) -> Result<Vec<String>, Error> {
     let begun = Instant::now();
     let mut all = inspect(config).await?;
-    // The command may have been started together with the servers.
+    // Retry briefly, because a script may have started this command at the same time as the
+    // servers.
     while all.iter().any(|(_, result)| result.is_err()) && begun.elapsed() < START_TIMEOUT {
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
         all = inspect(config).await?;
     }
+
     let mut differences = Vec::new();
     for (member, result) in all {
         match result.and_then(|inspection| inspection.differences) {
@@ -42,12 +50,15 @@ pub(super) async fn differences(config: &ClientConfig) -> Result<Vec<String>, Er
     Ok(differences)
 }
 
-/// Returns the answers that the members get at the URLs of their source, each with who has asked.
+/// Returns the responses that the members receive from the source's URLs, each with a description
+/// of the member that sent the request.
 pub(super) async fn answers(config: &ClientConfig) -> Result<Vec<(String, SourceAnswer)>, Error> {
     let mut answers = Vec::new();
     for (member, result) in inspect(config).await? {
-        let found = result.into_iter().flat_map(|inspection| inspection.answers);
-        answers.extend(found.map(|answer| (format!("the member {member}"), answer)));
+        let Ok(inspection) = result else { continue };
+        for answer in inspection.answers {
+            answers.push((format!("member {member}"), answer));
+        }
     }
     Ok(answers)
 }
@@ -55,7 +66,8 @@ pub(super) async fn answers(config: &ClientConfig) -> Result<Vec<(String, Source
 async fn inspect(config: &ClientConfig) -> Result<Vec<Inspected>, Error> {
     let config = config.with_timeout(START_TIMEOUT);
     let ask = move || {
-        // A member that is down must not take the time of an inspection.
+        // Find the running members with a short timeout first, so that a member that is down does
+        // not use up the long timeout of an inspection.
         let named = ask_servers(&config, &config.endpoints, Sections::STATUS)?;
         let mut all = survey_others(&config, named, Sections::STATUS)?;
         let running = all.extract_if(.., |server| server.answer.is_ok());
@@ -74,7 +86,7 @@ async fn inspect(config: &ClientConfig) -> Result<Vec<Inspected>, Error> {
 fn inspection_in(server: SurveyedServer) -> Inspected {
     let result = server.answer.map_err(|error| error.what).and_then(|report| {
         let Some(inspection) = report.inspection else {
-            let other = || "it runs without --source and RAFT_SOURCE, or an older version".into();
+            let other = || "it has no --source or RAFT_SOURCE, or runs an older version".into();
             return Err(report.status.obstacle().unwrap_or_else(other));
         };
         serde_json::from_value(inspection).map_err(|error| error.to_string())

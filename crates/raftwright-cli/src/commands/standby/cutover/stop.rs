@@ -1,4 +1,7 @@
-//! The shell command that stops the source. It runs beside the cutover, which does not wait for its end.
+//! Runs the `--stop` shell command, which stops the source during a cutover.
+//!
+//! The command runs in the background. The cutover continues as soon as the source has stopped,
+//! even if the command has not exited yet.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -10,14 +13,18 @@ use tokio::time::sleep;
 
 use crate::output::Printer;
 
-/// Time for which its result is awaited after the promotion, and the interval of the looks at it.
+/// How long to wait for the command to exit after the promotion.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often to check whether the command has exited.
 const INTERVAL: Duration = Duration::from_millis(10);
 
+/// Stops the source by running the `--stop` command, or by asking the user to do so.
 pub(super) struct Stopper {
     command: Option<String>,
     output: Printer,
+    /// Whether the user has been asked to stop the source manually.
     has_asked: Cell<bool>,
+    /// The result of spawning the shell, or `None` if it has not been spawned yet.
     shell: RefCell<Option<io::Result<Child>>>,
 }
 
@@ -30,36 +37,42 @@ impl Stopper {
         self.command.as_deref()
     }
 
-    /// Starts the command or asks the user, once. Returns the state of the command.
+    /// Returns the state of the stop command without blocking. The first call starts the command,
+    /// or asks the user to stop the source if no command was given.
     pub(super) fn poll(&self) -> StopCommand {
         let Some(command) = &self.command else {
             if !self.has_asked.replace(true) {
-                self.output
-                    .write_note("now disable and kill all members of the source; waiting for that");
+                self.output.write_note(
+                    "now disable and kill all members of the source; waiting until they stop",
+                );
             }
             return StopCommand::Manual;
         };
         self.shell.borrow_mut().get_or_insert_with(|| {
             self.output.write_note(&format!("stopping the source: {command}"));
-            // Standard output is for the result.
+            // Redirect the command's output, because standard output is reserved for the result of
+            // the cutover.
             Command::new("sh").args(["-c", command]).stdout(Stdio::from(io::stderr())).spawn()
         });
         self.state()
     }
 
-    /// Ends the command after a failure. The source may be wanted again, and must then not be killed.
+    /// Kills the stop command after a failed cutover. The user may want to return to the source, so
+    /// the command must not stop the source later.
     pub(super) fn cancel(&self) {
         if let Some(Ok(shell)) = &mut *self.shell.borrow_mut()
             && matches!(shell.try_wait(), Ok(None))
         {
             let _may_have_ended = shell.kill().and_then(|()| shell.wait());
             self.output.write_note(
-                "warning: the shell of the stop command was killed; programs that it has started may still stop the source",
+                "warning: killed the shell that ran the stop command; processes that it started \
+                 may still stop the source",
             );
         }
     }
 
-    /// Warns unless the command succeeds soon after the promotion. It is left running: it may have more to disable.
+    /// Waits briefly for the stop command after the promotion, and prints a warning unless it has
+    /// succeeded. A running command is not killed, because it may still have members to disable.
     pub(super) async fn finish(&self) {
         let begun = Instant::now();
         while self.state() == StopCommand::Running && begun.elapsed() < FINISH_TIMEOUT {
@@ -67,11 +80,12 @@ impl Stopper {
         }
         let what = match self.state() {
             StopCommand::Manual | StopCommand::Succeeded => return,
-            StopCommand::Running => "still runs".into(),
+            StopCommand::Running => "is still running".into(),
             StopCommand::Failed(why) => format!("has failed ({why})"),
         };
         self.output.write_note(&format!(
-            "warning: the source has stopped, but the stop command {what}; check that each member is disabled"
+            "warning: the source has stopped, but the stop command {what}; check that every member \
+             of the source is disabled"
         ));
     }
 
