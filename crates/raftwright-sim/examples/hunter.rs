@@ -1,9 +1,13 @@
-//! Runs simulated clusters until a checker finds a violation: `hunter CHECKER RUNS`.
+//! Runs simulated clusters until a checker finds a violation. The mutation tests use this program
+//! to find out whether the simulator detects a deliberately injected bug.
 //!
-//! It stops at the first violation that CHECKER reports (`any` stands for every checker), or after
-//! RUNS runs. The last line of the output is `caught SEED RUNS SECONDS VIOLATION` or
-//! `clean RUNS SECONDS`. The lines before it list the violations that other checkers reported. A
-//! run that does not end is reported by the checker `end`.
+//! Usage: `hunter CHECKER RUNS`. It stops at the first violation that CHECKER reports, or after
+//! RUNS runs. If CHECKER is `any`, every checker counts. A run that hangs is reported under the
+//! checker name `end`.
+//!
+//! The last line of the output is `caught SEED RUNS SECONDS VIOLATION` or `clean RUNS SECONDS`.
+//! Earlier lines have the form `other SEED VIOLATION`, and list the violations that other checkers
+//! reported.
 
 #![allow(clippy::print_stdout, reason = "a command-line program")]
 
@@ -15,21 +19,23 @@ use std::time::{Duration, Instant};
 
 use raftwright_sim::{Plan, Reach};
 
-/// Limit for one run. A run normally takes milliseconds, so one that reaches this limit never ends.
+/// Time limit for one run. A run normally takes milliseconds, so a run that reaches this limit is
+/// considered hung.
 const RUN_MAX: Duration = Duration::from_secs(120);
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
     let checker = arguments.next().unwrap_or_else(|| "any".to_owned());
-    let runs_max = arguments.next().map_or(1000_u64, |text| text.parse().expect("a number"));
-    // A panic counts as a violation; its message is in the report.
+    let runs_max =
+        arguments.next().map_or(1000_u64, |text| text.parse().expect("RUNS must be a number"));
+    // Do not print panics. The simulator reports a panic as a violation, with its message.
     std::panic::set_hook(Box::new(|_| {}));
     let start = Instant::now();
     let seconds = || processor_seconds().unwrap_or_else(|| start.elapsed().as_secs_f64());
     let began = watch(start, &checker);
     for seed in 0..runs_max {
         let runs = seed + 1;
-        began.send(seed).expect("the watcher thread never ends");
+        began.send(seed).expect("the watchdog thread is still running");
         let standby = checker.starts_with("standby");
         let backup = checker.starts_with("backup");
         let plan = Plan { standby, backup, network: Some(Reach::Local), ..Plan::of_seed(seed) };
@@ -44,7 +50,8 @@ fn main() {
     println!("clean {runs_max} {:.1}", seconds());
 }
 
-/// Ends this process if a run does not end.
+/// Starts a watchdog thread that reports a hung run and exits the process. The caller sends the
+/// seed of each run on the returned channel before it starts the run.
 fn watch(start: Instant, checker: &str) -> Sender<u64> {
     let (began, run) = channel();
     let wanted = checker == "any" || checker == "end";
@@ -55,7 +62,7 @@ fn watch(start: Instant, checker: &str) -> Sender<u64> {
                 Ok(next) => seed = next,
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
-                    let (what, runs) = ("end: the run never ends", seed + 1);
+                    let (what, runs) = ("end: the run does not terminate", seed + 1);
                     let seconds = start.elapsed().as_secs_f64();
                     if wanted {
                         println!("caught {seed} {runs} {seconds:.1} {what}");
@@ -70,7 +77,8 @@ fn watch(start: Instant, checker: &str) -> Sender<u64> {
     began
 }
 
-/// Processor time of this process, if the system provides it. Other processes do not affect it.
+/// Returns the CPU time of this process in seconds, if the system reports it. Unlike wall-clock
+/// time, it does not depend on the load from other processes.
 fn processor_seconds() -> Option<f64> {
     let text = fs::read_to_string("/proc/self/schedstat").ok()?;
     let nanoseconds: u64 = text.split(' ').next()?.parse().ok()?;

@@ -1,4 +1,9 @@
-//! A whole cluster: servers, clients, and the loop that handles their events in order.
+//! A simulated cluster, and the discrete-event loop that runs its servers and clients.
+//!
+//! The loop has two sources of work: the queue of scheduled events, and the wake-up time that each
+//! server and client requests. [`Cluster::run_until`] jumps to the earliest of these times and
+//! handles one item, so idle time costs nothing. If an event and a wake-up are due at the same
+//! time, the event goes first.
 
 use std::collections::BTreeSet;
 
@@ -19,63 +24,71 @@ use crate::world::World;
 use crate::world::clock::{ScheduledEvent, Work};
 use crate::world::random::random_stream;
 
-/// Maximum number of events at one point in time.
+/// The maximum number of events at a single instant. More than this counts as a livelock.
 const STEPS_MAX: u64 = 20_000;
 
 /// A simulated cluster: all servers and clients, with their environment.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// Environment that servers and clients share.
+    /// The environment that servers and clients share.
     pub world: World,
     /// The servers, initial members first.
     pub hosts: Vec<Host>,
     /// The clients.
     pub clients: Vec<VirtualClient>,
-    /// The watchers of etcd's API.
+    /// Simulated clients of etcd's Watch API.
     pub(crate) watchers: Watchers,
-    /// Hosts that stay down, unless the others have no majority without them.
+    /// Hosts that stay down, unless they are needed for a quorum.
     pub dead: BTreeSet<usize>,
-    /// Connections of unknown peers that may be accepted, because only their claims are false.
+    /// Connections from unknown peers that a server is allowed to accept, because the peer only
+    /// makes a false claim about a removal or an admission.
     pub(crate) claims: BTreeSet<WireId>,
-    /// Hosts that never come back. Another machine has their address.
+    /// Hosts that are gone permanently. A replacement machine has taken over each one's address.
     pub(crate) lost: BTreeSet<usize>,
+    /// A counter that makes every written message and value unique.
     pub(crate) messages: u64,
-    /// Number of leases that clients have created.
+    /// The highest lease ID that clients have allocated.
     pub(crate) leases: u64,
-    /// Revision of the last compaction that a client has requested.
+    /// The revision of the last history compaction that a client requested.
     pub(crate) compacted: u64,
-    /// Writes that clients may repeat: whether the user with limited rights sent it, its key, and its command.
+    /// Earlier writes that clients may repeat. Each tuple holds whether the user with limited
+    /// permissions sent the write, its idempotency key, and its command.
     pub(crate) keyed_writes: Vec<(bool, IdempotencyKey, Bytes)>,
-    /// Last value that a client tried to write to each key.
+    /// The last value that a client tried to write to each of the three shared keys.
     pub(crate) values: [u64; 3],
+    /// `true` once clients have stopped submitting new operations.
     pub(crate) resting: bool,
+    /// State of the periodic leadership check.
     pub(crate) watch: LeadershipWatch,
-    /// Next wake time of each server and client.
+    /// The next wake-up time of each server and client, in true time.
     wakes: Vec<(Time, Participant)>,
     /// Number of events since time last moved forward.
     steps: u64,
 }
 
 impl Cluster {
-    /// Creates simulated servers with empty directories, which start soon. The initial members
-    /// create a cluster, and the others wait to be added to it.
+    /// Creates hosts with empty disks and schedules their startup. The initial members bootstrap a
+    /// cluster, and the other servers wait to be added to it.
     pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         let mut world = World::new(plan, settings, traced);
         let initial_members = world.settings.initial_members;
         let count = initial_members + world.settings.joiners;
         let list = initial_addresses(initial_members);
-        // A server that waits to be added may be started with the list of initial members, or
-        // without.
-        let is_told = |index: usize| index < initial_members || index.is_multiple_of(2);
-        let told = |index| if is_told(index) { list.clone() } else { Vec::new() };
-        let disk = |index: usize| random_stream(plan.seed, "disk", index as u64).next_u64();
-        let mut hosts: Vec<Host> =
-            (0..count).map(|index| Host::new(index, told(index), disk(index))).collect();
+        // A server that joins later can be started with or without the list of initial members.
+        // Half of the joiners get the list.
+        let mut hosts = Vec::new();
+        for index in 0..count {
+            let has_list = index < initial_members || index.is_multiple_of(2);
+            let cluster = if has_list { list.clone() } else { Vec::new() };
+            let disk_seed = random_stream(plan.seed, "disk", index as u64).next_u64();
+            hosts.push(Host::new(index, cluster, disk_seed));
+        }
         hosts[0].is_reachable =
             initial_members == 1 && random_stream(plan.seed, "init", 0).below(2) == 0;
+
         let random = &mut random_stream(plan.seed, "founding", 0);
-        (0..count).for_each(|_| world.add_clock());
         for host in 0..count {
+            world.add_clock();
             let delay = random.below(world.settings.starts_within);
             world.clock.schedule_after(delay, ScheduledEvent::Start { host });
         }
@@ -83,6 +96,7 @@ impl Cluster {
             let initial_member = random.below(initial_members as u64) as usize;
             hosts[initial_member].sim_disk.set_crash_point(random.below(32), FailureMode::Stop);
         }
+
         let mut cluster = Self {
             world,
             hosts,
@@ -118,19 +132,19 @@ impl Cluster {
             let first = self.wakes.iter().min().copied();
             let times = [first.map(|(at, _)| at), self.world.clock.next_event_time()];
             let Some(next) = times.into_iter().flatten().min().filter(|next| *next <= end) else {
-                // Nothing is due any more: only the clock moves.
+                // Nothing else is due before `end`, so only the clock moves.
                 self.world.clock.advance_to(end);
                 return;
             };
-            // The deadlines of a server whose pause has ended early are in the past.
+            // If a server's pause ended early, its deadlines may be in the past.
             let next = next.max(self.world.time());
             self.check_time_advances(next, first);
             if let Some(event) = self.world.clock.take_due_event(next) {
                 self.world.record_event_time(next, event.trace_number());
                 self.handle_event(event);
-            } else if let Some((_, place)) = first {
-                self.world.set_current_actor(place);
-                match place {
+            } else if let Some((_, participant)) = first {
+                self.world.set_current_actor(participant);
+                match participant {
                     Participant::Host(host) => {
                         self.world.record_event_time(next, 100 + host as u64);
                         self.hosts[host].handle_inputs(&mut self.world);
@@ -146,7 +160,7 @@ impl Cluster {
         }
     }
 
-    /// Runs the simulation for 10 milliseconds. Returns `false` instead if there is a violation.
+    /// Runs the simulation for 10 ms. Returns `false` if a violation was found before this call.
     pub(crate) fn run_briefly(&mut self) -> bool {
         self.accept_harmless_losses();
         let runs = self.world.checkers.violation().is_none();
@@ -154,10 +168,10 @@ impl Cluster {
         runs
     }
 
-    /// Updates the next wake time of all servers and clients that acted, or were acted on.
+    /// Recomputes the next wake-up time of every server and client whose state may have changed.
     fn update_wake_times(&mut self) {
-        while let Some(place) = self.world.touched.pop() {
-            let wake = match place {
+        while let Some(participant) = self.world.touched.pop() {
+            let wake = match participant {
                 Participant::Host(host) => {
                     self.hosts.get(host).and_then(|host| self.next_wake_of_host(host))
                 }
@@ -166,24 +180,28 @@ impl Cluster {
                 }
                 Participant::UnknownPeer(_) => None,
             };
-            self.wakes.retain(|(_, of)| *of != place);
-            self.wakes.extend(wake.map(|at| (at, place)));
+            self.wakes.retain(|(_, of)| *of != participant);
+            if let Some(at) = wake {
+                self.wakes.push((at, participant));
+            }
         }
     }
 
-    /// Returns the true time at which a server next needs to run. It is not before the end of a
-    /// pause.
+    /// Returns the true time at which a server next needs to run. A paused server does not run
+    /// until its pause ends.
     fn next_wake_of_host(&self, host: &Host) -> Option<Time> {
         let clock = self.world.clock_of(host.index);
         Some(clock.true_time_when(host.next_wake()?).max(host.paused_until))
     }
 
-    /// Counts the events at one point in time. Too many are a violation: something sets a deadline
-    /// that is always due.
+    /// Reports a violation if too many events occur at the same instant. That happens when some
+    /// code keeps setting a deadline that is already due.
     fn check_time_advances(&mut self, next: Time, first: Option<(Time, Participant)>) {
         self.steps = if next > self.world.time() { 0 } else { self.steps + 1 };
         if self.steps > STEPS_MAX {
-            let what = format!("time stands still at {next:?}: {first:?} is next");
+            let what = format!(
+                "livelock: more than {STEPS_MAX} events at {next:?}; the next wake-up is {first:?}"
+            );
             self.world.checkers.fail("timers", what);
         }
     }
@@ -209,12 +227,14 @@ impl Cluster {
                 let pause = until - self.world.time();
                 self.block_sender(wire, end, pause);
             }
-            ScheduledEvent::Knock { from, address, dial } => self.handle_dial(from, &address, dial),
+            ScheduledEvent::DialArrives { from, address, dial } => {
+                self.handle_dial(from, &address, dial)
+            }
             ScheduledEvent::Dialled { to, dial, result } => {
                 self.deliver_dial_result(to, dial, result)
             }
             ScheduledEvent::Start { host } => self.start_server(host),
-            ScheduledEvent::Think { client } => self.submit_next_operation(client),
+            ScheduledEvent::NextOperation { client } => self.submit_next_operation(client),
             ScheduledEvent::RoomAgain { host } => self.hosts[host].sim_disk.remove_other_data(),
             ScheduledEvent::CauseFault(number) => self.cause_next_fault(number),
             ScheduledEvent::EndFault(number) => self.end_fault(number),
@@ -232,13 +252,13 @@ impl Cluster {
         }
     }
 
-    /// Passes an input to a simulated server, if it runs.
+    /// Passes an input to a server, if the server is running.
     pub(crate) fn deliver_input(&mut self, host: usize, incoming: Incoming) {
         self.world.set_current_actor(Participant::Host(host));
         self.hosts[host].deliver_input(&mut self.world, incoming);
     }
 
-    /// Starts a simulated server, unless it is to stay down.
+    /// Starts a server, unless its host is supposed to stay down.
     pub(crate) fn start_server(&mut self, host: usize) {
         if !self.dead.contains(&host) && !self.lost.contains(&host) {
             self.world.set_current_actor(Participant::Host(host));
@@ -246,7 +266,7 @@ impl Cluster {
         }
     }
 
-    /// Passes the result of a dial to the server or client that dialled.
+    /// Passes the result of a connection attempt to the server or client that made it.
     fn deliver_dial_result(&mut self, to: Participant, dial: u64, result: DialResult) {
         match to {
             Participant::Host(host) if self.hosts[host].process.is_some() => {
@@ -265,14 +285,17 @@ impl Cluster {
         }
     }
 
-    /// Finishes work of a server's disk or helper threads, unless that start of the server has ended.
+    /// Completes a server's background work, unless the server instance that scheduled it (`start`)
+    /// no longer runs.
     fn finish_work(&mut self, host: usize, start: u64, work: Work) {
         let needs_disk = matches!(work, Work::LogWrite | Work::Snapshot | Work::Files);
-        let hangs = self.world.disk_hangs_until(host).filter(|_| needs_disk);
-        let until = self.hosts[host].paused_until.max(hangs.unwrap_or_default());
+        let mut until = self.hosts[host].paused_until;
+        if needs_disk && let Some(hang_end) = self.world.disk_hangs_until(host) {
+            until = until.max(hang_end);
+        }
         if until > self.world.time() && self.hosts[host].process_of_start(start).is_some() {
-            // The threads of a suspended process stand still, and a hung disk completes nothing.
-            // Either state may end early, so the event is retried soon.
+            // The threads of a paused process do not run, and a hung disk completes nothing. A
+            // pause or a hang may end early, so retry the event soon.
             let delay = (until - self.world.time()).min(self.world.settings.t / 10);
             self.world.clock.schedule_after(delay, ScheduledEvent::Work { host, start, work });
             return;
@@ -287,7 +310,8 @@ impl Cluster {
             Work::Snapshot => process.complete_snapshot_job(world),
             Work::Files => process.complete_file_work(world),
             Work::Spare => process.make_spare_segment(world),
-            // All such work ended when the faults did.
+            // After the fault phase this does nothing, because pending state machine jobs were
+            // completed when the faults ended.
             Work::Machine => process.complete_machine_job(world),
             Work::Backup => process.run_uploader(world),
             Work::FreeSpace => process.report_free_space(world),
@@ -300,7 +324,8 @@ impl Cluster {
         let network = &self.world.network;
         let is_closed = !network.is_open(wire, end);
         match network.participant_at(wire, end) {
-            // At a closed end the machine answers with a reset, if it has power.
+            // A machine responds to data for a closed socket with a TCP reset, unless it has no
+            // power.
             Some(Participant::Host(host)) if is_closed && self.hosts[host].dark => {}
             _ if is_closed => self.break_connection(wire),
             Some(Participant::Host(host)) => {
@@ -322,7 +347,7 @@ impl Cluster {
         }
     }
 
-    /// Tells a server or client that its connection has ended.
+    /// Notifies a server or client that its connection was closed.
     fn notify_end_of_connection(&mut self, place: Participant, wire: WireId, end: WireEnd) {
         match place {
             Participant::Host(host) => {
@@ -336,7 +361,8 @@ impl Cluster {
         }
     }
 
-    /// Handles a dial that reaches a machine, or gets no answer.
+    /// Handles a connection attempt that arrives at the address `wanted`, and schedules the result.
+    /// The attempt times out if the machine is missing, has no power, or is partitioned.
     fn handle_dial(&mut self, from: Participant, wanted: &str, dial: u64) {
         self.world.set_current_actor(from);
         let delay = self.world.network.delays.draw(&mut self.world.random);
@@ -346,7 +372,8 @@ impl Cluster {
         let (delay, result) = match self.host_at(wanted).filter(answers) {
             Some(host) => {
                 let to = Participant::Host(host);
-                // TCP and the handshakes take three round trips over a link that is delayed.
+                // The TCP handshake and the protocol handshakes take three round trips, so an
+                // injected link delay counts six times.
                 let delay = delay
                     + 2 * self.world.network.latency(from, to)
                     + 6 * link_faults.delay((from, to));
@@ -367,8 +394,8 @@ impl Cluster {
         self.world.clock.schedule_after(delay, ScheduledEvent::Dialled { to: from, dial, result });
     }
 
-    /// Returns the host at a network address, by either of its names. A machine that replaced a
-    /// lost one comes first.
+    /// Returns the index of the host at an address, which may be its usual or its alternative
+    /// address. If a lost machine was replaced, returns the replacement.
     pub(crate) fn host_at(&self, wanted: &str) -> Option<usize> {
         let known = self.world.settings.initial_members + self.world.settings.joiners;
         let other = (0..known).find(|host| alternative_address(*host) == wanted).map(address);

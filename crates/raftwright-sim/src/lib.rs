@@ -1,17 +1,26 @@
-//! Simulation of whole clusters in one thread. The production `Server` and the production log run
-//! on simulated disks, wires and time. One seed always makes the same run. Servers start with empty
-//! directories, and create their cluster themselves.
+//! A deterministic simulator that runs whole clusters in one thread.
 //!
-//! A run has two parts. First there are faults: processes and machines die at any point, cables are
-//! cut, disks fail, and members come and go, while clients write. Then all faults end, and the
-//! cluster must recover within a bounded time. The checkers observe everything that crosses an
-//! interface, during the whole run.
+//! The production `Server` and the production write-ahead log run on simulated disks, network
+//! connections and clocks. All randomness is derived from a seed, so the same [`Plan`] always
+//! produces the same run, and every failure can be replayed. Servers start with empty data
+//! directories and bootstrap the cluster themselves.
 //!
-//! The simulation does not cover what `Node` adds: sockets, threads, and the real clock.
+//! A run has two phases:
+//!
+//! 1. In the *fault phase*, clients send requests while processes crash, machines lose power, the
+//!    network is partitioned, disks fail, and members are added and removed.
+//! 2. In the *recovery phase*, all faults have ended, and the cluster must recover within a bounded
+//!    time.
+//!
+//! Throughout the run, *checkers* observe everything that crosses an interface, and report a
+//! [`Violation`] if a guarantee is broken. Start reading at [`run()`].
+//!
+//! The simulator does not cover what `Node` adds to `Server`: sockets, threads and the real clock.
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
-/// Declares an enum whose variants have names, with the list of all of them.
+/// Declares an enum with a string name for each variant, a `name` method, and a constant `ALL` that
+/// lists the variants.
 macro_rules! named_enum {
     ($(#[$meta:meta])* pub enum $kind:ident {
         $($(#[$own:meta])* $variant:ident = $name:literal,)*
@@ -25,7 +34,7 @@ macro_rules! named_enum {
             /// All values, in the order of their declaration.
             pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
 
-            /// Returns the name, as on the command line and in reports.
+            /// Returns the name that is used on the command line and in reports.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -62,7 +71,8 @@ pub use run::{RunFailure, RunReport, run};
 pub use schedule::{InjectedFault, Schedule};
 pub use trace::{diagram, hash};
 
-/// Locks a mutex, even after a panic, which a run reports as its violation.
+/// Locks a mutex and ignores poisoning. The panic that poisoned the mutex is reported as the run's
+/// violation.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,10 +1,13 @@
-//! Probes: situations that a good simulation reaches. A set of runs that never reaches one of them
-//! proves less than it seems to.
+//! Coverage probes: named situations that the simulator should reach, such as a rejected vote or a
+//! leader that is elected in a joint configuration.
 //!
-//! A probe observes what crosses an interface; production code does not contain probes. A new one
-//! needs a line here, and a call at the place that reaches it.
+//! Passing runs say nothing about a situation that they never reached, so the simulator counts how
+//! often each probe is hit. `raft sim --probes` prints the counts.
+//!
+//! Probes observe only what crosses a server's interfaces, and production code contains none. To
+//! add a probe, add a line to the list below and count it where the simulator sees the situation.
 
-/// Declares all probes: variant, printed name, and meaning.
+/// Declares all probes. Each has a variant, a short name for reports, and a description.
 macro_rules! probes {
     ($($probe:ident $name:literal $meaning:literal,)*) => {
         named_enum! {
@@ -16,7 +19,7 @@ macro_rules! probes {
         }
 
         impl Probe {
-            /// Returns the meaning of the probe.
+            /// Returns a one-line description of the situation.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$probe => $meaning,)* }
@@ -27,349 +30,449 @@ macro_rules! probes {
 
 probes! {
     // Elections.
-    PreVoteAsked "pre-vote asked" "a member asked for pre-votes before an election",
+    PreVoteAsked "pre-vote asked" "a member requested pre-votes before an election",
     PreVoteGranted "pre-vote granted" "a member granted a pre-vote",
-    PreVoteStale "pre-vote refused: stale term" "the term of the request was too old",
-    PreVoteBehind "pre-vote refused: log behind" "the log of the pre-candidate lacked entries",
-    PreVoteLeaderAlive "pre-vote refused: leader alive"
-        "the asked member still heard from a leader",
-    VoteAsked "vote asked" "a candidate asked for a vote",
+    PreVoteStale "pre-vote refused: stale term" "a pre-vote request had an outdated term",
+    PreVoteBehind "pre-vote refused: log behind"
+        "the pre-candidate's log was less up-to-date than the voter's",
+    PreVoteLeaderAlive "pre-vote refused: leader alive" "the voter was still hearing from a leader",
+    VoteAsked "vote asked" "a candidate requested a vote",
     VoteForTransfer "vote asked on the leader's wish"
-        "in a leadership transfer, voters do not wait for the old leader",
+        "a candidate requested votes as part of a leadership transfer",
     VoteGranted "vote granted" "a member granted a vote",
-    VoteStale "vote refused: stale term" "the term of the candidate was too old",
+    VoteStale "vote refused: stale term" "a vote request had an outdated term",
     VoteTaken "vote refused: voted already"
-        "the member had voted for another candidate in this term",
-    VoteBehind "vote refused: log behind" "the log of the candidate lacked entries",
-    VoteLeaderAlive "vote refused: leader alive" "the voter still heard from a leader",
-    VotedForItself "voted for itself" "a candidate stored the vote for itself",
-    VotedForAnother "voted for another" "a member stored its vote for another one",
+        "the voter had already voted for another candidate in this term",
+    VoteBehind "vote refused: log behind"
+        "the candidate's log was less up-to-date than the voter's",
+    VoteLeaderAlive "vote refused: leader alive" "the voter was still hearing from a leader",
+    VotedForItself "voted for itself" "a candidate voted for itself",
+    VotedForAnother "voted for another" "a member voted for another member",
     BecamePreCandidate "became pre-candidate"
-        "a member heard from no leader for an election timeout",
+        "a member did not hear from a leader for an election timeout",
     BecameCandidate "became candidate" "a member started an election",
     LeaderElected "leader elected" "a member became leader",
-    LeaderAgain "leader elected again" "the same server as before became leader",
-    LeaderOfOne "leader of one" "the only member of a cluster became leader",
+    LeaderAgain "leader elected again" "the previous leader was reelected",
+    LeaderOfOne "leader of one" "the only voter of a cluster became leader",
     LeaderInJoint "leader elected in a joint configuration"
-        "the leader won with majorities of both configurations",
+        "a leader was elected by majorities of both the old and the new voters",
     LeaderAmbiguous "leader with a tail once ambiguous"
-        "at its last start, the leader cut off entries that may have been durable",
-    PreCandidateGaveUp "pre-candidate gave up" "it became a follower again",
-    CandidateGaveUp "candidate gave up" "it became a follower again",
-    CandidateAgain "election without a winner" "a candidate started another election",
-    LeaderOusted "leader met a higher term" "a leader became a follower because of a higher term",
+        "a member became leader after truncating possibly durable entries at its last startup",
+    PreCandidateGaveUp "pre-candidate gave up" "a pre-candidate became a follower again",
+    CandidateGaveUp "candidate gave up" "a candidate became a follower again",
+    CandidateAgain "election without a winner" "a candidate timed out and started another election",
+    LeaderOusted "leader met a higher term" "a leader stepped down because it saw a higher term",
     LeaderResigned "leader stepped down"
-        "it stepped down in its own term: lost quorum, slow disk, or its removal",
+        "a leader stepped down in its own term because of quorum loss, a slow disk or its removal",
     TwoLeaders "two leaders, of different terms"
-        "the leader of the older term did not know about the newer one",
-    TermJumped "term jumped" "a term rose by more than one",
-    CampaignNow "told to campaign" "the last step of a leadership transfer",
-    HandingOver "leadership on its way" "a leader accepted no requests during a transfer",
+        "a leader was elected while the leader of another term had not stepped down yet",
+    TermJumped "term jumped" "a member's term increased by more than one",
+    CampaignNow "told to campaign"
+        "a leader sent TimeoutNow, the last step of a leadership transfer",
+    HandingOver "leadership on its way"
+        "a leader stopped accepting requests during a leadership transfer",
     LeadershipTransferred "leadership transferred"
-        "a transfer that a client requested was completed",
+        "a leadership transfer requested by a client completed",
     // Users.
-    UserReads "user reads with permission" "a user with limited rights got an answer",
-    UserWrites "user writes with permission" "a command of such a user was applied",
-    UserReadsSome "user reads some keys" "such a user got an answer, and may not read all keys",
-    UserWritesSome "user writes some keys" "such a user changed the map, and may not write all keys",
-    UserDenied "user has no permission" "a request of such a user was refused",
+    UserReads "user reads with permission" "a read by a user with limited permissions succeeded",
+    UserWrites "user writes with permission"
+        "a write by a user with limited permissions was applied",
+    UserReadsSome "user reads some keys" "a read succeeded for a user who may read only some keys",
+    UserWritesSome "user writes some keys"
+        "a key-value command was applied for a user who may write only some keys",
+    UserDenied "user has no permission" "a request was denied because its user lacked permission",
     // Idempotency keys.
-    KeyRepeated "key repeated" "a repeat of a write with an idempotency key got the first response",
-    KeyReused "key reused" "a write was refused because another command had used its key",
-    KeysFull "keys full" "a write was refused because there was no room for its key",
+    KeyRepeated "key repeated"
+        "a retried write with an idempotency key returned the original response",
+    KeyReused "key reused"
+        "a write was rejected because another command had used its idempotency key",
+    KeysFull "keys full" "a write was rejected because the table of idempotency keys was full",
     // Replication.
-    Heartbeat "heartbeat sent" "an AppendEntries message without entries",
-    EntriesSent "entries sent" "an AppendEntries message with entries",
-    ManyEntriesSent "many entries in one append" "eight or more",
-    ConfigurationSent "configuration sent" "a membership entry was replicated",
+    Heartbeat "heartbeat sent" "a leader sent an AppendEntries message without entries",
+    EntriesSent "entries sent" "a leader sent an AppendEntries message with entries",
+    ManyEntriesSent "many entries in one append"
+        "an AppendEntries message contained eight or more entries",
+    ConfigurationSent "configuration sent" "a leader replicated a configuration entry",
     Matched "append matched" "a follower acknowledged entries as durable",
-    Conflict "append refused: conflict" "the entry before the new ones was missing or different",
-    ConflictFarBack "append refused: far back" "the hint skipped more than one entry",
+    Conflict "append refused: conflict"
+        "the follower's log did not contain the entry that precedes the new entries",
+    ConflictFarBack "append refused: far back"
+        "the follower's conflict hint skipped more than one entry",
     AppendStale "append refused: stale term" "the sender was no longer the leader",
     EntriesAppended "entries appended" "a member appended entries to its log",
     EntriesReplaced "entries replaced" "a member truncated uncommitted entries",
-    ReplacedDurable "durable entries replaced" "the truncated entries were already on disk",
-    HardStateAlone "term or vote written alone" "a write that contained no entries",
-    HardStateWithEntries "term or vote written with entries" "in the same write",
-    PeersWritten "starts of peers written" "a member stored which starts of its peers it has seen",
-    GroupCommit "writes synced together" "one sync covered several writes",
-    WriteUnconfirmed "write cut short" "the process ended before the write was confirmed",
-    LogReadBack "log read back" "entries were read from disk because memory no longer had them",
-    Committed "entries committed" "a commit index rose",
-    CommittedMany "many entries committed at once" "sixteen or more",
-    OlderTermCommitted "older term committed" "together with a later entry of the current term",
-    CommittedInJoint "committed in a joint configuration" "by majorities of both configurations",
+    ReplacedDurable "durable entries replaced"
+        "a member truncated entries that were already on disk",
+    HardStateAlone "term or vote written alone"
+        "a log write contained a new term or vote, but no entries",
+    HardStateWithEntries "term or vote written with entries"
+        "a log write contained both entries and a new term or vote",
+    PeersWritten "starts of peers written"
+        "a member stored the latest startup that it had seen of each peer",
+    GroupCommit "writes synced together" "one fsync covered several log writes",
+    WriteUnconfirmed "write cut short"
+        "a process stopped before a log write was reported as durable",
+    LogReadBack "log read back" "entries were read from disk because they were no longer in memory",
+    Committed "entries committed" "a member's commit index advanced",
+    CommittedMany "many entries committed at once"
+        "a commit index advanced by sixteen or more entries in one step",
+    OlderTermCommitted "older term committed"
+        "a leader committed an entry of an earlier term along with one of its own term",
+    CommittedInJoint "committed in a joint configuration"
+        "entries were committed by majorities of both the old and the new voters",
     ApplyTrails "apply trails commit" "a member had committed entries that it had not applied yet",
-    // Members.
+    // Membership.
     MemberStarted "member started" "a server started as a member",
-    InitRequested "init requested" "an operator asked the first server to create its cluster",
+    InitRequested "init requested" "an operator asked the first server to bootstrap its cluster",
     ServerAdmitted "server admitted" "a running server became a member",
-    LearnerThere "learner added" "it receives the log, but does not vote",
-    JointEntered "joint configuration entered" "decisions need majorities of both configurations",
-    JointLeft "joint configuration left" "only the new configuration counts",
-    ConfigurationUndone "configuration rolled back" "the membership entry was truncated",
+    LearnerThere "learner added"
+        "a configuration gained a learner, which receives the log but does not vote",
+    JointEntered "joint configuration entered"
+        "a member started to require majorities of both the old and the new voters",
+    JointLeft "joint configuration left"
+        "a member switched from a joint configuration to the new configuration",
+    ConfigurationUndone "configuration rolled back"
+        "a member reverted to its previous configuration, for example after a log truncation",
     JobResumed "change resumed" "a new leader continued a membership change",
-    MemberAdded "member added" "a client received this result",
-    MemberThere "member there already" "a client asked to add a member that already existed",
-    MemberRemoved "member removed" "a client received this result",
-    MemberGivenUp "member given up" "a new member made no progress and was removed again",
-    MemberDemoted "member demoted" "a client received this result",
-    MemberReplaced "member replaced" "a client received this result",
+    MemberAdded "member added" "a client's request to add a member succeeded",
+    MemberThere "member there already" "a client requested a change for a member that needed none",
+    MemberRemoved "member removed" "a client's request to remove a member succeeded",
+    MemberGivenUp "member given up" "a new member made no progress, so the change was rolled back",
+    MemberDemoted "member demoted" "a client's request to demote a voter to a learner succeeded",
+    MemberReplaced "member replaced" "a client's request to replace a member succeeded",
     MemberResynced "member resynced at its address"
         "a server with an empty disk replaced a member that had lost its disk",
-    MemberMoved "member moved" "a client received this result",
-    DiskLost "disk lost" "a server lost its disk, and an empty one started at its address",
+    MemberMoved "member moved" "a client's request to change a member's address succeeded",
+    DiskLost "disk lost"
+        "a server lost its disk, and a server with an empty disk started at its address",
     LeaderLeavesItself "leader outside its configuration"
-        "a leader led until its own removal was committed",
+        "a leader remained in office until its own removal was committed",
     ServerRemoved "server removed" "a server learned that it is no longer a member",
-    RemovedUntold "removed and not told" "its leader could not inform it, so other members did",
-    UpgradeFinished "upgrade finished" "the cluster uses the newest format version",
+    RemovedUntold "removed and not told"
+        "a removed member had to learn of its removal from members other than its leader",
+    UpgradeFinished "upgrade finished" "the cluster switched to the newest format version",
     OlderProgramStops "older program stopped"
-        "its log contained an upgrade that it does not support",
-    MemberAgain "member again" "a removed server was added again with a new id",
-    // Messages between servers.
-    HelloPeer "hello of a member" "a member connected to another one",
+        "a server stopped because its log contained an upgrade that it does not support",
+    MemberAgain "member again" "a former member rejoined with a new ID",
+    // Connections, snapshots and state hashes.
+    HelloPeer "hello of a member" "a member connected to a peer",
     HelloClient "hello of a client" "a client connected",
     HelloInitialMember "hello of an initial member" "an initial member connected during bootstrap",
     HelloAdmission "hello of a leader that adds"
-        "a leader connected to a server that waits to be added",
-    HelloSnapshot "hello for a snapshot" "a connection for sending a snapshot",
+        "a leader connected to a server that was waiting to be added",
+    HelloSnapshot "hello for a snapshot" "a member opened a connection to send a snapshot",
     SnapshotOffered "snapshot offered" "a leader offered a snapshot to a follower",
-    SnapshotBegun "snapshot begun" "a transfer started at the first byte",
-    SnapshotGoesOn "snapshot goes on" "a transfer continued after an interruption",
+    SnapshotBegun "snapshot begun" "a snapshot transfer started at the first byte",
+    SnapshotGoesOn "snapshot goes on" "a snapshot transfer resumed after an interruption",
     SnapshotInstalled "snapshot installed" "a follower acknowledged a durable snapshot",
-    SnapshotNotNewer "snapshot not newer" "the follower had committed at least as much",
-    SnapshotStale "snapshot of an old term" "the follower refused it",
-    SnapshotNoRoom "snapshot without room" "the disk of the follower was full",
-    SnapshotUseless "snapshot useless" "the received data was damaged or incomplete",
+    SnapshotNotNewer "snapshot not newer"
+        "the follower had already committed all entries that the snapshot covers",
+    SnapshotStale "snapshot of an old term"
+        "a follower rejected a snapshot from a leader with an outdated term",
+    SnapshotNoRoom "snapshot without room"
+        "a follower rejected a snapshot because its disk was full",
+    SnapshotUseless "snapshot useless" "a received snapshot was corrupt or incomplete",
     SnapshotTaken "snapshot taken" "a server wrote a durable snapshot",
-    StateHashed "state hashed" "a member hashed its state for a comparison",
-    Outvoted "member outvoted" "a member applied the result that its state is wrong",
-    LeaderOutvoted "leader outvoted" "that member was the leader",
-    OutvotedRestarts "outvoted member restarts" "it started again before it was resynced",
-    OutvotedResynced "outvoted member resynced" "a leader's snapshot replaced its state",
-    OutvotedNeeded "outvoted member needed" "the others had no majority to resync it",
-    StatesUndecided "states differ undecided" "no state had a majority, and all reported that",
-    WrongMajority "wrong state prevails" "a majority had the same wrong state",
-    SnapshotFull "snapshot refused for lack of room" "a server had no room to write one",
+    StateHashed "state hashed" "a member hashed its state for comparison with the other members",
+    Outvoted "member outvoted" "a member learned that its state hash differs from the majority's",
+    LeaderOutvoted "leader outvoted"
+        "the leader learned that its state hash differs from the majority's",
+    OutvotedRestarts "outvoted member restarts"
+        "a member with a state hash mismatch restarted before it was resynced",
+    OutvotedResynced "outvoted member resynced"
+        "a member with a state hash mismatch was resynced from the leader's snapshot",
+    OutvotedNeeded "outvoted member needed"
+        "a state hash mismatch could not be fixed, because the other members had no quorum",
+    StatesUndecided "states differ undecided"
+        "no state hash had a majority, and all members reported the mismatch",
+    WrongMajority "wrong state prevails" "a majority of the members had the same incorrect state",
+    SnapshotFull "snapshot refused for lack of room"
+        "a server had no disk space to write a snapshot",
     SnapshotInterrupted "snapshot interrupted"
-        "the connection broke while a follower handled a piece",
-    SnapshotCut "snapshot cut short" "a process ended while it wrote, sent or received one",
-    LogCompacted "log compacted" "entries that a snapshot covers were removed",
+        "the connection broke while a follower was processing a snapshot chunk",
+    SnapshotCut "snapshot cut short"
+        "a process stopped while it was writing, sending or receiving a snapshot",
+    LogCompacted "log compacted" "a member removed log entries that a snapshot covers",
     LogAnew "log begun anew" "a received snapshot replaced the whole log",
-    LogKept "log kept behind a snapshot" "the entries after a received snapshot were kept",
+    LogKept "log kept behind a snapshot"
+        "a follower installed a snapshot and kept the log entries after it",
     FromSnapshot "start from a snapshot"
         "a server restarted from a snapshot and the entries after it",
     SnapshotUnused "snapshot not used"
-        "a start skipped a damaged snapshot and used an older one, or none",
-    SnapshotDamaged "snapshot damaged" "a whole snapshot or a part of it",
+        "a server skipped a corrupt snapshot at startup and used an older one, or none",
+    SnapshotDamaged "snapshot damaged" "all or part of a snapshot was corrupted",
     SnapshotBeside "snapshot written beside damage"
-        "the new snapshot does not share the damaged part",
+        "a member wrote an intact snapshot although an older one was corrupt",
     RefusedNoSnapshot "refused disk: no snapshot is left"
-        "the log begins after a snapshot that is missing",
-    SnapshotAsked "snapshot asked for" "a client requested one",
+        "the log starts after a snapshot that is missing",
+    SnapshotAsked "snapshot asked for" "a client requested a snapshot",
     Welcomed "hello welcomed" "a server accepted a connection",
-    HelloRefused "hello refused" "a server refused a connection, for any reason",
-    RefusedCluster "hello refused: other cluster" "the two belong to different clusters",
-    RefusedNode "hello refused: somebody else" "another server now has this address",
+    HelloRefused "hello refused" "a server rejected a connection, for any reason",
+    RefusedCluster "hello refused: other cluster"
+        "the two sides belong to different clusters or run different state machines",
+    RefusedNode "hello refused: somebody else" "the address now belongs to a different server",
     RefusedRemoved "hello refused: removed" "the connecting server is no longer a member",
-    RefusedIncarnation "hello refused: other incarnation" "another data directory with the same id",
-    RefusedRegressed "hello refused: older start" "the peer has seen a later start of this server",
-    RefusedDuplicate "hello refused: twice" "two servers claim to be the same member",
-    RefusedKey "hello refused: no key" "a server names a data directory without having its key",
-    RefusedNew "hello refused: new" "the accepting server belongs to no cluster yet",
-    FalseAdmission "false admission" "another cluster tried to add a server that waits for its own",
+    RefusedIncarnation "hello refused: other incarnation"
+        "a different data directory claimed the same member ID",
+    RefusedRegressed "hello refused: older start"
+        "a server ran on an outdated copy of its data directory",
+    RefusedDuplicate "hello refused: twice" "two servers claimed to be the same member",
+    RefusedKey "hello refused: no key"
+        "a server claimed a data directory without having that directory's key",
+    RefusedNew "hello refused: new" "the accepting server does not belong to a cluster yet",
+    FalseAdmission "false admission"
+        "a foreign cluster tried to add a server that was waiting for a different cluster",
     RefusedByRemoved "hello refused: acceptor removed" "the accepting server is no longer a member",
-    BootstrapReport "bootstrap report" "an initial member reported which others it is connected to",
-    Admitted "admission sent" "a leader told a new server its id",
+    BootstrapReport "bootstrap report"
+        "an initial member reported which other initial members it is connected to",
+    Admitted "admission sent" "a leader sent a new server its member ID",
     Forwarded "request forwarded" "a follower forwarded a request to the leader",
-    ForwardAnswered "forwarded request answered" "the follower received the answer of the leader",
-    Pinged "ping" "a connection was checked",
-    Ponged "pong" "the answer to a ping",
+    ForwardAnswered "forwarded request answered"
+        "a follower received the leader's response to a forwarded request",
+    Pinged "ping" "a connection was checked with a ping",
+    Ponged "pong" "a response to a ping arrived",
     FrameCorrupted "frames corrupted" "the network flipped a bit",
-    SpoiltNoticed "spoilt frame noticed" "a checksum was wrong, and the connection was closed",
-    MessageLost "messages lost" "one message was lost on a connection that stayed open",
-    MessageDuplicated "messages duplicated" "one message arrived twice",
-    MessageReordered "messages reordered" "one message arrived after the next one",
-    ProtocolErrorSent "protocol error sent" "a member sent a message that no correct member sends",
-    ProtocolErrorRefused "protocol error refused" "its connection was closed",
-    Alarm "alarm" "the core received a message that no correct member sends",
+    SpoiltNoticed "spoilt frame noticed"
+        "a frame failed its checksum, and the connection was closed",
+    MessageLost "messages lost" "a message was lost on a connection that stayed open",
+    MessageDuplicated "messages duplicated" "a message arrived twice",
+    MessageReordered "messages reordered" "a message arrived after its successor",
+    ProtocolErrorSent "protocol error sent" "a member sent a message that violates the protocol",
+    ProtocolErrorRefused "protocol error refused"
+        "a server closed a connection because of a protocol violation",
+    Alarm "alarm" "the consensus core reported a message that no correct member would send",
     // Clients.
-    Registered "session opened" "a client registered for many requests",
-    RegisteredOnce "session for one write" "a client registered for a single command",
-    SessionEnded "session ended" "a client ended its session",
-    Written "write acknowledged" "a client received the answer to a write",
-    ResultApplied "result: applied" "a client asked for the result of an earlier write",
+    Registered "session opened" "a client opened a session",
+    RegisteredOnce "session for one write" "a client opened a session for a single command",
+    SessionEnded "session ended" "a client closed its session",
+    Written "write acknowledged" "a client received a successful response to a write",
+    ResultApplied "result: applied"
+        "a client queried the result of an earlier write, which had been applied",
     ResultWithdrawn "result: never applied"
-        "the write was not applied, and any later copy is refused",
-    WriteRepeated "write repeated" "a client sent the same write again",
-    ReadConfirmed "read answered" "after a majority confirmed the leader",
-    ReadLocally "read answered locally" "from the state of the asked member, which may be old",
+        "a queried write had not been applied, and any late copy of it will be rejected",
+    WriteRepeated "write repeated" "a client retried a write",
+    ReadConfirmed "read answered"
+        "a linearizable read was served after a quorum confirmed the leader",
+    ReadLocally "read answered locally"
+        "a read was served from a member's local state, which may be stale",
     OlderRevision "older revision read" "a client read keys at an older revision",
-    RevisionCompacted "revision compacted" "a client asked for a revision that is no longer kept",
+    RevisionCompacted "revision compacted" "a client requested a revision that had been compacted",
     WatchTold "watch told" "a watch received changes",
     WatchMoved "watch goes on at another server"
-        "a watch continued at another server without missing changes",
-    MembersAsked "members listed" "a client asked for the members",
-    StatusAsked "status asked" "a client asked for the status of a server",
-    OldLeaderRead "old leader read" "a former leader was asked after another one was elected",
+        "a watch resumed on another server without missing changes",
+    MembersAsked "members listed" "a client requested the list of members",
+    StatusAsked "status asked" "a client requested the status of a server",
+    OldLeaderRead "old leader read"
+        "a deposed leader received a read before it learned of the new leader",
     RefusedNoLeader "refused: no leader" "the cluster had no leader",
     RefusedNotLeader "refused: not the leader" "the request could not be forwarded to the leader",
-    RefusedLeaderLost "refused: leader lost" "the leader failed while the request was in progress",
+    RefusedLeaderLost "refused: leader lost"
+        "the leader was lost while the request was in progress",
     RefusedBusy "refused: busy" "too many requests were in progress",
-    RefusedExpired "refused: session expired" "the servers no longer know the session",
+    RefusedExpired "refused: session expired" "the client's session had expired",
     RefusedForgotten "refused: answer forgotten"
-        "an old copy of a write arrived after its client had continued",
+        "a delayed copy of a write arrived after its response had been discarded",
     RefusedChanging "refused: change in progress" "another membership change was in progress",
     RefusedYoung "refused: leader not ready"
-        "the leader had committed no entry of its own term yet",
+        "the leader had not yet committed an entry of its own term",
     RefusedHandingOver "refused: handing over" "a leadership transfer was in progress",
-    RefusedNoQuorum "refused: no new quorum" "the new configuration would have no majority",
-    RefusedNotMember "refused: not a member" "no member has this address",
+    RefusedNoQuorum "refused: no new quorum" "the new configuration would have no quorum",
+    RefusedNotMember "refused: not a member"
+        "the request referred to a server that is not a member",
     RefusedLastMember "refused: last member" "the last member cannot be removed",
     RefusedNotVoter "refused: not a voter" "the member to replace is not a voter",
-    RefusedAddressTaken "refused: address taken" "another member has this address",
-    RefusedUnreachable "refused: unreachable" "no server answered at this address",
-    RefusedServerRemoved "refused: server removed" "the asked server is no longer a member",
-    RefusedNotReady "refused: not ready" "the asked server belongs to no cluster yet",
-    RefusedFull "refused: full" "the text log had reached its maximum size",
-    RefusedStopping "refused: shutting down" "the asked server was about to stop",
-    Unknown "outcome unknown" "a client cannot know if its write was applied",
-    NotApplied "not applied" "a client knows that its write was not applied",
-    NotSent "nothing sent" "the client reached no server in time",
+    RefusedAddressTaken "refused: address taken" "another member already has the given address",
+    RefusedUnreachable "refused: unreachable" "no server responded at the given address",
+    RefusedServerRemoved "refused: server removed" "the contacted server is no longer a member",
+    RefusedNotReady "refused: not ready" "the contacted server does not belong to a cluster yet",
+    RefusedFull "refused: full" "the message log had reached its maximum size",
+    RefusedStopping "refused: shutting down" "the contacted server was shutting down",
+    Unknown "outcome unknown" "a client could not tell whether its write was applied",
+    NotApplied "not applied" "a client learned that its write was not applied",
+    NotSent "nothing sent" "a client could not reach any server in time",
     Greedy "greedy client" "a client had many requests in progress at once",
-    LocalAnswered "local call answered" "a client inside the process of a server got an answer",
-    LocalCancelled "local call cancelled" "its caller went away before the answer",
+    LocalAnswered "local call answered" "an in-process client received a response",
+    LocalCancelled "local call cancelled"
+        "an in-process client canceled a request before the response",
     // Watchers of etcd's API, compactions and leases.
-    WatcherLostMember "watcher lost its member" "the server ended, and the watch resumes elsewhere",
-    WatcherWithoutLeader "watcher leaves a member without a leader" "the watch resumes elsewhere",
-    WatcherReconnects "watcher reconnects" "its connection broke, and the watch resumes",
-    WatchFromFuture "watch from a future revision" "the member had not reached the start revision",
-    WatchBehind "watch behind the feed" "it read changes from the history of the store",
-    WatchReadsSnapshot "watch reads a snapshot" "it read changes that came in a snapshot",
-    WatchCompacted "watch compacted" "it was cancelled because the history begins later",
-    WatchProgress "watch progress" "a watcher was told that it has all changes up to a revision",
+    WatcherLostMember "watcher lost its member"
+        "the watcher's server stopped, and the watch resumed elsewhere",
+    WatcherWithoutLeader "watcher leaves a member without a leader"
+        "the watcher's server had no leader, and the watch resumed elsewhere",
+    WatcherReconnects "watcher reconnects" "the watcher's connection broke, and the watch resumed",
+    WatchFromFuture "watch from a future revision"
+        "a watch started at a revision that the member had not reached yet",
+    WatchBehind "watch behind the feed" "a lagging watch read changes from the store's history",
+    WatchReadsSnapshot "watch reads a snapshot"
+        "a watch read changes that the member had received in a snapshot",
+    WatchCompacted "watch compacted"
+        "a watch was canceled because its next revision had been compacted",
+    WatchProgress "watch progress" "a watcher received a progress notification",
     WatchOrderOfOperations "watch in the order of operations"
-        "the events of a revision were not in the order of their keys",
-    WatchEndOfLease "watch sees the end of a lease" "it received the deletion of the lease's keys",
+        "the events of a revision arrived in operation order, which differed from key order",
+    WatchEndOfLease "watch sees the end of a lease"
+        "a watcher received the deletion of a lease's keys",
     FeedAfterSnapshot "snapshot installed under a watcher"
         "a snapshot replaced the store of a member with watchers",
-    FeedCompacted "feed compacted" "changes were removed before the feed of a member read them",
-    ListAtOlderRevision "list at an older revision" "keys changed between two pages of a list",
-    ListCompacted "list compacted" "its revision was removed between two pages",
-    HistoryCompacted "history compacted" "a client removed the history before a revision",
-    LeaseRevoked "lease revoked" "a client ended a lease",
-    LeaseExpired "lease expired" "its time passed without a renewal",
-    LeaseIdle "lease ends in an idle cluster" "no command of a client advanced the cluster time",
-    LeaseWithFullDisks "lease while disks are full" "a leader had no room for renewals",
-    LeaseWithStalledCommit "lease while commit stalls" "entries waited for a quorum for a second",
+    FeedCompacted "feed compacted"
+        "changes were compacted before a member's change feed had read them",
+    ListAtOlderRevision "list at an older revision"
+        "keys changed between two pages of a paginated list",
+    ListCompacted "list compacted"
+        "the revision of a paginated list was compacted between two pages",
+    HistoryCompacted "history compacted" "a client compacted the key-value history",
+    LeaseRevoked "lease revoked" "a client revoked a lease",
+    LeaseExpired "lease expired" "a lease's TTL passed without a renewal",
+    LeaseIdle "lease ends in an idle cluster"
+        "a lease had to expire while no client commands advanced the cluster time",
+    LeaseWithFullDisks "lease while disks are full"
+        "a lease existed while the leader had no disk space for renewals",
+    LeaseWithStalledCommit "lease while commit stalls"
+        "a lease existed while entries had waited one second for a quorum",
     LeaseWithStalledApply "lease while apply stalls"
-        "entries waited for the leader's state machine for a second",
-    RenewalWaits "renewal waits" "it reached a leader whose state machine was busy",
+        "a lease existed while entries had waited one second for the leader's state machine",
+    RenewalWaits "renewal waits" "a lease renewal reached a leader whose state machine was busy",
     // State machine.
-    MachineBusy "state machine busy" "it worked while its server took part in consensus",
+    MachineBusy "state machine busy"
+        "a server took part in consensus while its state machine was busy",
     MachineReplaced "busy state machine replaced"
-        "a snapshot of the leader arrived while it worked",
+        "a snapshot from the leader replaced a state machine that was busy",
     // State machine on disk.
-    DatabaseCommitted "database committed" "with the sessions and the applied index",
-    CommitCut "commit cut short" "a process ended at some step of a commit",
-    DatabaseFilled "database filled" "a snapshot of the leader was restored into it",
-    FillingCut "filling of the database cut short" "a process ended at some step of that",
-    StartFills "start fills the database" "a snapshot file was newer than the database",
-    FromDatabase "start from a database" "a server applied only the entries after its last commit",
-    DatabaseFails "database fails" "a disk error or a full disk stopped the member",
-    FileRemoved "snapshot file removed" "nobody needed it beside the database any more",
-    // The files of the store.
-    Flushed "memtable flushed" "a checkpoint listed a segment with new changes",
-    MessagesInFiles "messages in files" "a checkpoint listed a file with messages",
-    Merged "runs merged" "a checkpoint no longer listed a run of the one before",
-    Cleaned "segments cleaned" "a checkpoint no longer listed a segment of the one before",
-    FileWorkCut "merge or cleaning cut short" "a process ended in the middle of a step",
-    FileWorkFails "merge or cleaning fails" "it met a full disk or a damaged file",
-    ColdRead "cold read" "a command or a query read the disk",
-    ApplyFlushes "apply flushes" "too many changes waited for a checkpoint",
-    FlushCut "flush of apply cut short" "a process ended in the middle of it",
-    FlushFull "flush of apply without room" "the changes stayed in memory",
-    ApplyFails "apply fails" "a disk error or a damaged file ended the member",
-    SegmentsReused "own segments reused" "a member fetched only a part of its leader's checkpoint",
-    Scrubbed "files scrubbed" "a member read its files to find damage",
-    FileDamageFound "state file damaged" "a member found that, or could not read the file",
-    ReadUnreadable "read refused as unreadable" "a client's read met a damaged file",
-    HealingBegins "member stops to heal" "it asked for a resync because of a damaged file",
-    HealingGivenUp "member gives up healing" "no resync came, and it served again",
-    Healed "member healed" "a leader's checkpoint replaced the state with the damaged file",
-    // Room.
-    DiskFilled "disk filled" "other files took most of the space on a disk",
-    SpareMade "spare made" "a segment was prepared in advance",
-    SpareRefused "spare refused for lack of room" "the disk had no room to prepare a segment",
-    SpareFailed "spare failed" "a disk error while a segment was prepared",
-    SpareAgain "spare made after room came back" "a segment was prepared once the disk had room",
-    LogWaits "log waits for room" "accepted entries were written once the disk had room",
-    StartWaits "start waits for room" "a server waited to start because its disk was full",
+    DatabaseCommitted "database committed"
+        "a state machine committed its database, with the sessions and the applied index",
+    CommitCut "commit cut short" "a process stopped in the middle of a database commit",
+    DatabaseFilled "database filled" "a snapshot from the leader was restored into a database",
+    FillingCut "filling of the database cut short"
+        "a process stopped while it was restoring a snapshot into its database",
+    StartFills "start fills the database"
+        "at startup, a server restored a snapshot that was newer than its database",
+    FromDatabase "start from a database"
+        "a server restarted from its database and applied only the later entries",
+    DatabaseFails "database fails" "a disk error or a full disk in the database stopped a member",
+    FileRemoved "snapshot file removed"
+        "a server deleted a snapshot file that its database had made obsolete",
+    // Files of the key-value store.
+    Flushed "memtable flushed" "a checkpoint listed a value-log file with new changes",
+    MessagesInFiles "messages in files" "a checkpoint listed a file of the message log",
+    Merged "runs merged"
+        "LSM compaction removed a sorted run that the previous checkpoint had listed",
+    Cleaned "segments cleaned"
+        "value-log GC removed a file that the previous checkpoint had listed",
+    FileWorkCut "merge or cleaning cut short"
+        "a process stopped in the middle of an LSM compaction or value-log GC",
+    FileWorkFails "merge or cleaning fails"
+        "an LSM compaction or value-log GC failed because of a full disk or a corrupt file",
+    ColdRead "cold read" "a command or a query had to read from disk",
+    ApplyFlushes "apply flushes"
+        "applying entries flushed the memtable, because too many changes awaited a checkpoint",
+    FlushCut "flush of apply cut short"
+        "a process stopped during a memtable flush while applying entries",
+    FlushFull "flush of apply without room"
+        "a memtable flush failed on a full disk, so the changes stayed in memory",
+    ApplyFails "apply fails"
+        "a disk error or a corrupt file stopped a member while it was applying entries",
+    SegmentsReused "own segments reused"
+        "a member reused its own files and downloaded only part of the leader's checkpoint",
+    Scrubbed "files scrubbed" "a member read through its files to check them for corruption",
+    FileDamageFound "state file damaged"
+        "a member found that a file of its store was corrupt or unreadable",
+    ReadUnreadable "read refused as unreadable" "a client's read failed because of a corrupt file",
+    HealingBegins "member stops to heal"
+        "a member stopped serving and requested a resync because of a corrupt file",
+    HealingGivenUp "member gives up healing"
+        "a member resumed serving because the requested resync did not happen",
+    Healed "member healed" "a member with a corrupt file was resynced from the leader's checkpoint",
+    // Disk space.
+    DiskFilled "disk filled" "unrelated files used up most of the space on a disk",
+    SpareMade "spare made" "a WAL segment was preallocated",
+    SpareRefused "spare refused for lack of room"
+        "a WAL segment could not be preallocated because the disk was full",
+    SpareFailed "spare failed" "a disk error occurred while a WAL segment was being preallocated",
+    SpareAgain "spare made after room came back"
+        "a WAL segment was preallocated after an earlier attempt had failed",
+    LogWaits "log waits for room" "a log write had to wait for free disk space",
+    StartWaits "start waits for room" "a server could not start until its disk had free space",
     StartUncounted "start not counted for lack of room"
-        "a server started on a full disk, and reused the last segment",
+        "a server started on a full disk and reused its last WAL segment",
     RefusedDiskFull "disk full answered" "a client was told that the disk is full",
     WrittenAgain "written after room came back" "a write succeeded after the disk had been full",
-    FullLeaderYields "full leader hands over" "a leader with a full disk transferred leadership",
-    // Damage.
+    FullLeaderYields "full leader hands over"
+        "a leader with a nearly full disk started a leadership transfer",
+    // Disk corruption.
     BitTurned "bit turned" "a bit flipped on a disk",
-    PageStale "page stale" "a page on a disk returned to earlier contents",
-    WriteAstray "write misdirected" "a write went to the wrong place on a disk",
-    SegmentGone "segment gone" "a segment file was missing",
+    PageStale "page stale" "a page on a disk reverted to its earlier contents",
+    WriteAstray "write misdirected" "a write went to the wrong location on a disk",
+    SegmentGone "segment gone" "a WAL segment file disappeared",
     SegmentReplaced "segment replaced"
-        "a segment file was replaced with another one, or with one of another server",
-    BodyDamaged "block body damaged" "the contents of a block that has blocks after it",
-    HeaderDamaged "block header damaged" "the header of a block",
-    SegmentDamaged "segment header damaged" "one or both copies of the header",
-    UnusedDamaged "unused space damaged" "space without a block",
-    NewestDamaged "newest commit damaged" "no later data proves that this commit existed",
+        "a WAL segment was replaced with another segment from the same or a different server",
+    BodyDamaged "block body damaged"
+        "the body of a WAL block that has later blocks after it was corrupted",
+    HeaderDamaged "block header damaged" "the header of a WAL block was corrupted",
+    SegmentDamaged "segment header damaged"
+        "one or both copies of a WAL segment's header were corrupted",
+    UnusedDamaged "unused space damaged" "unused space in a WAL segment was corrupted",
+    NewestDamaged "newest commit damaged"
+        "the last write to the WAL was corrupted before a later block proved it durable",
     NewestForgotten "newest commit forgotten"
-        "a server started without it; other members have the data",
-    NodeDamaged "NODE damaged" "the file with the identity of the server",
-    WholeSegmentDamaged "whole segment damaged" "a segment with all its blocks",
-    MarkDamaged "shown mark damaged" "one or both copies in the file SHOWN",
-    MarkLost "shown mark lost" "a server did not know which lines it had shown",
-    CopyDamaged "damage found in a copy" "in a copy of a disk, as a power cut would leave it",
-    RefusedIdentity "refused disk: NODE is damaged" "the server does not start",
-    RefusedSegmentOfAnother "refused disk: another's segment" "the server does not start",
+        "a server started without the entries of its corrupt last write",
+    NodeDamaged "NODE damaged" "the file that stores the server's identity was corrupted",
+    WholeSegmentDamaged "whole segment damaged" "a whole WAL segment was removed or replaced",
+    MarkDamaged "shown mark damaged"
+        "one or both copies of the last printed index in the file SHOWN were corrupted",
+    MarkLost "shown mark lost" "a server lost track of which lines it had printed",
+    CopyDamaged "damage found in a copy"
+        "a checker found corruption in a copy of a disk, taken as after a power loss",
+    RefusedIdentity "refused disk: NODE is damaged"
+        "a server refused to start because its identity file was corrupt",
+    RefusedSegmentOfAnother "refused disk: another's segment"
+        "a server refused to start because a WAL segment belonged to another server",
     RefusedCertified "refused disk: a certified block is damaged"
-        "the next segment proves that the block was durable",
+        "a block is corrupt, and the next segment proves that it was durable",
     RefusedProven "refused disk: a proven block is damaged"
-        "a later block proves that this one was durable",
-    RefusedCopies "refused disk: both header copies are damaged" "the segment cannot be identified",
-    RefusedGap "refused disk: a segment is missing" "the segments before and after it exist",
+        "a block is corrupt, and a later block proves that it was durable",
+    RefusedCopies "refused disk: both header copies are damaged"
+        "a WAL segment cannot be identified",
+    RefusedGap "refused disk: a segment is missing"
+        "there is a gap in the sequence of WAL segments",
     RefusedNewest "refused disk: the newest segment is missing"
-        "the other segments prove that it existed",
+        "the data directory proves that a newer WAL segment existed",
     RefusedSuccessor "refused disk: the successor is missing"
-        "a segment proves that a next one existed",
+        "a WAL segment refers to a next segment that does not exist",
     RefusedMadeAs "refused disk: a segment by another name"
-        "the file was created under another name",
+        "a WAL segment was created under a different file name",
     RefusedRead "refused disk: a block read back is damaged"
-        "a running server read the block",
-    StartFailed "start failed" "a disk error during a start",
-    TailRewritten "tail rewritten" "a start copied the uncertain end of the log to a new segment",
+        "a running server read a corrupt block from its log",
+    StartFailed "start failed" "a disk error occurred during startup",
+    TailRewritten "tail rewritten"
+        "startup copied the possibly unsynced tail of the log to a new segment",
     SegmentSuperseded "segment superseded"
-        "a start ignored a segment that an interrupted start had created",
-    SegmentRecycled "segment recycled" "a segment was reused",
-    // Machines.
+        "startup ignored a segment that an interrupted startup had created",
+    SegmentRecycled "segment recycled" "a WAL segment file was reused",
+    // Crashes, restarts and repairs.
     LateInitialMember "late initial member"
         "an initial member joined after the bootstrap was complete",
     ProcessEnded "process ended" "a server was killed or stopped",
-    PowerLost "power lost" "a machine lost its unsynced data",
-    EntriesLost "entries lost" "a start cut off entries that may have been acknowledged",
-    LossAccepted "loss accepted" "an operator gave up a torn write that looked like damage",
-    Repaired "member repaired" "a damaged member began again under a new id",
-    RepairInterrupted "repair interrupted" "a process ended while it moved damaged files aside",
-    RepairKeepsState "repair keeps the state" "the new log began after the state that was left",
-    Contradicted "committed entry contradicted" "a member stopped serving, because a leader lacked it",
-    DiskForgets "disk forgets" "a disk lost confirmed writes without a trace",
-    DialledBack "dialled back" "a member opened a connection for one that could not dial it",
-    TailCut "tail cut" "a start removed an incomplete write",
-    LeaderDiskHung "leader with a hung disk" "a write to the log of a leader took too long",
-    WriteWithoutEnd "write without end" "a disk hung until its machine was switched off",
-    StaysDead "stays dead" "a server did not restart after the faults",
+    PowerLost "power lost" "a machine lost power, and with it its unsynced data",
+    EntriesLost "entries lost" "startup truncated entries that may have been acknowledged",
+    LossAccepted "loss accepted"
+        "an operator accepted the loss of a torn write that looked like corruption",
+    Repaired "member repaired" "a member with a corrupt data directory rejoined under a new ID",
+    RepairInterrupted "repair interrupted"
+        "a process stopped while it was moving corrupt files aside",
+    RepairKeepsState "repair keeps the state"
+        "a repaired member kept its state and started its new log after that state",
+    Contradicted "committed entry contradicted"
+        "a member stopped serving because the leader lacked one of its committed entries",
+    DiskForgets "disk forgets" "a disk silently lost writes that it had reported as durable",
+    DialledBack "dialled back"
+        "a member opened a connection on behalf of a peer that could not connect to it",
+    TailCut "tail cut" "startup truncated an incomplete write at the end of the log",
+    LeaderDiskHung "leader with a hung disk" "a write to the leader's log hung",
+    WriteWithoutEnd "write without end" "a disk write hung until the machine was switched off",
+    StaysDead "stays dead" "a server stayed down after the faults had ended",
     LastPowerCut "last power cut" "all machines lost power at the end of the run",
     AllMoved "all members moved" "all members had new addresses after the last power cut",
-    OneMoved "one member moved" "a member waited at a new address until a client confirmed it",
-    LinesShown "lines shown" "a server printed lines of the state machine",
+    OneMoved "one member moved"
+        "a member restarted at a new address and waited until a client confirmed that address",
+    LinesShown "lines shown" "a server printed state machine output",
 }

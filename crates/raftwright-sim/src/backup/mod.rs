@@ -1,5 +1,7 @@
-//! The continuous backup in a simulated cluster. Each member runs the production uploader against one faulty target, and
-//! `checkers/backups.rs` restores what it writes.
+//! Simulates the continuous backup of a cluster.
+//!
+//! Each member runs the production uploader, and all members share one faulty backup target.
+//! `checkers/backups.rs` restores the uploaded data and compares it with the cluster's state.
 
 mod target;
 mod timers;
@@ -16,11 +18,11 @@ use crate::world::random::{pick, random_stream};
 pub(crate) use target::{Bucket, Effect};
 pub(crate) use uploader::Uploader;
 
-/// Intervals of the uploader within which a backup must be complete once the faults have ended. A checkpoint of tiny
-/// chunks takes many calls.
+/// How long the backup may take to catch up after the faults have ended, in upload intervals. The
+/// limit is generous, because a checkpoint with tiny chunks needs many requests.
 const CATCH_UP_INTERVALS: u64 = 400;
 
-/// The backup of a run.
+/// The backup settings and the backup target of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Backup {
     pub(crate) settings: Settings,
@@ -28,7 +30,8 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Draws the settings of a run with this election timeout. They are tiny, so that a run has many checkpoints.
+    /// Draws the backup settings for a run whose election timeout is `t` milliseconds. The
+    /// intervals and sizes are tiny, so that a run uploads many checkpoints.
     pub(crate) fn draw(seed: u64, t: u64) -> Self {
         let random = &mut random_stream(seed, "backup", 0);
         let checkpoint_ms = pick(random, [t, 2 * t, 5 * t]);
@@ -47,12 +50,14 @@ impl Backup {
 }
 
 impl Cluster {
-    /// Checks a backup after the end of the faults: it catches up, it rests while the cluster does, and all its points can
-    /// be restored.
+    /// Checks the backup after the faults have ended. It must catch up with the log, upload nothing
+    /// while the cluster is idle, and be restorable at every restore point.
     pub(crate) fn check_backup(&mut self) {
         let Some(Backup { settings, bucket }) = self.world.backup.clone() else { return };
         let give_up = self.world.time() + CATCH_UP_INTERVALS * settings.interval_ms;
-        // An audit finds what was removed, and the last changes get their checkpoint. So may a hash that follows it.
+        // Let the backup settle. The uploader's periodic audit has to detect objects that were
+        // deleted from the target, and the latest changes need a checkpoint. The log entry that
+        // hashes the state after a checkpoint can cause one more checkpoint.
         let settle_ms = 3 * (settings.checkpoint_ms + settings.audit_ms);
         self.run_until(self.world.time() + settle_ms);
         let last_change = self.world.checkers.last_change();
@@ -60,16 +65,21 @@ impl Cluster {
 
         self.run_until(self.world.time() + settle_ms);
         self.await_backup(last_change, give_up + 2 * settle_ms);
+        // From here on, an idle cluster must not create any more objects.
         let settled = bucket.borrow().created;
         self.run_until(self.world.time() + settle_ms);
         let is_idle = self.world.checkers.last_change() == last_change;
         if is_idle && bucket.borrow().created > settled {
-            self.world.checkers.fail("backup rests", "an idle cluster uploads objects".into());
+            self.world
+                .checkers
+                .fail("backup rests", "the cluster is idle but still uploads objects".into());
         }
         self.world.checkers.check_whole_backup(&bucket.borrow(), last_change);
     }
 
-    /// Runs until a leader reports that a restore would have this entry, and that it uploads no checkpoint.
+    /// Runs the cluster until a leader reports that the backup is restorable up to `index` and that
+    /// no checkpoint upload is in progress. Reports a violation if this does not happen by
+    /// `give_up`.
     fn await_backup(&mut self, index: Index, give_up: Time) {
         loop {
             let mut reports = self.hosts.iter().filter_map(|host| host.backup_progress());
@@ -81,7 +91,7 @@ impl Cluster {
             if self.world.time() > give_up {
                 let reports =
                     Vec::from_iter(self.hosts.iter().filter_map(|it| it.backup_progress()));
-                let what = format!("the backup does not reach entry {index}: {reports:?}");
+                let what = format!("the backup did not catch up to entry {index}: {reports:?}");
                 return self.world.checkers.fail("backup liveness", what);
             }
         }

@@ -1,5 +1,18 @@
-//! The simulated target. Its calls are slow, get lost, stay without an answer, or take effect long after their caller has
-//! given up or died. In some runs it also loses, damages and swaps objects.
+//! The simulated backup target: an object store that injects faults.
+//!
+//! A request can be slow, be lost, take effect without a response, or take effect long after its
+//! caller has timed out or crashed. In some runs, the target also loses, corrupts and swaps
+//! objects.
+//!
+//! To model this, a write is queued in the [`Bucket`] with the time at which it takes effect,
+//! independently of its response. For example:
+//!
+//! ```text
+//! 100 ms  the uploader on n1 sends a request to remove object A; it is queued for 900 ms
+//! 120 ms  the request fails with "no answer"
+//! 400 ms  n1 crashes
+//! 900 ms  the bucket removes A, although the uploader that sent the request no longer exists
+//! ```
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,30 +25,39 @@ use raftwright_core::{Random, Time};
 use super::timers::Timers;
 use crate::world::random::{choose, pick, shuffle};
 
-/// The objects, and the changes that are on their way to them. As a [`Target`], it answers at once, and changes nothing.
+/// The stored objects, and the writes that have been sent but have not taken effect yet.
+///
+/// Uploaders access the bucket through [`Remote`], which injects the faults. The bucket's own
+/// [`Target`] implementation is for the checker's restores. It is read-only and responds
+/// immediately.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     objects: BTreeMap<String, Bytes>,
-    /// Changes by their true time, and their number.
+    /// Pending writes, keyed by the simulation time at which they take effect and their sequence
+    /// number.
     arriving: BTreeMap<(Time, u64), Effect>,
+    /// Sequence number of the most recent write.
     last_number: u64,
     /// Number of objects that were ever created.
     pub(crate) created: u64,
-    /// Names of the objects that were lost, damaged or swapped.
+    /// Names of the objects that a fault has deleted, corrupted or swapped.
     pub(crate) harmed: BTreeSet<String>,
-    /// Names of the faults since they were last taken.
+    /// Names of the injected faults that have not been added to the trace yet.
     pub(crate) faults: Vec<&'static str>,
     now: Time,
+    /// All requests are lost until this time.
     down_until: Time,
     has_faults: bool,
-    /// One call in this many has each kind of fault, and one in this many harms an object; 0 for none.
+    /// Each kind of request fault affects one request in this many. 0 disables these faults.
     fault_rarity: u64,
+    /// One request in this many deletes, corrupts or swaps a stored object. 0 disables this fault.
     harm_rarity: u64,
+    /// Election timeout in milliseconds. The delays are proportional to it.
     t: u64,
     random: Random,
 }
 
-/// A change of the objects.
+/// A write to the bucket.
 #[derive(Clone, Debug, derive_more::Display)]
 pub(crate) enum Effect {
     #[display("creates {_0}")]
@@ -44,17 +66,17 @@ pub(crate) enum Effect {
     Remove(Vec<String>),
 }
 
-/// The course of one call.
+/// The timing and the outcome of one request.
 #[derive(Clone, Copy, Debug)]
 struct Call {
-    /// Milliseconds until the caller gets the answer, or gives up.
+    /// Milliseconds until the caller receives the response or times out.
     answer_ms: u64,
-    /// Milliseconds until it takes effect; `None` if it never does.
+    /// Milliseconds until the request takes effect, or `None` if it is lost.
     effect_ms: Option<u64>,
     is_answered: bool,
 }
 
-/// The bucket as one uploader reaches it.
+/// One uploader's connection to the bucket, which adds delays and faults to each request.
 pub(super) struct Remote {
     pub(super) bucket: Rc<RefCell<Bucket>>,
     pub(super) timers: Rc<Timers>,
@@ -79,8 +101,8 @@ impl Bucket {
         }
     }
 
-    /// Carries out the next change that has arrived by this time, and returns it unless it has changed nothing. Returns
-    /// `None` if there is no such change.
+    /// Applies and returns the next pending write that is due by `now`, or returns `None` if no
+    /// write is due. A write that creates an existing object has no effect and is skipped.
     pub(super) fn advance(&mut self, now: Time, has_faults: bool) -> Option<Effect> {
         (self.now, self.has_faults) = (now, has_faults);
         loop {
@@ -92,19 +114,27 @@ impl Bucket {
                     self.objects.insert(name.clone(), bytes.clone());
                     self.created += 1;
                 }
-                Effect::Remove(names) => names.iter().for_each(|it| _ = self.objects.remove(it)),
+                Effect::Remove(names) => {
+                    for name in names {
+                        self.objects.remove(name);
+                    }
+                }
             }
             return Some(effect);
         }
     }
 
-    /// Returns `true` for one call in `rarity`, and counts that as a fault.
+    /// Decides whether to inject the fault `name`, with a probability of 1 in `rarity`. Records the
+    /// fault if so.
     fn fault(&mut self, name: &'static str, rarity: u64) -> bool {
         let is_due = self.has_faults && rarity > 0 && self.random.below(rarity) == 0;
-        self.faults.extend(is_due.then_some(name));
+        if is_due {
+            self.faults.push(name);
+        }
         is_due
     }
 
+    /// Draws the delays and faults of the next request.
     fn draw_call(&mut self) -> Call {
         let (rarity, t) = (self.fault_rarity, self.t);
         if self.fault("target down", 3 * rarity) {
@@ -115,7 +145,8 @@ impl Bucket {
         }
         let longest_ms = if self.fault("target slow", rarity) { 2 * t } else { t / 100 };
         let there_ms = self.random.below(longest_ms);
-        // The clock of the caller may run fast, and the answer must not come before the effect.
+        // Allow twice the one-way delay, because the caller's clock may run fast, and the response
+        // must not arrive before the request has taken effect.
         let answer_ms = 2 * there_ms + 2 + self.random.below(longest_ms);
         let is_down = self.has_faults && self.now < self.down_until;
         if is_down || self.fault("target call lost", rarity) {
@@ -129,7 +160,7 @@ impl Bucket {
         Call { answer_ms, effect_ms: Some(there_ms), is_answered }
     }
 
-    /// Removes an object, changes one of its bytes, or swaps it with another.
+    /// Deletes a random object, flips one of its bits, or swaps its contents with another object.
     fn harm_an_object(&mut self) {
         let names = Vec::from_iter(self.objects.keys().cloned());
         let [Some(one), Some(other)] = [(); 2].map(|()| choose(&mut self.random, &names)) else {
@@ -138,7 +169,10 @@ impl Bucket {
         let mut bytes = self.objects[one].to_vec();
         self.harmed.insert(one.clone());
         match self.random.below(3) {
-            0 => return drop(self.objects.remove(one)),
+            0 => {
+                self.objects.remove(one);
+                return;
+            }
             1 => {
                 let at = self.random.below(bytes.len() as u64) as usize;
                 bytes[at] ^= 1;
@@ -151,7 +185,7 @@ impl Bucket {
         self.objects.insert(one.clone(), bytes.into());
     }
 
-    /// Sends a change on its way. Returns its number.
+    /// Queues a write that takes effect after `after_ms` milliseconds. Returns its sequence number.
     fn send(&mut self, after_ms: u64, effect: Effect) -> u64 {
         self.last_number += 1;
         self.arriving.insert((self.now + after_ms, self.last_number), effect);
@@ -171,7 +205,7 @@ impl Bucket {
 
 impl Target for Bucket {
     async fn create(&self, _: &str, _: Bytes) -> Result<(), Error> {
-        panic!("a restore writes to the target")
+        panic!("a restore must not write to the backup target")
     }
 
     async fn read(&self, name: &str) -> Result<Bytes, Error> {
@@ -189,7 +223,7 @@ impl Target for Bucket {
     }
 
     async fn remove(&self, _: Vec<String>) -> Result<(), Error> {
-        panic!("a restore removes objects")
+        panic!("a restore must not remove objects")
     }
 }
 
@@ -203,7 +237,8 @@ impl Remote {
         if call.is_answered { Ok(()) } else { Err(Error::Target("no answer".into())) }
     }
 
-    /// Waits until a change has arrived. The clock of the caller may have jumped.
+    /// Waits until the write with this sequence number has taken effect. Waiting for the response
+    /// is not enough, because the caller's clock may have jumped ahead.
     async fn await_effect(&self, number: u64) {
         while self.bucket.borrow().arriving.keys().any(|(_, it)| *it == number) {
             self.timers.sleep(1).await;
@@ -227,7 +262,8 @@ impl Target for Remote {
         found
     }
 
-    /// An object that is created or removed during the call may be listed or not.
+    /// Lists the objects in random order. An object that is created or removed during the request
+    /// may or may not be included.
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Error> {
         let before = BTreeSet::from_iter(self.bucket.borrow().names_in(folder, after));
         self.await_answer(self.draw_call()).await?;
@@ -241,10 +277,11 @@ impl Target for Remote {
     }
 
     async fn folders(&self) -> Result<Vec<String>, Error> {
-        panic!("an uploader looks at other backups")
+        panic!("an uploader must not list other backups")
     }
 
-    /// The objects go in two steps, each of which may fail or be late.
+    /// Removes the objects in two batches, each of which can fail or be delayed. A removal is
+    /// therefore not atomic.
     async fn remove(&self, mut names: Vec<String>) -> Result<(), Error> {
         shuffle(&mut self.bucket.borrow_mut().random, &mut names);
         let second = names.split_off(names.len() / 2);

@@ -1,5 +1,8 @@
-//! The thread of a simulated member that uploads the backup. Its view of the member sometimes stands still, as when the
-//! event loop hangs. So it goes on long after another member has been elected.
+//! Runs the production backup uploader for a simulated member, in place of the uploader thread.
+//!
+//! The uploader learns about its member through a [`BackupView`]. The simulator sometimes stops
+//! updating that view, as would happen if the member's event loop hung. The uploader of a deposed
+//! leader then keeps running long after another member has been elected.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -16,22 +19,23 @@ use super::target::Remote;
 use super::timers::Timers;
 use crate::world::World;
 
-/// The view stands still at one poll in this many.
+/// The view stalls in one poll out of this many.
 const STALL_ONE_IN: u64 = 150;
 
+/// A member's uploader task, which the simulator polls.
 #[derive(derive_more::Debug)]
 #[debug("Uploader")]
 pub(crate) struct Uploader {
     member: Rc<Member>,
     task: Pin<Box<dyn Future<Output = ()>>>,
-    /// True time until which the view stands still.
+    /// The view is not updated until this simulation time.
     stalls_until: Time,
 }
 
-/// The member, as its uploader sees it.
+/// The uploader's interface to its member.
 struct Member {
     view: Cell<Option<BackupView>>,
-    /// Needs that the member does not know yet.
+    /// Requests from the uploader that have not been delivered to the member yet.
     needs: RefCell<Vec<BackupNeeds>>,
     progress: RefCell<Option<Progress>>,
     log: LogReader,
@@ -61,7 +65,8 @@ impl Uploader {
         self.member.progress.borrow().clone()
     }
 
-    /// Runs the uploader as far as it gets now. Returns its new needs, and the milliseconds until it goes on.
+    /// Polls the uploader once. Returns its new requests to the member, and the milliseconds until
+    /// it must be polled again.
     pub(crate) fn run(
         &mut self,
         world: &mut World,
@@ -76,31 +81,33 @@ impl Uploader {
                 *world.injected_faults.kinds.entry("uploader's view stalls").or_default() += 1;
             }
         }
+
         self.member.timers.advance_to(world.now().0);
         let gap = self.progress().and_then(|progress| progress.gap);
         let polled = self.task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        assert!(polled.is_pending(), "the uploader has ended");
+        assert!(polled.is_pending(), "the uploader exited while its member is running");
         if self.progress().is_some_and(|progress| progress.gap != gap && progress.gap.is_some()) {
             world.checkers.backups.count("gap in the backup");
         }
         (
             self.member.needs.take(),
-            self.member.timers.next_in_ms().expect("the uploader waits for nothing"),
+            self.member.timers.next_in_ms().expect("a pending uploader has a timer set"),
         )
     }
 }
 
 impl World {
-    /// Carries out the changes that have reached the target of the backup, and checks each.
+    /// Applies the writes that have reached the backup target, and checks the backup after each
+    /// one.
     pub(crate) fn advance_target(&mut self) {
         let Some(Backup { settings, bucket }) = self.backup.clone() else { return };
         let bucket = &mut *bucket.borrow_mut();
         while let Some(effect) = bucket.advance(self.clock.now(), !self.faults_ended) {
-            self.trace(format_args!("the target of the backup {effect}"));
+            self.trace(format_args!("the backup target {effect}"));
             self.checkers.check_backup_change(bucket, &effect, settings.retention_ms);
         }
         for fault in bucket.faults.drain(..) {
-            self.trace(format_args!("fault of the backup: {fault}"));
+            self.trace(format_args!("backup fault: {fault}"));
             *self.injected_faults.kinds.entry(fault).or_default() += 1;
         }
     }
@@ -123,7 +130,8 @@ impl Leader for Member {
         &self.snapshots
     }
 
-    /// A simulated member drops its uploader, as a kill does.
+    /// Always returns `false`. A simulated member stops its uploader by dropping it, as if the
+    /// process were killed.
     fn has_stopped(&self) -> bool {
         false
     }

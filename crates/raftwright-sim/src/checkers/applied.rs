@@ -1,7 +1,13 @@
-//! State Machine Safety: "if a server has applied a log entry at a given index to its state
-//! machine, no other server will ever apply a different log entry for the same index" (paper,
-//! figure 3). Also exactly once (thesis 6.3): every command takes effect at one place only, and its
-//! client gets the answer from that place.
+//! Checks that all state machines apply the same commands in the same order.
+//!
+//! - State Machine Safety: "if a server has applied a log entry at a given index to its state
+//!   machine, no other server will ever apply a different log entry for the same index" (paper,
+//!   figure 3).
+//! - Exactly-once semantics (thesis 6.3): a command takes effect at only one log index, and its
+//!   client receives the response that was computed at that index.
+//!
+//! The first state machine that applies a command appends it to a shared list. All other state
+//! machines are compared with that list.
 
 use std::collections::BTreeMap;
 
@@ -18,29 +24,32 @@ use crate::host::observed_store::{AppliedCommand, CommandSummary, LEASES_ENDED};
 pub(super) struct AppliedCommandChecker {
     /// All commands that any state machine applied, in order.
     pub(super) commands: Vec<AppliedCommand>,
-    /// Number of messages among them.
+    /// Number of `commands` that append to the message log.
     texts: usize,
-    /// Map that results from the transactions among them.
+    /// Model of the key-value store after all `commands`.
     pub(super) map: MapModel,
     /// Term and index at which each command was applied.
     pub(super) places: BTreeMap<Bytes, LogId>,
-    /// Number of commands that each state machine has applied.
+    /// Number of commands that each host's state machine has applied.
     machines: BTreeMap<usize, usize>,
 }
 
-/// Returns `true` if only one client ever sends this command, and only once. The commands `count`
-/// and `print` are sent many times, and leases end without a command.
+/// Returns `true` if the workload issues this command only once, so that its bytes identify it.
+///
+/// The exceptions are `count` and `print`, which clients send many times, and `LEASES_ENDED`, a
+/// placeholder that the simulator records when leases expire at an entry without a command.
 pub(super) fn is_sent_once(command: &Bytes) -> bool {
     command != COUNT && command != PRINT && *command != LEASES_ENDED
 }
 
-/// Returns `true` for a message of the text log. Any other command begins with its format byte.
+/// Returns `true` if the command appends to the message log. All other commands start with a format
+/// byte.
 pub(super) fn is_text_message(command: &Bytes) -> bool {
     !command.first().is_some_and(|format| (TXN_FORMAT..=LEASE_FORMAT).contains(format))
 }
 
 impl AppliedCommandChecker {
-    /// Returns the messages of the text log, in the order in which the state machines applied them.
+    /// Returns the contents of the message log, in the order in which they were applied.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Bytes> {
         self.commands.iter().map(|seen| &seen.command).filter(|command| is_text_message(command))
     }
@@ -50,8 +59,8 @@ impl AppliedCommandChecker {
         self.machines.insert(host, 0);
     }
 
-    /// Checks that a state machine that was restored from a snapshot contains the commands that the
-    /// others applied.
+    /// Checks that a state machine restored from a snapshot contains a prefix of the commands that
+    /// were applied in the cluster. `trail` summarizes the commands in the snapshot.
     pub(super) fn check_restored_commands(
         &mut self,
         host: usize,
@@ -60,13 +69,16 @@ impl AppliedCommandChecker {
         self.machines.insert(host, trail.len());
         let known = self.commands.get(..trail.len()).unwrap_or_default();
         if !trail.iter().copied().eq(known.iter().map(CommandSummary::of)) {
-            return Err(format!("host {host} goes on from commands that nobody applied so"));
+            return Err(format!(
+                "host {host} restored {} commands that are not a prefix of the applied commands",
+                trail.len()
+            ));
         }
         Ok(())
     }
 
-    /// Checks a command that a state machine applies: the others applied the same one next, and no
-    /// command is applied twice.
+    /// Checks the next command that a host applies. The command must match what other hosts applied
+    /// at the same position, and must not have been applied before.
     pub(super) fn check_applied_command(
         &mut self,
         host: usize,
@@ -78,38 +90,44 @@ impl AppliedCommandChecker {
         *count += 1;
         if let Some(known) = known {
             if known != seen {
-                return safety(format!("host {host} applies {seen:?}, others applied {known:?}"));
+                return safety(format!(
+                    "host {host} applied {seen:?}, but others applied {known:?}"
+                ));
             }
             return Ok(());
         }
+
+        // No other host has come this far, so the command extends the shared list.
         if *count != self.commands.len() + 1 {
             return safety(format!(
-                "host {host} applies {seen:?} and has not applied what others had"
+                "host {host} applied {seen:?}, but skipped commands that others applied"
             ));
         }
         if self.commands.last().is_some_and(|last| last.at.index >= seen.at.index) {
-            return safety(format!("host {host} applies {seen:?} out of order"));
+            return safety(format!("host {host} applied {seen:?} out of order"));
         }
         if self.commands.last().is_some_and(|last| last.time_ms > seen.time_ms) {
-            return Err(("cluster time", format!("{seen:?} is earlier than the command before")));
+            let what = format!("{seen:?} has an earlier cluster time than the previous command");
+            return Err(("cluster time", what));
         }
         if is_sent_once(&seen.command)
             && let Some(first) = self.places.insert(seen.command.clone(), seen.at)
         {
-            let what = format!("{:?} was applied at {first} and again {}", seen.command, seen.at);
+            let what =
+                format!("{:?} was applied at {first} and again at {}", seen.command, seen.at);
             return Err(("exactly once", what));
         }
         self.texts += usize::from(is_text_message(&seen.command));
         if seen.command == COUNT && seen.response != self.texts.to_string() {
-            return safety(format!("{seen:?} is message number {}", self.texts));
+            return safety(format!("{seen:?} should have returned the count {}", self.texts));
         }
         let checked = self.map.check_applied_command(seen).map_err(|what| ("transactions", what));
         self.commands.push(seen.clone());
         checked
     }
 
-    /// Checks that an acknowledged command was applied at the index that its client was told, with
-    /// the same response.
+    /// Checks that an acknowledged command was applied at the log position that its client
+    /// received, and with the same response.
     pub(super) fn check_acknowledged_command(
         &self,
         command: &Bytes,
@@ -121,25 +139,30 @@ impl AppliedCommandChecker {
             Some(seen) if (seen.at, &seen.command, &seen.response) == (at, command, response) => {
                 Ok(())
             }
-            other => Err(format!("{command:?} was acknowledged at {at}, where {other:?} is")),
+            other => Err(format!(
+                "{command:?} was acknowledged at {at}, but the command at that index is {other:?}"
+            )),
         }
     }
 
     /// Checks that a state machine has applied every command up to its applied index.
     pub(super) fn check_all_applied(&self, host: usize, applied: Index) -> CheckResult {
-        let due = self.commands.partition_point(|seen| seen.at.index <= applied);
+        let expected = self.commands.partition_point(|seen| seen.at.index <= applied);
         let count = self.machines.get(&host).copied().unwrap_or_default();
-        if count == due {
+        if count == expected {
             return Ok(());
         }
-        Err(format!("host {host} applied {count} commands up to {applied} instead of {due}"))
+        Err(format!(
+            "host {host} applied {count} commands up to index {applied}, expected {expected}"
+        ))
     }
 
-    /// Checks that every acknowledged command was applied at the index that its client was told.
+    /// Checks that every acknowledged command was applied at the log position that its client
+    /// received.
     pub(super) fn check_nothing_lost(&self, acknowledged: &BTreeMap<Bytes, LogId>) -> CheckResult {
         for (command, at) in acknowledged {
             if is_sent_once(command) && self.places.get(command) != Some(at) {
-                return Err(format!("{command:?} was acknowledged at {at} and is lost"));
+                return Err(format!("{command:?} was acknowledged at {at}, but was lost"));
             }
         }
         Ok(())

@@ -1,9 +1,14 @@
-//! **Authority**: a command of a user with limited rights is applied only while the user has the rights for all keys
-//! that it names, in both branches, and for all keys of the leases that it names. Such a user reads only keys for which
-//! the state of the answer has the right.
+//! Checks access control for the one simulated user who has limited permissions.
 //!
-//! The rights follow from the audit records in the replicated state. Which commands the user
-//! sent is known from the user's client, not from the servers. No code of the servers decides what a request needs.
+//! - A command from this user is applied only while the user has permission for every key that the
+//!   command refers to. This includes both branches of a transaction, and all keys attached to the
+//!   leases that the command refers to.
+//! - A read is served only if the user has permission for its keys in the state that the read is
+//!   served from.
+//!
+//! The checker derives the user's permissions from the audit records in the replicated state. It
+//! learns which commands the user sent from the user's client, not from the servers. It also
+//! computes the required permissions itself, so that it shares no bugs with the servers' code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +23,15 @@ use super::applied::is_text_message;
 use super::map::{MapModel, selects_key};
 use crate::host::observed_store::AppliedCommand;
 
-/// Commands of the user with limited rights, and the rights at each entry.
+/// Tracks the commands of the user with limited permissions, and the user's permissions at each log
+/// index.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityChecker {
     pub(super) commands: BTreeSet<Bytes>,
-    /// Rights of the user from each index on; `None` if there is no such user.
+    /// The user's permissions from each log index onward, or `None` while the user does not exist.
     changes: BTreeMap<Index, Option<Rights>>,
     role: Rights,
-    /// `true` if the user has the role, `None` if there is no such user.
+    /// Whether the user has the role, or `None` if the user does not exist.
     user: Option<bool>,
 }
 
@@ -33,7 +39,7 @@ pub(super) struct AuthorityChecker {
 struct Rights(Vec<Permission>);
 
 impl AuthorityChecker {
-    /// Learns the audit records that a replica has applied.
+    /// Updates the permissions from the new audit records that a replica has applied.
     pub(super) fn learn_audit_records(&mut self, replica: &Replica) {
         let last = self.changes.last_key_value().map_or(Index(0), |(index, _)| *index);
         for record in replica.machine().users().audit_records_after(last) {
@@ -41,7 +47,7 @@ impl AuthorityChecker {
         }
     }
 
-    /// Checks a command that is applied for the first time. `map` is the state before it.
+    /// Checks a command that is applied for the first time. `map` is the state before the command.
     pub(super) fn check_applied_command(
         &self,
         seen: &AppliedCommand,
@@ -56,23 +62,23 @@ impl AuthorityChecker {
         }
         let command = Command::decode(command).map_err(|refusal| refusal.to_string())?;
         let keys_of = |lease| map.keys_of_lease(lease, *time_ms);
-        match self.rights_at(at.index)?.allow_command(&command, &keys_of) {
-            true => Ok(()),
-            false => Err(format!("the user had no permission at entry {at}: {command:?}")),
+        if !self.rights_at(at.index)?.allow_command(&command, &keys_of) {
+            return Err(format!("{command:?} was applied at entry {at} without permission"));
         }
+        Ok(())
     }
 
-    /// Checks that the user could append a message at this entry.
+    /// Checks that the user was allowed to append a message at this log index.
     pub(super) fn check_message(&self, at: Index, text: &Bytes) -> CheckResult {
         let rights = self.rights_at(at)?;
         let reads = text == COUNT || text == PRINT;
-        match rights.allow_log(Access::Write) && (!reads || rights.allow_log(Access::Read)) {
-            true => Ok(()),
-            false => Err(format!("the user had no permission at entry {at}: {text:?}")),
+        if !rights.allow_log(Access::Write) || (reads && !rights.allow_log(Access::Read)) {
+            return Err(format!("{text:?} was appended at entry {at} without permission"));
         }
+        Ok(())
     }
 
-    /// Checks that the user could ask this query of the state at this entry.
+    /// Checks that the user was allowed to run this query on the state at index `applied`.
     pub(super) fn check_read(&self, applied: Index, query: &Query) -> CheckResult {
         let rights = self.rights_at(applied)?;
         let is_allowed = match query {
@@ -81,25 +87,27 @@ impl AuthorityChecker {
             Query::Count => rights.allow_log(Access::Read),
             _ => rights.allow_keys(Access::Read, &Keys::prefix("")),
         };
-        match is_allowed {
-            true => Ok(()),
-            false => Err(format!("the user read {query:?} at entry {applied}, without permission")),
+        if !is_allowed {
+            return Err(format!("the user read {query:?} at entry {applied} without permission"));
         }
+        Ok(())
     }
 
-    /// Returns `true` if the user lacks this access to some key at this entry.
+    /// Returns `true` if there is a key for which the user lacks this access at this log index.
     pub(super) fn is_restricted(&self, at: Index, access: Access) -> bool {
         !self.rights_at(at).is_ok_and(|rights| rights.allow_keys(access, &Keys::prefix("")))
     }
 
-    /// Returns `true` if the user has any right now.
+    /// Returns `true` if the user currently has any permission.
     pub(super) fn has_rights(&self) -> bool {
         self.user == Some(true) && !self.role.0.is_empty()
     }
 
     fn rights_at(&self, at: Index) -> CheckResult<&Rights> {
         let rights = self.changes.range(..=at).next_back().and_then(|(_, rights)| rights.as_ref());
-        rights.ok_or_else(|| format!("the user is served at entry {at}, and does not exist"))
+        rights.ok_or_else(|| {
+            format!("a request was served at entry {at}, but its user does not exist")
+        })
     }
 
     fn learn(&mut self, AuditRecord { at, command, .. }: &AuditRecord) {
@@ -127,7 +135,7 @@ impl AuthorityChecker {
     }
 }
 
-/// Returns the keys of a lease.
+/// A function that returns the keys attached to a lease.
 type KeysOfLease<'a> = &'a dyn Fn(u64) -> Vec<Bytes>;
 
 impl Rights {
@@ -160,7 +168,10 @@ impl Rights {
         keys_of(id).iter().all(|key| self.allow_key(Access::Write, key))
     }
 
-    /// The first forbidden key of a range is its own first key, or the end of a permission. So only these are tried.
+    /// Returns `true` if this access is allowed for every key in the range.
+    ///
+    /// The lowest forbidden key of a range is either the range's first key or the exclusive end of
+    /// a permission, so it is enough to test those keys.
     fn allow_keys(&self, access: Access, keys: &Keys) -> bool {
         let (Keys::One(first) | Keys::Between(first, _) | Keys::From(first)) = keys;
         let ends = self.scopes(access).filter_map(|scope| match scope {

@@ -1,10 +1,15 @@
-//! The promises of the continuous backup:
+//! Checks the guarantees of the continuous backup by restoring from the simulated backup target.
 //!
-//! - A restore gives the state that the cluster had at that point, or an error that names a harmed object or a gap.
-//! - The newest point that can be restored never goes back, and no point goes before its retention period is over.
-//! - One cluster writes one backup.
+//! A *restore point* is a log index to which the backup can be restored.
 //!
-//! The newest point is restored after each upload. Each point is restored when a later checkpoint appears, and at the end.
+//! - A restore returns the state that the cluster had at the requested point. Otherwise it fails
+//!   with an error that identifies a corrupt or missing object, or a gap in the backup.
+//! - The newest restore point never moves backward, and no restore point is deleted before its
+//!   retention period has passed.
+//! - A cluster writes only one backup.
+//!
+//! The checker restores the newest point after each upload of log entries or of a checkpoint. It
+//! restores every point when a later checkpoint is uploaded, and again at the end of the run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,7 +31,8 @@ use crate::backup::{Bucket, Effect};
 use crate::disk::SimulatedDisk;
 use crate::host::observed_store::{StoreLimits, StoreObserver};
 
-/// Sizes at which a restore flushes and merges.
+/// Storage options for a restore. The sizes are tiny, so that a restore has to flush memtables and
+/// run LSM compactions.
 const STORAGE: StorageOptions = StorageOptions {
     cache_bytes: 0,
     in_memory_bytes: 0,
@@ -37,13 +43,14 @@ const STORAGE: StorageOptions = StorageOptions {
 
 #[derive(Debug, Default)]
 pub(crate) struct BackupChecker {
-    /// The first and the last entry that could be restored after the last removal.
+    /// The oldest and the newest restore point after the last checked change to the target.
     restorable: Option<(Index, Index)>,
-    /// The points up to this entry have been restored.
+    /// The restore points up to this index have been checked.
     checked_through: u64,
     /// The highest cluster time that an uploader has seen.
     time_ms: u64,
-    /// The situations that the run has reached. They are no [probes](crate::Probe), which runs without a backup must reach.
+    /// How often the run reached each backup-related situation. These are not
+    /// [probes](crate::Probe), because runs without a backup must be able to reach every probe.
     pub(crate) reached: BTreeMap<&'static str, u64>,
 }
 
@@ -53,7 +60,7 @@ impl BackupChecker {
     }
 }
 
-/// Runs a future that never waits.
+/// Runs a future to completion without a runtime. The future must not wait for external events.
 fn at_once<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {
@@ -63,12 +70,12 @@ fn at_once<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Describes the only backup in the target.
+/// Summarizes the backup in the target. Fails if the target contains more than one backup.
 fn summarize(bucket: &Bucket) -> CheckResult<BackupSummary> {
     match &at_once(backup_ids(bucket)).map_err(|error| error.to_string())?[..] {
         [] => Ok(BackupSummary::default()),
         [id] => at_once(list(bucket, id)).map_err(|error| error.to_string()),
-        ids => Err(format!("one cluster has written the backups {ids:?}")),
+        ids => Err(format!("one cluster wrote several backups: {ids:?}")),
     }
 }
 
@@ -77,19 +84,19 @@ impl Checkers {
         self.backups.time_ms = self.backups.time_ms.max(view.map_or(0, |view| view.time_ms));
     }
 
-    /// Returns the last committed entry that may change the state.
+    /// Returns the index of the last committed entry that may change the state.
     pub(crate) fn last_change(&self) -> Index {
         self.changes_up_to(Index(self.committed_count() as u64)).next().unwrap_or_default().0
     }
 
-    /// Returns the committed entries up to an index that may change the state, the last one first.
+    /// Returns the committed entries up to `last` that may change the state, newest first.
     fn changes_up_to(&self, last: Index) -> impl Iterator<Item = (Index, EntryTime)> {
         let entries =
             (1..=last.0).rev().filter_map(|index| self.committed_entry(Index(index)).ok());
         entries.filter_map(|entry| Some((entry.index, time_of(entry.kind, &entry.payload)?)))
     }
 
-    /// Checks the target after a change.
+    /// Checks the backup after an object was created in the target or deleted from it.
     pub(crate) fn check_backup_change(
         &mut self,
         bucket: &Bucket,
@@ -100,11 +107,12 @@ impl Checkers {
             Effect::Create(name, _) if name.contains("/chunks/") => Ok(()),
             Effect::Create(name, _) => {
                 self.check_kept_points(bucket, retention_ms).and_then(|summary| {
-                    let mut result = self.check_restore(bucket, &summary, Until::Newest).map(drop);
+                    let violation = |what: String| ("backup restores", what);
+                    self.check_restore(bucket, &summary, Until::Newest).map_err(violation)?;
                     if name.contains("/checkpoints/") {
-                        result = result.and_then(|()| self.check_new_points(bucket, &summary));
+                        self.check_new_points(bucket, &summary).map_err(violation)?;
                     }
-                    result.map_err(|what| ("backup restores", what))
+                    Ok(())
                 })
             }
             Effect::Remove(_) => {
@@ -115,7 +123,7 @@ impl Checkers {
         self.fail_if_broken(result);
     }
 
-    /// Checks that no point has gone which had to stay.
+    /// Checks that no restore point was deleted too early, and returns the backup's summary.
     fn check_kept_points(
         &mut self,
         bucket: &Bucket,
@@ -125,24 +133,26 @@ impl Checkers {
         let ends = summary.ranges.first().zip(summary.ranges.last());
         let now = ends.map(|(first, last)| (first.start().at.index, last.end().at.index));
         let before = std::mem::replace(&mut self.backups.restorable, now);
+        // If the simulator has lost or corrupted an object, restore points may disappear.
         let Some((old_first, old_last)) = before.filter(|_| bucket.harmed.is_empty()) else {
             return Ok(summary);
         };
         let (first, last) = now.unwrap_or_default();
         let first_ms = self.changes_up_to(first).next().map_or(0, |(_, time)| time.cluster_ms);
         if last < old_last {
-            return Err(("backup keeps", format!("it reached entry {old_last}, and now {last}")));
+            let what = format!("the newest restore point fell from entry {old_last} to {last}");
+            return Err(("backup keeps", what));
         }
         if first > old_first && first_ms + retention_ms > self.backups.time_ms {
             return Err((
                 "backup keeps",
-                format!("the points before entry {first} went too early"),
+                format!("the restore points before entry {first} were deleted too early"),
             ));
         }
         Ok(summary)
     }
 
-    /// Restores each point of the backup, which must have this entry.
+    /// Restores every point of the backup. The backup must extend at least to `last_change`.
     pub(crate) fn check_whole_backup(&mut self, bucket: &Bucket, last_change: Index) {
         let result = summarize(bucket).and_then(|it| self.check_points(bucket, &it, last_change));
         self.fail_if_broken(result.map_err(|what| ("backup restores", what)));
@@ -157,12 +167,15 @@ impl Checkers {
         let is_unharmed = bucket.harmed.is_empty();
         let newest = self.check_restore(bucket, summary, Until::Newest)?;
         if is_unharmed && newest.is_none_or(|report| report.point.at.index < last_change) {
-            return Err(format!("a leader reports entry {last_change}, which a restore lacks"));
+            return Err(format!(
+                "a leader reported entry {last_change} as backed up, but a restore lacks it"
+            ));
         }
         self.backups.checked_through = 0;
         self.check_new_points(bucket, summary)
     }
 
+    /// Restores every listed point after `checked_through`.
     fn check_new_points(&mut self, bucket: &Bucket, summary: &BackupSummary) -> CheckResult {
         let is_unharmed = bucket.harmed.is_empty();
         for range in &summary.ranges {
@@ -172,11 +185,12 @@ impl Checkers {
                 let report = self.check_restore(bucket, summary, Until::Index(index))?;
                 let Some(RestoreReport { point, .. }) = report else {
                     if is_unharmed {
-                        return Err(format!("entry {index} is listed, and cannot be restored"));
+                        return Err(format!("entry {index} is listed, but cannot be restored"));
                     }
                     continue;
                 };
-                // These take the same way, so some of them suffice.
+                // Restores by revision and by date share most of their code with restores by index,
+                // so a sample is enough.
                 if index.is_multiple_of(8) {
                     self.check_restore(bucket, summary, Until::Revision(point.revision))?;
                     self.check_restore(bucket, summary, Until::Date(point.date_ms))?;
@@ -186,7 +200,8 @@ impl Checkers {
         Ok(())
     }
 
-    /// Restores a point, and checks the state or the error. Returns the report if there is a state.
+    /// Restores one point and checks the resulting state or error. Returns the report if the
+    /// restore succeeded, and `None` if it failed for a valid reason.
     fn check_restore(
         &mut self,
         bucket: &Bucket,
@@ -216,13 +231,16 @@ impl Checkers {
         self.compare_restored_sessions(&restored.machine, at)?;
         let hashes_differ = report.hash.is_some_and(|hash| hash.recorded != hash.restored);
         if hashes_differ && !self.verification.had_wrong_state() {
-            return Err(format!("the state at {at} has another hash than its leader recorded"));
+            return Err(format!(
+                "the hash of the restored state at {at} differs from the one the leader recorded"
+            ));
         }
         self.backups.count(if report.hash.is_some() { "restore with a hash" } else { "restore" });
-        self.check_point(summary, until, &report).map(|()| Some(report))
+        self.check_point(summary, until, &report)?;
+        Ok(Some(report))
     }
 
-    /// Checks that a restore has stopped where it was asked to.
+    /// Checks that a restore stopped at the requested point.
     fn check_point(
         &self,
         summary: &BackupSummary,
@@ -242,10 +260,11 @@ impl Checkers {
                 point.date_ms <= date_ms && (is_last || next.is_some_and(|it| it.date_ms > date_ms))
             }
         };
-        if is_right { Ok(()) } else { Err(format!("a restore to {until:?} ends at {point:?}")) }
+        if is_right { Ok(()) } else { Err(format!("a restore to {until:?} stopped at {point:?}")) }
     }
 
-    /// Checks that a restore has had a reason to fail, and that the point which it offers can be restored.
+    /// Checks that a restore failed for a valid reason, and that the last good point suggested by
+    /// its error can be restored.
     fn check_refusal(
         &mut self,
         bucket: &Bucket,
@@ -258,21 +277,25 @@ impl Checkers {
             RestoreError::Incomplete { faults, last_good } if !faults.is_empty() => {
                 (faults, last_good)
             }
-            _ => return Err(format!("a restore fails: {error:?}")),
+            _ => return Err(format!("a restore failed unexpectedly: {error:?}")),
         };
-        // A deposed leader may create a checkpoint whose number has expired, and whose chunks have gone with that.
+        // An object can be missing even without an injected fault: a deposed leader may create a
+        // checkpoint whose number has already expired, and whose chunks were deleted with it.
         let has_cause = |fault: &Error| match fault {
             Error::Damaged { name, .. } => bucket.harmed.contains(name),
             Error::Missing(_) | Error::Gap { .. } => true,
             _ => false,
         };
         if let Some(fault) = faults.iter().find(|fault| !has_cause(fault)) {
-            return Err(format!("a restore fails without a cause: {fault}"));
+            return Err(format!("a restore failed without a matching injected fault: {fault}"));
         }
         let Some(point) = last_good else { return Ok(()) };
         self.backups.count("restore offers the last good point");
         let offered = self.check_restore(bucket, summary, Until::Index(point.at.index.0))?;
-        offered.map(drop).ok_or_else(|| format!("a restore offers {point:?}, and cannot give it"))
+        if offered.is_none() {
+            return Err(format!("a failed restore suggested {point:?}, which cannot be restored"));
+        }
+        Ok(())
     }
 
     fn fail_if_broken(&mut self, result: NamedCheckResult) {

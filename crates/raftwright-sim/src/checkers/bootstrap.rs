@@ -1,7 +1,10 @@
-//! Checks that a cluster is created once. All members name the same initial members and the same
-//! cluster id, which is computed from the initial members. Each initial member has the identity
-//! that this list contains. No server takes part in consensus before its directory says, durably,
-//! that it is a member.
+//! Checks that the cluster is bootstrapped only once.
+//!
+//! - All members store the same list of initial members and the same cluster ID, which is computed
+//!   from that list.
+//! - The identity of each initial member matches its entry in the list.
+//! - No server takes part in consensus until its data directory durably records that it is a
+//!   member. [`super::Checkers::check_sent_message`] checks this last rule.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +14,17 @@ use raftwright_server::server::bootstrap::cluster_id;
 
 use super::CheckResult;
 
-/// Checks that all members belong to one cluster, which was created once.
+/// Checks that all members belong to the same cluster.
 #[derive(Debug, Default)]
 pub(super) struct BootstrapChecker {
-    /// Cluster id and initial members of the first member.
+    /// The cluster ID and the initial members, as stored by the first member that was checked.
     bootstrapped: Option<(u128, Vec<InitialMember>)>,
     members: BTreeSet<NodeId>,
 }
 
 impl BootstrapChecker {
-    /// Returns `true` if an initial member becomes a member only after entries were committed.
+    /// Returns `true` if this is an initial member that joins for the first time after entries have
+    /// already been committed.
     pub(super) fn joins_late(&self, state: &NodeState, committed: usize) -> bool {
         let NodeState::Member(me) = state else { return false };
         let is_initial_member = me.id.0 <= me.initial_members.len() as u64;
@@ -33,32 +37,34 @@ impl BootstrapChecker {
         let is_new = self.members.insert(me.id);
         self.check_same_cluster(host, me)?;
         let Some(place) = (me.id.0 as usize).checked_sub(1) else {
-            return Err(format!("host {host} is {}", me.id));
+            return Err(format!("host {host} has the invalid member ID {}", me.id));
         };
-        // Its address may change later.
+        // A member may move to a new address later, so compare addresses only the first time.
         let is_own = |initial_member: &InitialMember| {
             initial_member.incarnation == me.incarnation
                 && (!is_new || initial_member.address == me.address)
         };
         match me.initial_members.get(place) {
             Some(initial_member) if !is_own(initial_member) => Err(format!(
-                "host {host} is {}, and the initial member of that id is {initial_member:?}",
+                "host {host} is {}, but the initial member with that ID is {initial_member:?}",
                 me.id
             )),
             _ => Ok(()),
         }
     }
 
-    /// Checks that a member's cluster id comes from its list of initial members, and that all other
-    /// members have the same.
+    /// Checks that a member's cluster ID is computed from its list of initial members, and that
+    /// both match those of all other members.
     fn check_same_cluster(&mut self, host: usize, me: &MemberIdentity) -> CheckResult {
         if me.cluster != cluster_id(&me.initial_members) {
-            return Err(format!("host {host} is in a cluster that is not its initial members'"));
+            return Err(format!(
+                "the cluster ID of host {host} does not match its initial members"
+            ));
         }
         let bootstrapped =
             self.bootstrapped.get_or_insert_with(|| (me.cluster, me.initial_members.clone()));
         if *bootstrapped != (me.cluster, me.initial_members.clone()) {
-            return Err(format!("host {host} is in another cluster than those before it"));
+            return Err(format!("host {host} is in a different cluster than the earlier members"));
         }
         Ok(())
     }

@@ -1,9 +1,17 @@
-//! Checks the answers to clients about changes of members. A change that is reported done is
-//! committed. The members stay the same until another change that a client asked for. Each request
-//! takes effect once, or never if its client was told that it is not applied.
+//! Checks that membership changes match what clients requested and what they were told.
 //!
-//! Requests come from the clients that send them, and configurations from the committed entries.
-//! The check does not use the state of any server.
+//! - A change that is reported as successful is committed.
+//! - The membership changes only at a client's request. The exceptions are a member that moves to a
+//!   new address, an invited server that starts, and a member that is repaired under a new ID.
+//! - Each request takes effect at most once, and never if its client was told that it was not
+//!   applied.
+//!
+//! One change can span several log entries. For example, adding a voter first adds a learner and
+//! then passes through a joint configuration. The checker skips these intermediate steps and
+//! compares only *final* configurations, which are not joint and have no change in progress.
+//!
+//! The checker takes the requests from the clients and the configurations from the committed
+//! entries. It does not use the state of any server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,38 +22,39 @@ use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Outcome};
 use super::{CheckResult, Checkers};
 use crate::client::ClientResult;
 
-/// Checks that the committed configurations and the answers to clients agree with the requested
+/// Compares the committed configurations, and the responses to clients, with the requested
 /// membership changes.
 #[derive(Debug, Default)]
 pub(super) struct MembershipChangeChecker {
     requests: BTreeMap<RequestId, MembershipRequest>,
-    /// Committed configurations between two changes, oldest first.
+    /// The committed final configurations and their log indexes, oldest first.
     final_memberships: Vec<(Index, Arc<Membership>)>,
-    /// New addresses of servers that moved, by incarnation. The leader enters them without a client's request.
+    /// New addresses of the servers that moved, by incarnation (the ID of a data directory). The
+    /// leader adds these addresses to the configuration without a client request.
     moved: BTreeMap<u128, String>,
 }
 
-/// A client's request to change the members, with the outcome that the client was told.
+/// A client's request for a membership change, and its outcome once that is known.
 #[derive(Debug)]
 struct MembershipRequest {
     change: MemberChange,
-    /// Last committed entry when the request was first sent.
+    /// The commit index when the request was first sent.
     after: Index,
     ended: Option<RequestOutcome>,
 }
 
-/// Outcome of a membership change, as its client was told.
+/// Outcome of a membership change request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestOutcome {
     /// The configuration at this index completed the change.
     Done(Index),
-    /// The client was told that the change is not applied.
+    /// The client was told that the change was not applied.
     Refused,
 }
 
 impl MembershipChangeChecker {
-    /// Checks that the difference between two successive final configurations is one change: one
-    /// that a client requested, the new address of a member that moved, an accepted invitation, or a repair.
+    /// Checks that two consecutive final configurations differ by exactly one valid change: a
+    /// client's request, a member's new address, an accepted invitation, or a step of a repair.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
         let difference = Difference::between(old, new);
         let newest = new.outcomes.last().map(|(request, _)| *request);
@@ -60,47 +69,55 @@ impl MembershipChangeChecker {
             {
                 return Ok(());
             }
-            return Err(format!("entry {at} changes {old} to {new}, and nobody asked for that"));
+            return Err(format!(
+                "entry {at} changed the membership from {old} to {new} without a request"
+            ));
         };
         let change = &request.change;
         match request.ended.replace(RequestOutcome::Done(at)) {
             None => {}
             Some(RequestOutcome::Done(before)) => {
-                return Err(format!("{change:?} is done at {before} and again at {at}"));
+                return Err(format!("{change:?} took effect at {before} and again at {at}"));
             }
             Some(RequestOutcome::Refused) => {
-                return Err(format!("{change:?} is done at {at}, and its client was told: never"));
+                return Err(format!(
+                    "{change:?} took effect at {at} after it was reported as not applied"
+                ));
             }
         }
         if !difference.matches_request(change, old, new) {
-            return Err(format!("{change:?} makes {new} of {old}"));
+            return Err(format!("the change from {old} to {new} does not match {change:?}"));
         }
         Ok(())
     }
 
-    /// Checks the answer to a client that its membership change succeeded: a committed
-    /// configuration must show it.
+    /// Checks a successful response to a membership change. A committed configuration must confirm
+    /// what the response says.
     fn check_success(&self, request: RequestId, changed: &Changed) -> CheckResult {
         let Some(MembershipRequest { change, after, .. }) = self.requests.get(&request) else {
-            return Err(format!("{changed:?} is said of a request that nobody sent"));
+            return Err(format!("{changed:?} was returned for a request that no client sent"));
         };
-        // These answers may describe any moment since the client asked.
-        let was_so =
+        // If no change was needed, the response may describe any moment since the request was sent.
+        // That includes the configuration that was already in effect at that time.
+        let is_no_op =
             matches!(changed, Changed::AlreadyMember { .. } | Changed::AlreadyLearner { .. });
         let before = self.final_memberships.partition_point(|(at, _)| at <= after);
-        let since = if was_so { before.saturating_sub(1) } else { before };
+        let since = if is_no_op { before.saturating_sub(1) } else { before };
         let shows = |(_, members): &(Index, Arc<Membership>)| is_true_of(changed, members);
         if self.final_memberships.iter().skip(since).any(shows) {
             return Ok(());
         }
         let newest =
-            self.final_memberships.last().map(|(at, members)| format!("{members}, of entry {at}"));
+            self.final_memberships.last().map(|(at, members)| format!("{members} at entry {at}"));
         let newest = newest.unwrap_or_default();
-        Err(format!("{change:?} -> {changed:?}, and committed is {newest}; asked after {after}"))
+        Err(format!(
+            "{change:?} was sent after entry {after} and returned {changed:?}, but no committed \
+             configuration confirms that; the newest is {newest}"
+        ))
     }
 }
 
-/// Returns `true` if the answer to a membership change is true of this configuration.
+/// Returns `true` if the response to a membership change correctly describes this configuration.
 fn is_true_of(changed: &Changed, members: &Membership) -> bool {
     let is_member = |id: &NodeId| members.members.contains_key(id);
     let is_at = |id: &NodeId, address: &String| {
@@ -118,7 +135,7 @@ fn is_true_of(changed: &Changed, members: &Membership) -> bool {
         }
         Changed::Updated { id, address } => is_at(id, address),
         Changed::Undone { id, .. } => !members.voters.contains(id),
-        // A new kind of answer is a violation until it has its rule here.
+        // A new kind of response counts as a violation until a rule is added for it here.
         _ => false,
     }
 }
@@ -126,13 +143,14 @@ fn is_true_of(changed: &Changed, members: &Membership) -> bool {
 /// Difference between two configurations.
 #[derive(Debug)]
 struct Difference {
-    gone: Vec<NodeId>,
-    come: Vec<NodeId>,
+    removed: Vec<NodeId>,
+    added: Vec<NodeId>,
     moved: Vec<NodeId>,
-    /// Invited members that got their data directory.
+    /// Invited members whose server has started, so that their incarnation is now known.
     started: Vec<NodeId>,
-    /// Members that gained a vote, and members that lost it.
+    /// Members that became voters.
     gained: Vec<NodeId>,
+    /// Members that are no longer voters.
     lost: Vec<NodeId>,
 }
 
@@ -153,8 +171,8 @@ impl Difference {
             old.is_invited() && !new.is_invited() && old.address == new.address
         });
         Self {
-            gone: less(&old.members, &new.members),
-            come: less(&new.members, &old.members),
+            removed: less(&old.members, &new.members),
+            added: less(&new.members, &old.members),
             moved,
             started,
             gained: votes(&new.voters, &old.voters),
@@ -162,16 +180,18 @@ impl Difference {
         }
     }
 
-    /// Returns `true` if one invited server has started, and has no vote unless it was invited for one.
+    /// Returns `true` if the only change is that one invited server has started. That server may
+    /// also have become a voter, unless it was invited as a learner.
     fn is_acceptance(&self, old: &Membership) -> bool {
-        let Self { gone, come, moved, started, gained, lost } = self;
+        let Self { removed, added, moved, started, gained, lost } = self;
         let may_vote = |id: &NodeId| started.contains(id) && !old.stays_learner(*id);
         started.len() == 1
             && gained.iter().all(may_vote)
-            && [gone, come, moved, lost].iter().all(|ids| ids.is_empty())
+            && [removed, added, moved, lost].iter().all(|ids| ids.is_empty())
     }
 
-    /// Returns `true` if only ids have changed: the same servers are members, and the same ones vote.
+    /// Returns `true` if only member IDs have changed, as in a repair: the same servers are
+    /// members, and the same servers are voters.
     fn is_repair_step(&self, old: &Membership, new: &Membership) -> bool {
         let servers = |it: &Membership| {
             BTreeSet::from_iter(it.members.values().map(|member| member.incarnation))
@@ -179,7 +199,7 @@ impl Difference {
         let voting = |it: &Membership| {
             BTreeSet::from_iter(it.voters.iter().map(|id| it.members[id].incarnation))
         };
-        let votes_at_once = self.come.iter().any(|id| new.voters.contains(id));
+        let votes_at_once = self.added.iter().any(|id| new.voters.contains(id));
         servers(old) == servers(new)
             && voting(old) == voting(new)
             && old.voters.len() == new.voters.len()
@@ -189,7 +209,7 @@ impl Difference {
 
     /// Returns `true` if the difference between two configurations is exactly the requested change.
     fn matches_request(&self, change: &MemberChange, old: &Membership, new: &Membership) -> bool {
-        let Self { gone, come, moved, started, gained, lost } = self;
+        let Self { removed, added, moved, started, gained, lost } = self;
         let is_at =
             |id: &NodeId, at: &String| new.members.get(id).is_some_and(|m| m.address == *at);
         let is_named = |id: &NodeId, name: &MemberName| match name {
@@ -199,32 +219,35 @@ impl Difference {
             }
         };
         let only = |ids: &[NodeId], name| matches!(ids, [id] if is_named(id, name));
-        // A learner that is already a member may be known by another address.
+        // When an existing learner is promoted, the request may use a different address for it than
+        // the configuration does.
         let votes_at = |ids: &[NodeId], address: &String| match ids {
             [id] => old.members.contains_key(id) || is_at(id, address),
             _ => false,
         };
-        let same = [gone, come, moved, gained, lost].iter().all(|ids| ids.is_empty());
-        let stays = gone.is_empty() && lost.is_empty();
+        let same = [removed, added, moved, gained, lost].iter().all(|ids| ids.is_empty());
+        let stays = removed.is_empty() && lost.is_empty();
         let is_added = |id| match change {
             MemberChange::Add(at) | MemberChange::Replace { new: at, .. } => is_at(id, at),
             _ => false,
         };
         match change {
             _ if !started.iter().all(is_added) => false,
-            // If the new server makes no progress, all members stay as they were.
+            // If the new server makes no progress, the change is rolled back and nothing differs.
             MemberChange::Add(_) | MemberChange::Replace { .. } if same => true,
             MemberChange::Add(address) => stays && moved.is_empty() && votes_at(gained, address),
             MemberChange::AddLearner(address) | MemberChange::Invite { address, .. } => {
-                let has_come = matches!(&come[..], [id] if is_at(id, address));
-                has_come && stays && moved.is_empty() && gained.is_empty()
+                let has_joined = matches!(&added[..], [id] if is_at(id, address));
+                has_joined && stays && moved.is_empty() && gained.is_empty()
             }
             MemberChange::Remove(name) => {
-                only(gone, name) && come.is_empty() && moved.is_empty() && gained.is_empty()
+                only(removed, name) && added.is_empty() && moved.is_empty() && gained.is_empty()
             }
-            MemberChange::Demote(name) => only(lost, name) && gone.is_empty() && come.is_empty(),
+            MemberChange::Demote(name) => {
+                only(lost, name) && removed.is_empty() && added.is_empty()
+            }
             MemberChange::Replace { old: name, new: address } => {
-                only(gone, name) && moved.is_empty() && votes_at(gained, address)
+                only(removed, name) && moved.is_empty() && votes_at(gained, address)
             }
             MemberChange::Update { member, address } => {
                 let is_there = |id| is_at(id, address);
@@ -242,24 +265,24 @@ impl Checkers {
         }
     }
 
-    /// Records that a client sends a request to change the members, or sends it again.
+    /// Records that a client sends or retries a membership change request.
     pub(crate) fn change_requested(&mut self, request: RequestId, change: &MemberChange) {
         let after = Index(self.committed_count() as u64);
         let new = || MembershipRequest { change: change.clone(), after, ended: None };
         self.changes.requests.entry(request).or_insert_with(new);
     }
 
-    /// Checks the outcome of a membership change that a client is told.
-    pub(crate) fn check_change_outcome(&mut self, request: RequestId, told: ClientResult<'_>) {
+    /// Checks the result that a client received for a membership change request.
+    pub(crate) fn check_change_outcome(&mut self, request: RequestId, result: ClientResult<'_>) {
         self.check_new_configurations();
-        let checked = match told.map_err(|error| error.outcome) {
+        let checked = match result.map_err(|error| error.outcome) {
             Ok(Answer::Changed(changed)) => self.changes.check_success(request, changed),
             Ok(_) | Err(Outcome::Unknown) => Ok(()),
             Err(_) => match self.changes.requests.get_mut(&request) {
                 Some(MembershipRequest {
                     change, ended: Some(RequestOutcome::Done(at)), ..
                 }) => {
-                    Err(format!("{change:?} is done at {at}, and its client is told: not applied"))
+                    Err(format!("{change:?} took effect at {at}, but was reported as not applied"))
                 }
                 Some(request) => {
                     request.ended = Some(RequestOutcome::Refused);
@@ -271,8 +294,7 @@ impl Checkers {
         self.record_result("changes of members", checked);
     }
 
-    /// Returns the last committed configuration that is not part of a change in progress, and the
-    /// index of its entry.
+    /// Returns the last committed final configuration and its log index.
     pub(crate) fn final_configuration(&mut self) -> Option<(Index, Arc<Membership>)> {
         self.check_new_configurations();
         self.changes.final_memberships.last().cloned()

@@ -1,4 +1,8 @@
-//! Operations of clients, from call to answer.
+//! Follows each client operation from request to response, and passes it to the checkers that need
+//! it.
+//!
+//! A simulated client calls a `*_started` method when it sends a request, keeps the returned value,
+//! and passes that value to a `check_*` method when the operation completes.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Time};
@@ -10,49 +14,52 @@ use super::{Checkers, applied, values};
 use crate::client::ClientResult;
 use crate::probes::Probe;
 
-/// A client's write that has begun, with the log index after which it must be applied.
+/// A client's write that is in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct StartedWrite {
     pub command: Bytes,
-    /// Newest place that any client had been told when the write began.
+    /// The highest log index that any client had seen when the write started. The write must be
+    /// applied at a higher index.
     after: Index,
     operation: HistoryPlace,
 }
 
-/// Place of a client's write in the histories that are checked for linearizability.
+/// Identifies a client's write in the histories that are checked for linearizability.
 #[derive(Clone, Debug)]
 enum HistoryPlace {
-    /// Number in the history of all messages.
+    /// The operation's number in the history of the message log.
     Message(usize),
-    /// Operation in the history of a key.
+    /// An operation in the history of a single key.
     Value(values::KeyOperationId),
-    /// Transaction that is in no history. The map in [`super::map`] checks it.
+    /// A command that is in no history. The model in [`super::map`] checks it instead.
     Txn,
 }
 
-/// A client's read that has begun, with the log index that its answer must have reached.
+/// A client's read that is in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct StartedRead {
     query: Query,
-    /// Newest place that any client had been told when the read began. Zero for a local read, whose
-    /// answer may be older.
+    /// The highest log index that any client had seen when the read started. The response must
+    /// reflect at least this index. Zero for a local read, which may be stale.
     after: Index,
-    /// Operation in the history of the key, if the key has one.
+    /// The operation in the key's history, if the key has a history.
     value: Option<values::KeyOperationId>,
 }
 
-/// Keys that a client watches, and the revision up to which it was shown all changes.
+/// The keys that a client watches, and how far the watch has progressed.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchProgress {
-    /// Keys that are watched.
+    /// The watched keys.
     pub keys: Keys,
-    /// Revision up to which all changes were shown.
+    /// The client has received all changes up to this revision.
     pub through: u64,
 }
 
 impl Checkers {
-    /// Records that a client begins a write. It must take effect after everything that clients were
-    /// told before. Returns the value to pass to [`Checkers::check_acknowledged_write`] or
+    /// Records that a client starts a write. The write must take effect after everything that any
+    /// client has seen so far.
+    ///
+    /// Returns the value to pass to [`Checkers::check_acknowledged_write`] or
     /// [`Checkers::check_failed_write`].
     #[must_use]
     pub(crate) fn write_started(
@@ -63,7 +70,9 @@ impl Checkers {
     ) -> StartedWrite {
         self.leases.command_sent(command, now);
         let operation = match values::parse_key_write(command) {
-            Some(wish) => HistoryPlace::Value(self.values.operation_called(client, now, wish)),
+            Some(request) => {
+                HistoryPlace::Value(self.values.operation_called(client, now, request))
+            }
             None if applied::is_text_message(command) => {
                 HistoryPlace::Message(self.message_history.append_called(client, now, command))
             }
@@ -72,17 +81,17 @@ impl Checkers {
         StartedWrite { command: command.clone(), after: self.history.newest, operation }
     }
 
-    /// Returns `true` if the user with limited rights has any.
+    /// Returns `true` if the user with limited permissions currently has any permission.
     pub(crate) fn user_has_rights(&self) -> bool {
         self.authority.has_rights()
     }
 
-    /// Records a command of the user with limited rights.
+    /// Records that the user with limited permissions sent this command.
     pub(crate) fn limited_command_sent(&mut self, command: Bytes) {
         self.authority.commands.insert(command);
     }
 
-    /// Checks the answer to a read or write of the user with limited rights.
+    /// Checks the response to a read or write by the user with limited permissions.
     pub(crate) fn check_limited_answer(
         &mut self,
         read: Option<&StartedRead>,
@@ -101,7 +110,8 @@ impl Checkers {
             (Ok(raftwright_protocol::Answer::Written { at, .. }), _, Some(write)) => {
                 self.probe(Probe::UserWrites);
                 if applied::is_text_message(&write.command) {
-                    // All clients send `count` and `print`, so only the answer tells whose entry it is.
+                    // All clients send `count` and `print`, so only the response reveals which log
+                    // entry belongs to this user.
                     self.record_result(
                         "authority",
                         self.authority.check_message(at.index, &write.command),
@@ -117,19 +127,19 @@ impl Checkers {
         }
     }
 
-    /// Checks a client's write that was acknowledged: its place in the log and its response.
+    /// Checks the log position and the response of an acknowledged write.
     pub(crate) fn check_acknowledged_write(
         &mut self,
-        asked: StartedWrite,
+        write: StartedWrite,
         now: Time,
         at: LogId,
         response: &Bytes,
     ) {
-        let command = &asked.command;
+        let command = &write.command;
         if std::mem::take(&mut self.is_full) {
             self.probe(Probe::WrittenAgain);
         }
-        match &asked.operation {
+        match &write.operation {
             HistoryPlace::Message(number) => {
                 self.message_history.append_answered(*number, now, command, at, response);
             }
@@ -142,17 +152,17 @@ impl Checkers {
             }
             HistoryPlace::Txn => {}
         }
-        let checked = self.history.check_acknowledged_write(asked.after, command, at);
+        let checked = self.history.check_acknowledged_write(write.after, command, at);
         self.record_result("linearizability", checked);
         let checked = self.applied.check_acknowledged_command(command, at, response);
         self.record_result("acknowledged is applied", checked);
     }
 
-    /// Checks a client's write that was not acknowledged: if the client was told that it is
-    /// certainly not applied, it must not be.
-    pub(crate) fn check_failed_write(&mut self, asked: StartedWrite, now: Time, outcome: Outcome) {
+    /// Checks a write that was not acknowledged. Unless its outcome is unknown, the write must
+    /// never be applied.
+    pub(crate) fn check_failed_write(&mut self, write: StartedWrite, now: Time, outcome: Outcome) {
         if outcome != Outcome::Unknown {
-            match &asked.operation {
+            match &write.operation {
                 HistoryPlace::Message(number) => self.message_history.append_failed(*number, now),
                 HistoryPlace::Value(operation) => self.values.operation_failed(operation, now),
                 HistoryPlace::Txn => {}
@@ -164,12 +174,12 @@ impl Checkers {
             Outcome::NotSent => Probe::NotSent,
             Outcome::Applied => unreachable!("simulated clients do not decode responses"),
         });
-        let applied = self.applied.places.get(&asked.command).copied();
-        let checked = self.history.check_failed_write(&asked.command, outcome, applied);
+        let applied = self.applied.places.get(&write.command).copied();
+        let checked = self.history.check_failed_write(&write.command, outcome, applied);
         self.record_result("certainly not applied", checked);
     }
 
-    /// Records that a client begins a read. Returns `None` if the query cannot be decoded.
+    /// Records that a client starts a read. Returns `None` if the query cannot be decoded.
     #[must_use]
     pub(crate) fn read_started(
         &mut self,
@@ -183,25 +193,35 @@ impl Checkers {
             return Some(StartedRead { query, after: Index(0), value: None });
         }
         let value = values::parse_key_read(&query)
-            .map(|wish| self.values.operation_called(client, now, wish));
+            .map(|request| self.values.operation_called(client, now, request));
         Some(StartedRead { query, after: self.history.newest, value })
     }
 
-    /// Checks the answer to a client's read. A refused read may have been repeated, and had no effect.
+    /// Checks the result of a client's read. A read has no side effects, so a failed read is
+    /// recorded as having had no effect, even if it was retried.
     pub(crate) fn check_read(&mut self, read: &StartedRead, now: Time, answer: ClientResult<'_>) {
         let StartedRead { query, after, value } = read;
         let Ok(raftwright_protocol::Answer::Read(ReadAnswer { response, applied, .. })) = answer
         else {
-            return value.iter().for_each(|value| self.values.operation_failed(value, now));
+            if let Some(value) = value {
+                self.values.operation_failed(value, now);
+            }
+            return;
         };
         if applied < after {
-            let what = format!("{query:?} was asked after {after}, and the answer is of {applied}");
+            let what = format!(
+                "stale read: {query:?} was served at index {applied}, but a client had already \
+                 seen index {after}"
+            );
             self.fail("linearizability", what);
         }
         self.history.index_reported(*applied);
         if Answer::decode(response) == Ok(Answer::Refused(Refusal::Unreadable)) {
             self.check_unreadable(query);
-            return value.iter().for_each(|value| self.values.operation_failed(value, now));
+            if let Some(value) = value {
+                self.values.operation_failed(value, now);
+            }
+            return;
         }
         if let Some(value) = value {
             let checked = self.values.operation_answered(value, now, response);
@@ -210,26 +230,27 @@ impl Checkers {
         self.check_answer(query, *applied, Answer::decode(response).as_ref());
     }
 
-    /// Checks the answer to a query from a member that has applied everything up to an index.
+    /// Compares the response to a query with the model's state at index `applied`.
     pub(crate) fn check_answer(
         &mut self,
         query: &Query,
         applied: Index,
         answer: Result<&Answer, &Refusal>,
     ) {
-        let due = self.applied.map.expected_answer(query, applied);
+        let expected = self.applied.map.expected_answer(query, applied);
         if let Some(probe) = answer.ok().and_then(|answer| probe_for_answer(query, answer)) {
             self.probe(probe);
         }
-        if due.is_some() && answer.ok() != due.as_ref() {
+        if expected.is_some() && answer.ok() != expected.as_ref() {
             let checker = if matches!(query, Query::Events { .. }) { "watches" } else { "reads" };
-            let what = format!("{query:?} at entry {applied} -> {answer:?}, and not {due:?}");
+            let what =
+                format!("{query:?} at entry {applied} returned {answer:?}, expected {expected:?}");
             self.fail(checker, what);
         }
     }
 
-    /// Checks the events that a client's watch reports: all changes of its keys up to revision
-    /// `through`.
+    /// Checks that the events of a client's watch are exactly the changes to its keys since the
+    /// last response, up to revision `through`.
     pub(crate) fn check_watch_events(
         &mut self,
         shown: &mut WatchProgress,
@@ -237,21 +258,24 @@ impl Checkers {
         through: u64,
     ) {
         let WatchProgress { keys, through: before } = shown;
-        let due = self.applied.map.expected_events(keys, *before, through);
-        if through < *before || due != events {
-            let what = format!("after {before}, up to {through}: {events:?}, and not {due:?}");
+        let expected = self.applied.map.expected_events(keys, *before, through);
+        if through < *before || expected != events {
+            let what = format!(
+                "a watch received {events:?} for the revisions after {before} up to {through}, \
+                 expected {expected:?}"
+            );
             self.fail("watches", what);
         }
         *before = through;
     }
 
-    /// Returns the newest revision of the key-value map.
+    /// Returns the newest revision of the key-value store.
     pub(crate) fn map_revision(&self) -> u64 {
         self.applied.map.revision()
     }
 }
 
-/// Returns the probe that the answer to a query reaches, if any.
+/// Returns the probe that this response to a query reaches, if any.
 fn probe_for_answer(query: &Query, answer: &Answer) -> Option<Probe> {
     match (query, answer) {
         (_, Answer::Refused(Refusal::Compacted { .. })) => Some(Probe::RevisionCompacted),

@@ -1,10 +1,20 @@
-//! Checks servers with damaged disks. Such a server may read what was written, or refuse and name
-//! the damaged place. It never serves other bytes, forgets a confirmed entry, or votes as if it had
-//! not voted.
+//! Checks how servers handle disk corruption.
 //!
-//! A commit that was damaged before anything was written after it may be missing. After a flipped bit, the member must
-//! know how far its log may have reached. After a torn write, it must not claim such a loss. Once a later block is
-//! durable, the same damage must lead to a repair, which begins only after its new id is committed.
+//! A server with a corrupt disk must either read the data that it wrote, or reject the disk with an
+//! error that identifies the corrupt file. It must never serve incorrect data, silently lose a
+//! durable entry, or forget a vote.
+//!
+//! The difficult case is the *newest commit*, the last group commit written to the log. No later
+//! block proves that this write completed, so corruption in it can look like a torn write, which is
+//! a write interrupted by a crash. Suppose that the newest commit contains entries 8 and 9:
+//!
+//! 1. If the write was torn, the entries were never acknowledged. The member drops them and must
+//!    not report a loss.
+//! 2. If a bit flips after the write was durable, the member may start without the two entries, but
+//!    must record that its log may have reached entry 9.
+//! 3. If a later block is durable too, the same bit flip must lead to a *repair*, in which the
+//!    server rejoins the cluster under a new member ID. The repair may start only after that ID is
+//!    committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,35 +29,38 @@ use crate::disk::{DamageKind, DamageRecord, DamagedPart, STATE_FILE};
 use crate::host::address;
 use crate::probes::Probe;
 
-/// Checks that a server with a damaged disk notices the damage and does not serve wrong data.
+/// Checks that a server with a corrupt disk detects the corruption and serves no incorrect data.
 #[derive(Debug, Default)]
 pub(super) struct DamageChecker {
-    /// Hosts whose last start is not counted in `NODE`. Without that count, a missing segment of
-    /// the start is not noticed.
+    /// Hosts whose last startup was not recorded in the identity file `NODE`. Without that record,
+    /// the server cannot detect that the segment created by that startup is missing.
     uncounted: BTreeSet<usize>,
-    /// Hosts with a torn write that the bytes cannot tell from damage.
-    undecidable: BTreeSet<usize>,
+    /// Hosts with a torn write that cannot be distinguished from corruption.
+    ambiguous_tail: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskDamage>,
-    /// The stores use files, so a member keeps no older snapshot.
+    /// Whether the stores use files, in which case a member keeps only its newest snapshot.
     pub(super) keeps_one_snapshot: bool,
 }
 
-/// Damage to the disk of one host, and what its server has noticed of it.
+/// The corruption on one host's disk, and what its server has detected so far.
 #[derive(Debug, Default)]
 struct DiskDamage {
     records: Vec<DamageRecord>,
-    /// Number of `records` when the current process began.
+    /// Length of `records` when the current process started.
     old: usize,
-    /// First entry that the disk may have forgotten, and the damage to the newest commit.
+    /// If the newest commit is corrupt, the first entry that may be lost and the kind of
+    /// corruption.
     forgets: Option<(Index, DamageKind)>,
     has_found_damage: bool,
-    /// What the present start has written is damaged already.
+    /// Whether the data written during the current startup is already corrupt.
     is_start_damaged: bool,
+    /// Whether the server stays down because it cannot be repaired automatically.
     refuses: bool,
 }
 
 impl DiskDamage {
-    /// Returns `true` if a file with such a name was damaged, or has missed a write.
+    /// Returns `true` if a file with a matching name was corrupted, or was the intended target of a
+    /// misdirected write.
     fn has_file(&self, is_named: impl Fn(&str) -> bool) -> bool {
         self.records.iter().any(|DamageRecord { file, missed, .. }| {
             is_named(file) || missed.as_ref().is_some_and(|(file, _)| is_named(file))
@@ -56,7 +69,7 @@ impl DiskDamage {
 }
 
 impl DamageChecker {
-    /// Records a member's start, and if the file `NODE` counts it.
+    /// Records a member's startup, and whether the startup was recorded in `NODE`.
     pub(super) fn member_started(&mut self, host: usize, is_counted: bool) {
         if is_counted {
             self.uncounted.remove(&host);
@@ -65,16 +78,16 @@ impl DamageChecker {
         }
     }
 
-    /// Records that a new process begins to use the disk, so that later damage can be told from
-    /// earlier damage.
+    /// Records that a new process starts to use the disk, so that new corruption can be
+    /// distinguished from corruption that existed before.
     pub(super) fn process_started(&mut self, host: usize) {
         if let Some(damage) = self.hosts.get_mut(&host) {
             damage.old = damage.records.len();
         }
     }
 
-    /// Returns `true` if snapshots on the disk were damaged, and nothing was damaged since the
-    /// process began.
+    /// Returns `true` if a snapshot on the disk was corrupted, and nothing has been corrupted since
+    /// the process started.
     pub(super) fn has_only_old_snapshot_damage(&self, host: usize) -> bool {
         let of_snapshot = |record: &DamageRecord| record.part == DamagedPart::Snapshot;
         let is_old = |damage: &&DiskDamage| damage.old == damage.records.len();
@@ -82,32 +95,34 @@ impl DamageChecker {
         damage.is_some_and(|damage| damage.records.iter().any(of_snapshot))
     }
 
-    /// Records that a later block is durable, so that no entry may be forgotten any more.
+    /// Records that a block after the corrupt commit is durable. From now on, the server may no
+    /// longer drop that commit's entries.
     pub(super) fn newest_commit_proven(&mut self, host: usize) {
         if let Some(damage) = self.hosts.get_mut(&host) {
             damage.forgets = None;
         }
     }
 
-    /// Returns `true` if a host's disk was ever damaged.
+    /// Returns `true` if a host's disk was ever corrupted.
     pub(super) fn is_damaged(&self, host: usize) -> bool {
         self.hosts.contains_key(&host)
     }
 
-    /// Returns `true` if a file of a host's store was ever damaged, maybe while it was received or copied.
+    /// Returns `true` if a file of a host's store was ever corrupted, including while the file was
+    /// being received or copied.
     pub(super) fn has_damaged_state_file(&self, host: usize) -> bool {
         self.hosts
             .get(&host)
             .is_some_and(|damage| damage.has_file(|name| name.contains(STATE_FILE)))
     }
 
-    /// Returns the first entry that a host may forget because its newest commit was damaged.
+    /// Returns the first entry that a host may lose because its newest commit was corrupted.
     pub(super) fn first_forgettable_entry(&self, host: usize) -> Option<Index> {
         Some(self.hosts.get(&host)?.forgets?.0)
     }
 
-    /// Checks the error of a server that refuses to open its damaged disk. Returns the probe for
-    /// the error, if there is one.
+    /// Checks that injected corruption explains why a server cannot open its data directory.
+    /// Returns the probe for the error, if there is one.
     pub(super) fn check_open_error(
         &self,
         host: usize,
@@ -117,7 +132,8 @@ impl DamageChecker {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RefusedIdentity))
             }
-            // All kept snapshots can end inside the newest commit. Without it, none fits the log.
+            // All retained snapshots may end within the corrupt newest commit. Without that
+            // commit's entries, none of them matches the log.
             OpenError::Damaged { what, .. }
                 if self
                     .first_forgettable_entry(host)
@@ -130,7 +146,8 @@ impl DamageChecker {
             OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
         };
-        self.check_named_file(host, file).map(|()| reason).map_err(|why| format!("{why}: {error}"))
+        self.check_named_file(host, file).map_err(|why| format!("{why}: {error}"))?;
+        Ok(reason)
     }
 
     fn damage_found(&mut self, host: usize) {
@@ -142,16 +159,16 @@ impl DamageChecker {
         self.hosts.entry(host).or_default().is_start_damaged = true;
     }
 
-    /// Checks that an error about a damaged disk names a file that was really damaged. If a whole
-    /// segment seems to be missing, the error names the directory of the segments.
+    /// Checks that a corruption error names a file that was really corrupted. If a whole segment
+    /// appears to be missing, the error names the WAL directory instead.
     fn check_named_file(&self, host: usize, file: &Path) -> CheckResult {
         let Some(damage) = self.hosts.get(&host) else {
-            return Err(format!("host {host} refuses its disk, which nobody damaged"));
+            return Err(format!("host {host} rejected its disk, but no corruption was injected"));
         };
-        // A new NODE is written to another file first.
+        // A new `NODE` is written under a temporary name first.
         let moved = file.ends_with("NODE") && damage.has_file(|name| name.starts_with("NODE"));
-        // The snapshot may have been written or received under another name. If the log begins
-        // after the last snapshot that is left, the error names the directory.
+        // A snapshot may have been written or received under a temporary name. If the log starts
+        // after the newest remaining snapshot, the error names the snapshot directory.
         let at_snapshots = file.components().any(|part| part.as_os_str() == "snap");
         if at_snapshots && damage.has_file(|name| name.starts_with("snap/")) {
             return Ok(());
@@ -159,10 +176,14 @@ impl DamageChecker {
         if moved || file.ends_with("wal") || damage.has_file(|name| file.ends_with(name)) {
             return Ok(());
         }
-        Err(format!("host {host} blames another file than those damaged, {:?}", damage.records))
+        Err(format!(
+            "host {host} blamed a file that was not corrupted (injected: {:?})",
+            damage.records
+        ))
     }
 
-    /// Checks a member that has confirmed its log up to `promised`: it must know what a flipped bit has cost it.
+    /// Checks a member that restarts without entries that it had reported as durable, up to
+    /// `promised`. If a bit flip was the cause, the member must know that it may have lost them.
     pub(super) fn check_forgotten_commit(
         &self,
         host: usize,
@@ -173,14 +194,14 @@ impl DamageChecker {
             Some(DiskDamage { forgets: Some((_, DamageKind::Rot)), .. })
                 if log.recovered.lost_through < Some(promised) =>
             {
-                Err(format!("host {host} forgot entries, and takes its log for whole"))
+                Err(format!("host {host} lost durable entries, but does not know it"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns `true` if a server may print lines again, because the file that records the last one
-    /// was damaged.
+    /// Returns `true` if a server may print lines again because `SHOWN`, the file that records how
+    /// far it has printed, was corrupted.
     pub(super) fn may_repeat_lines(&self, host: usize) -> bool {
         self.hosts.get(&host).is_some_and(|damage| damage.has_file(|name| name == "SHOWN"))
     }
@@ -190,23 +211,25 @@ impl Checkers {
     /// Records that a server is about to open its log.
     pub(crate) fn log_opens(&mut self, host: usize, can_tell_torn_writes: bool) {
         if !can_tell_torn_writes {
-            self.damage.undecidable.insert(host);
+            self.damage.ambiguous_tail.insert(host);
         }
     }
 
-    /// Checks that a start takes no torn write for damage, which could make a cluster wait for an operator.
+    /// Checks that startup does not mistake a torn write for corruption. That mistake could leave
+    /// the cluster waiting for an operator.
     pub(crate) fn log_opened(&mut self, host: usize, log: &Log) {
         let Some(lost) = log.recovered.lost_through else { return };
         self.probe(Probe::EntriesLost);
-        if !self.damage.is_damaged(host) && !self.damage.undecidable.contains(&host) {
+        if !self.damage.is_damaged(host) && !self.damage.ambiguous_tail.contains(&host) {
             self.fail(
                 "torn writes",
-                format!("host {host} has no damage, and may have lost entries up to {lost}"),
+                format!("host {host} reported lost entries up to {lost}, but its disk is intact"),
             );
         }
     }
 
-    /// Checks a server that is about to move its files aside, to become the member `id`.
+    /// Checks a server that is about to move its corrupt files aside and rejoin as member `id`. A
+    /// configuration with that ID must already be committed.
     pub(crate) fn check_repair(&mut self, host: usize, id: NodeId) {
         self.probe(Probe::Repaired);
         let committed =
@@ -214,38 +237,40 @@ impl Checkers {
         if !committed.iter().any(|(_, membership)| membership.members.contains_key(&id)) {
             self.fail(
                 "repair",
-                format!("host {host} gives up its files, and no majority has added {id}"),
+                format!("host {host} started a repair before its new ID {id} was committed"),
             );
         }
         self.disks.repair_begins(host, id);
     }
 
-    /// Returns `true` if the simulator has ever damaged a host's disk.
+    /// Returns `true` if the simulator has ever corrupted a host's disk.
     pub(crate) fn is_damaged(&self, host: usize) -> bool {
         self.damage.is_damaged(host)
     }
 
-    /// Returns `true` if a server has ever found damage, which has interrupted its service.
+    /// Returns `true` if a server has ever stopped serving because it detected corruption.
     pub(crate) fn has_found_damage(&self, host: usize) -> bool {
         self.damage.hosts.get(&host).is_some_and(|damage| damage.has_found_damage)
     }
 
-    /// Records that a server has damage that no repair mends.
+    /// Records that a server stays down because it cannot be repaired automatically.
     pub(crate) fn stays_down(&mut self, host: usize) {
         self.damage.hosts.entry(host).or_default().refuses = true;
     }
 
-    /// Returns `true`, once, if the data that a start has written is damaged already.
+    /// Returns `true` if the data written during a host's startup is already corrupt, and clears
+    /// that flag.
     pub(crate) fn take_damaged_start(&mut self, host: usize) -> bool {
         self.damage.hosts.get_mut(&host).is_some_and(|it| std::mem::take(&mut it.is_start_damaged))
     }
 
-    /// Records that a server's log has stored the confirmation that everything before is durable.
+    /// Records that a server's log has written a block that proves all earlier blocks durable.
     pub(crate) fn log_attested(&mut self, host: usize) {
         self.damage.newest_commit_proven(host);
     }
 
-    /// Records damage that the simulator did to a server's disk. Returns a description.
+    /// Records corruption that the simulator injected into a server's disk. Returns a description
+    /// for the trace.
     pub(crate) fn disk_damaged(&mut self, host: usize, record: DamageRecord) -> String {
         self.probe(match record.kind {
             DamageKind::Rot => Probe::BitTurned,
@@ -272,16 +297,17 @@ impl Checkers {
         text
     }
 
-    /// Checks a server that finds damage at its start.
+    /// Checks a server that detects corruption at startup.
     pub(crate) fn check_found_damage(&mut self, host: usize, error: &OpenError) {
         match self.damage.check_open_error(host, error) {
-            Ok(reason) => reason.into_iter().for_each(|reason| self.probe(reason)),
+            Ok(Some(probe)) => self.probe(probe),
+            Ok(None) => {}
             Err(what) => self.fail("recovery", what),
         }
         self.damage.damage_found(host);
     }
 
-    /// Checks a server that cannot read its log back.
+    /// Checks that injected corruption explains why a server cannot read entries from its log.
     pub(crate) fn check_read_error(&mut self, host: usize, error: &ReadError) {
         self.probe(Probe::RefusedRead);
         let checked = match error {
@@ -297,20 +323,20 @@ impl Checkers {
         self.disks.model_of(host).is_some_and(|model| model.id.is_some())
     }
 
-    /// Returns `true` if a server may not notice further damage to its disk, because the data that
-    /// would show it may be missing.
+    /// Returns `true` if a server might not detect further corruption, because the data that would
+    /// reveal it may already be missing.
     pub(crate) fn may_hide_damage(&self, host: usize) -> bool {
         self.damage.is_damaged(host) || self.damage.uncounted.contains(&host)
     }
 
-    /// Returns `true` if a whole log segment of a server was damaged. Only its other segments show
-    /// that.
+    /// Returns `true` if a whole WAL segment of a server was removed or replaced. The server can
+    /// detect that only from its other segments.
     pub(crate) fn has_damaged_segment(&self, host: usize) -> bool {
         let is_whole = |record: &DamageRecord| record.part == DamagedPart::WholeSegment;
         self.damage.hosts.get(&host).is_some_and(|damage| damage.records.iter().any(is_whole))
     }
 
-    /// Returns `true` if a server stays down because of its damaged disk.
+    /// Returns `true` if a server stays down because of its corrupt disk.
     pub(crate) fn is_down(&self, host: usize) -> bool {
         self.damage.hosts.get(&host).is_some_and(|damage| damage.refuses)
     }
@@ -320,63 +346,68 @@ impl Checkers {
         self.disks.host_of(id)
     }
 
-    /// Checks that the entries that a server reads back from its log are those that it wrote.
+    /// Checks that the entries that a server reads from its log are the entries that it wrote.
     pub(crate) fn check_read_entries(&mut self, host: usize, range: &Chunk) {
         self.probe(Probe::LogReadBack);
         let Some(model) = self.disks.model_of(host) else { return };
         for entry in &range.entries {
             let (place, digest) = (position_of(entry.index), digest_of(entry));
             let what = if model.durable.get(place).is_some_and(|written| *written != digest) {
-                "and wrote another there"
-            } else if model.gone.contains(&(place, digest)) {
-                "given up for a snapshot"
+                "which differs from the entry that it wrote"
+            } else if model.discarded.contains(&(place, digest)) {
+                "which it had discarded for a snapshot"
             } else {
                 continue;
             };
-            return self.fail("damage", format!("host {host} reads entry {}, {what}", entry.index));
+            return self.fail("damage", format!("host {host} read entry {}, {what}", entry.index));
         }
     }
 
-    /// Returns `true` if the newest commit on a server's disk was damaged, and no later block
-    /// proves that it existed.
+    /// Returns `true` if the newest commit on a server's disk was corrupted, and no later block
+    /// proves that the commit was durable.
     pub(crate) fn may_forget_newest_commit(&self, host: usize) -> bool {
         self.damage.first_forgettable_entry(host).is_some()
     }
 
-    /// Records that a client's write was refused because the disk is full.
+    /// Records that a client's write was rejected because the disk is full.
     pub(crate) fn write_refused_disk_full(&mut self) {
         self.probe(Probe::RefusedDiskFull);
         self.is_full = true;
     }
 }
 
-/// Returns the probe for the reason why a server refuses its disk, so that a run shows which
-/// reasons it has reached. A block contains its position, so a valid block at a wrong place is no
-/// damage: the server wrote it there, which is an error.
+/// Returns the probe for the reason why a server rejects its disk, by matching the error text.
+///
+/// Fails if the error describes a valid block that is out of sequence. A block contains its own
+/// position, so injected corruption cannot cause this error. The server must have written the block
+/// there itself, which is a bug.
 fn probe_for_refusal(host: usize, what: &str) -> CheckResult<Option<Probe>> {
-    const WRITTEN_SO: [&str; 2] = ["belongs", "is not the one that the next segment certifies"];
-    if WRITTEN_SO.iter().any(|words| what.contains(words)) {
-        return Err(format!("host {host} wrote what it refuses: {what}"));
+    const SELF_INFLICTED: [&str; 2] =
+        ["belongs", "differs from the block that the next segment expects"];
+    if SELF_INFLICTED.iter().any(|words| what.contains(words)) {
+        return Err(format!("host {host} rejected data that it wrote itself: {what}"));
     }
     const REASONS: [(&str, Probe); 8] = [
-        ("no snapshot goes so far", Probe::RefusedNoSnapshot),
-        ("which the next segment certifies", Probe::RefusedCertified),
-        ("which was durable", Probe::RefusedProven),
+        ("no usable snapshot covers it", Probe::RefusedNoSnapshot),
+        ("was durable according to the next segment", Probe::RefusedCertified),
+        ("was durable but is now invalid", Probe::RefusedProven),
         ("both copies", Probe::RefusedCopies),
-        ("that was made as", Probe::RefusedMadeAs),
-        ("order number", Probe::RefusedGap),
+        ("the segment was created as", Probe::RefusedMadeAs),
+        ("with sequence number", Probe::RefusedGap),
         ("newest segment is missing", Probe::RefusedNewest),
         ("its successor", Probe::RefusedSuccessor),
     ];
     Ok(REASONS.iter().find(|(words, _)| what.contains(words)).map(|(_, reason)| *reason))
 }
 
-/// Returns `true` if a refusal names snapshots, and the only fault of each is that it ends at or after `first`,
-/// where the log does not go on.
+/// Returns `true` if the error lists unusable snapshots, and the only problem with each of them is
+/// that it ends at or after `first`, in the part of the log that was lost.
 fn all_snapshots_reach(refusal: &str, first: Index) -> bool {
-    let Some((_, notes)) = refusal.split_once("no snapshot goes so far: ") else { return false };
+    let Some((_, notes)) = refusal.split_once("no usable snapshot covers it: ") else {
+        return false;
+    };
     let end = |note: &str| {
-        let path = note.strip_suffix(": not used: the log was not reset to it")?;
+        let path = note.strip_suffix(": not used: its last entry is not in the log")?;
         path.rsplit_once('/')?.1.split_once('-')?.0.parse().ok().map(Index)
     };
     notes.split("; ").all(|note| end(note) >= Some(first))

@@ -1,6 +1,21 @@
-//! Model of the data that each disk must hold. It is compared with the disk at every start, and
-//! whenever the disk is read as a power cut would leave it. Confirmed entries stay until a later
-//! write replaces them; term and vote never go back.
+//! Models the data that each server's disk must contain, and compares the model with the disk.
+//!
+//! The model follows every write to the Raft log. An entry that the log reported as durable must
+//! stay on disk until a later write replaces it, and the stored term and vote must never regress.
+//! The comparison runs at every startup, and whenever the simulator reads a disk as a power loss
+//! would leave it.
+//!
+//! A write that was in progress during a crash may or may not have reached the disk. For example:
+//!
+//! ```text
+//! event                                   submitted   durable     allowed after a crash
+//! entries 1 to 3 become durable           1 2 3       1 2 3       1 2 3
+//! 3' and 4' are submitted to replace 3    1 2 3' 4'   1 2 3       1 2 3
+//! the process dies during that write      1 2 3' 4'   1 2         any log that starts with 1 2
+//! ```
+//!
+//! The model always lists entries from index 1, even after log compaction. For the entries that a
+//! snapshot has replaced, it uses the digests of the committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,41 +33,47 @@ use super::{CheckResult, EntryDigest};
 use crate::disk::{FileContents, SimulatedDisk};
 use crate::host::database::{DATABASE, entry_in_database};
 
-/// Models of the data that the disk of each server must hold.
+/// The disk models of all servers.
 #[derive(Debug, Default)]
 pub(super) struct DiskModels {
     models: BTreeMap<usize, DiskModel>,
     hosts: BTreeMap<NodeId, usize>,
 }
 
-/// Data that the disk of one server must hold: term, vote, log entries and identity.
+/// The data that one server's disk must contain: term, vote, log entries and identity.
 #[derive(Debug, Default)]
 pub(super) struct DiskModel {
     pub(super) id: Option<NodeId>,
-    /// Ids that a repair has begun to store. Their logs begin empty.
+    /// New member IDs that a repair has started to store. The log of such a member starts empty.
     repaired_as: BTreeSet<NodeId>,
-    /// Confirmed term and vote.
+    /// The term and vote that were last reported as durable.
     pub(super) hard_state: HardState,
+    /// The entries that were reported as durable, starting at index 1.
     pub(super) durable: Vec<EntryDigest>,
-    /// Confirmed entries that damage has destroyed, by the member that confirmed them and their place.
+    /// Durable entries that corruption has destroyed, each with the member that stored it and its
+    /// position in `durable`.
     destroyed: BTreeSet<(NodeId, usize, EntryDigest)>,
-    /// The log begins after this entry or a later one.
+    /// Index of the last snapshot that replaced the whole log. The log starts after this index or a
+    /// later one.
     begins: Index,
-    /// Entries that the log dropped then, by their place. They must not appear again.
-    pub(super) gone: BTreeSet<(usize, EntryDigest)>,
-    /// Entries that were given to the log, confirmed or not.
-    pub(super) handed: Vec<EntryDigest>,
-    /// Starts of the peers: as last confirmed, and as last begun to be written.
+    /// The entries, with their positions, that were discarded when a snapshot replaced the log.
+    /// They must not reappear.
+    pub(super) discarded: BTreeSet<(usize, EntryDigest)>,
+    /// The entries that were submitted to the log, whether or not they are durable yet.
+    pub(super) submitted: Vec<EntryDigest>,
+    /// The last durable list of peer boots, which records the latest known startup of each peer.
     peers: Vec<PeerBoot>,
+    /// The list of peer boots in an interrupted write, which may or may not be on disk.
     peers_begun: Option<Vec<PeerBoot>>,
-    /// Last start of each peer that the member ever confirmed, whatever its current list contains.
+    /// The latest boot of each peer that the member has ever stored durably, even if that peer is
+    /// not in its current list.
     pub(super) seen: BTreeMap<NodeId, PeerBoot>,
-    /// Identity in the server's directory, if it is certain.
+    /// The identity in the server's data directory, or `None` if it is uncertain.
     pub(super) state: Option<NodeState>,
 }
 
 impl DiskModel {
-    /// Records that damage has destroyed the confirmed entries from `first` on.
+    /// Records that corruption has destroyed the durable entries from `first` onward.
     fn destroy_from(&mut self, first: Index) {
         let Some(id) = self.id else { return };
         let lost = self.durable.iter().enumerate().skip(position_of(first));
@@ -61,7 +82,7 @@ impl DiskModel {
 }
 
 impl DiskModels {
-    /// Returns the id of the member that runs on a host, or zero.
+    /// Returns the ID of the member that runs on a host, or zero if there is none.
     pub(super) fn id_of(&self, host: usize) -> NodeId {
         self.models.get(&host).and_then(|model| model.id).unwrap_or(NodeId(0))
     }
@@ -71,33 +92,35 @@ impl DiskModels {
         self.models.get(&host)
     }
 
-    /// Returns `true` if a member has confirmed this entry, and nothing but damage has removed it since.
+    /// Returns `true` if a member has stored this entry durably, and either still has it or lost it
+    /// only to corruption.
     pub(super) fn has_confirmed(&self, id: NodeId, index: Index, digest: EntryDigest) -> bool {
         let model = self.hosts.get(&id).and_then(|host| self.models.get(host));
         self.durable_entry(id, index) == Some(digest)
             || model.is_some_and(|it| it.destroyed.contains(&(id, position_of(index), digest)))
     }
 
-    /// Returns the digest of the entry that a member's disk certainly holds at an index.
+    /// Returns the digest of the entry that is durable at an index on a member's disk.
     pub(super) fn durable_entry(&self, id: NodeId, index: Index) -> Option<EntryDigest> {
         let model = self.models.get(self.hosts.get(&id)?)?;
         model.durable.get(position_of(index)).copied()
     }
 
-    /// Returns `true` if a server's disk certainly holds this entry.
+    /// Returns `true` if this entry is durable on a server's disk.
     pub(super) fn is_durable(&self, host: usize, at: LogId) -> bool {
         let held = self.models.get(&host).and_then(|log| log.durable.get(position_of(at.index)));
         held.is_some_and(|digest| digest.term == at.term)
     }
 
-    /// Returns the id of the last entry that a server gave to its log.
+    /// Returns the ID of the last entry that a server submitted to its log.
     pub(super) fn last_log_id(&self, host: usize) -> LogId {
-        let handed = self.models.get(&host).map(|model| &model.handed[..]).unwrap_or_default();
-        let term = handed.last().map_or(Term(0), |digest| digest.term);
-        LogId { term, index: Index(handed.len() as u64) }
+        let submitted =
+            self.models.get(&host).map(|model| &model.submitted[..]).unwrap_or_default();
+        let term = submitted.last().map_or(Term(0), |digest| digest.term);
+        LogId { term, index: Index(submitted.len() as u64) }
     }
 
-    /// Returns the id of the last entry that a server's disk certainly holds.
+    /// Returns the ID of the last entry that is durable on a server's disk.
     pub(super) fn last_durable_id(&self, host: usize) -> LogId {
         let durable = self.models.get(&host).map(|model| &model.durable[..]).unwrap_or_default();
         LogId {
@@ -110,7 +133,7 @@ impl DiskModels {
         self.models.entry(host).or_default().repaired_as.insert(id);
     }
 
-    /// Begins a new model if this is the first start after a repair.
+    /// Resets a host's model if this is its first startup after a repair.
     pub(super) fn forget_log_if_repaired(&mut self, host: usize, id: NodeId) {
         let Some(model) = self.models.get_mut(&host).filter(|it| it.repaired_as.contains(&id))
         else {
@@ -126,8 +149,8 @@ impl DiskModels {
         self.hosts.get(&id).copied()
     }
 
-    /// Checks the log that a member recovered at its start, and continues the disk's model from
-    /// there.
+    /// Checks the log that a member recovered at startup, and makes that log the new model. Entries
+    /// from `forgets` onward may be missing because of corruption.
     pub(super) fn check_recovered_log(
         &mut self,
         host: usize,
@@ -146,15 +169,19 @@ impl DiskModels {
         model.hard_state = hard_state;
         model.durable.clone_from(&entries);
         if forgets.is_some() {
-            // The damaged commit may have contained the newest starts.
+            // The corrupt write may have contained the latest peer boots.
             model.seen = peers.iter().map(|peer| (peer.id, *peer)).collect();
         }
-        (model.handed, model.peers, model.peers_begun) = (entries, peers, None);
+        (model.submitted, model.peers, model.peers_begun) = (entries, peers, None);
         Ok(())
     }
 
-    /// Records a write that a server submitted to its log. After a reset, the log begins with the
-    /// committed entries that a snapshot replaces. Returns each entry after the term of the one before it.
+    /// Records a write that a server submitted to its log, and checks that the write leaves no gap
+    /// and overwrites nothing without a truncation.
+    ///
+    /// If the write resets the log to a snapshot, the model restarts from the committed entries
+    /// that the snapshot covers. Returns each written entry together with the term of its
+    /// predecessor.
     pub(super) fn write_submitted(
         &mut self,
         host: usize,
@@ -163,34 +190,38 @@ impl DiskModels {
     ) -> CheckResult<Vec<(Term, Entry)>> {
         let model = self.models.entry(host).or_default();
         if let Some(at) = write.reset {
-            model.handed = committed_through(at, committed)?;
+            model.submitted = committed_through(at, committed)?;
         }
-        let held = model.handed.len() as u64;
+        let held = model.submitted.len() as u64;
         if write.count > 0 && write.first.0 > held + 1 {
-            return Err(format!("entry {} is written where {held} are", write.first));
+            return Err(format!("entry {} was written, but the log ends at {held}", write.first));
         }
         if write.first.0 <= held && write.truncate_from.is_none() && write.count > 0 {
-            return Err(format!("entry {} is written again without a cut", write.first));
+            return Err(format!("entry {} was overwritten without a truncation", write.first));
         }
         if let Some(from) = write.truncate_from {
-            model.handed.truncate(position_of(from));
+            model.submitted.truncate(position_of(from));
         }
         let mut placed = Vec::new();
         for entry in decode_slices(&write.entries)? {
-            let before = model.handed.last().map_or(Term(0), |digest| digest.term);
-            if entry.index.0 != model.handed.len() as u64 + 1 {
-                return Err(format!("entry {} is written out of place", entry.index));
+            let before = model.submitted.last().map_or(Term(0), |digest| digest.term);
+            if entry.index.0 != model.submitted.len() as u64 + 1 {
+                return Err(format!("entry {} was written out of order", entry.index));
             }
-            model.handed.push(digest_of(&entry));
+            model.submitted.push(digest_of(&entry));
             placed.push((before, entry));
         }
         if placed.len() as u64 != write.count {
-            return Err(format!("{} entries are called {}", placed.len(), write.count));
+            return Err(format!(
+                "a write has {} entries, but declares {}",
+                placed.len(),
+                write.count
+            ));
         }
         Ok(placed)
     }
 
-    /// Records writes that the log confirmed as durable.
+    /// Records writes that the log reported as durable.
     pub(super) fn writes_persisted(
         &mut self,
         host: usize,
@@ -201,8 +232,8 @@ impl DiskModels {
         for write in writes {
             model.hard_state = write.hard_state.unwrap_or(model.hard_state);
             if let Some(at) = write.reset {
-                let gone = model.durable.iter().enumerate().skip(at.index.0 as usize);
-                model.gone.extend(gone.map(|(i, digest)| (i, *digest)));
+                let discarded = model.durable.iter().enumerate().skip(at.index.0 as usize);
+                model.discarded.extend(discarded.map(|(i, digest)| (i, *digest)));
                 (model.durable, model.begins) = (committed_through(at, committed)?, at.index);
             }
             if let Some(from) = write.truncate_from {
@@ -212,7 +243,7 @@ impl DiskModels {
                 return Err(format!("entry {} leaves a gap on the disk", write.first));
             }
             for entry in decode_slices(&write.entries)? {
-                model.gone.remove(&(model.durable.len(), digest_of(&entry)));
+                model.discarded.remove(&(model.durable.len(), digest_of(&entry)));
                 model.durable.push(digest_of(&entry));
             }
             if let Some(peers) = &write.peers {
@@ -229,7 +260,8 @@ impl DiskModels {
         Ok(())
     }
 
-    /// Records writes that a log had begun when its process ended. The disk may contain them.
+    /// Records writes that were in progress when the process stopped. The disk may or may not
+    /// contain them.
     pub(super) fn writes_interrupted(
         &mut self,
         host: usize,
@@ -238,13 +270,14 @@ impl DiskModels {
     ) {
         let Some(model) = self.models.get_mut(&host) else { return };
         if writes.iter().any(|write| write.reset.is_some()) {
-            // The disk holds the old log or the snapshot: only entries in both are certain.
+            // The disk holds either the old log or the snapshot, so only the entries that are in
+            // both are certain.
             let both = model.durable.iter().zip(committed).take_while(|(a, b)| a == b).count();
             model.durable.truncate(both);
         }
         let begun = writes.iter().filter_map(|write| decode_slices(&write.entries).ok()).flatten();
         for entry in begun {
-            model.gone.remove(&(position_of(entry.index), digest_of(&entry)));
+            model.discarded.remove(&(position_of(entry.index), digest_of(&entry)));
         }
         if let Some(from) = writes.iter().filter_map(|write| write.truncate_from).min() {
             model.durable.truncate(position_of(from));
@@ -257,20 +290,20 @@ impl DiskModels {
         let known = &mut self.models.entry(host).or_default().state;
         match known.replace(state.clone()) {
             Some(was) if was != *state => {
-                Err(format!("host {host} was {was:?}, and its disk says {state:?}"))
+                Err(format!("host {host} stored the identity {was:?}, but read {state:?}"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Records the new identity in a server's data directory; `None` if the write was not
-    /// confirmed.
+    /// Records the new identity in a server's data directory. `None` means that the write did not
+    /// complete, so the identity is uncertain.
     pub(super) fn set_identity(&mut self, host: usize, state: Option<NodeState>) {
         self.models.entry(host).or_default().state = state;
     }
 
-    /// Checks that the log on a disk holds at least the data that the server confirmed. A damaged
-    /// newest commit may be missing: it begins with entry `forgets`.
+    /// Checks that the log on a disk contains at least the data that was reported as durable. If
+    /// the last write was corrupted, the entries from `forgets` onward may be missing.
     pub(super) fn check_log(
         &self,
         host: usize,
@@ -285,30 +318,33 @@ impl DiskModels {
         for (index, digest) in (1..).zip(&model.durable).take(promised) {
             if log.entries.get(index - 1) != Some(digest) {
                 return Err(format!(
-                    "host {host} confirmed entry {index} and its disk does not hold it"
+                    "host {host} reported entry {index} as durable, but it is not on disk"
                 ));
             }
         }
-        let unconfirmed = log.entries.iter().copied().enumerate().skip(model.durable.len());
-        if let Some((i, _)) = unconfirmed.into_iter().find(|entry| model.gone.contains(entry)) {
+        let mut unconfirmed = log.entries.iter().copied().enumerate().skip(model.durable.len());
+        if let Some((i, _)) = unconfirmed.find(|entry| model.discarded.contains(entry)) {
             return Err(format!(
-                "host {host} gave up entry {} for a snapshot, and its disk has it again",
+                "host {host} discarded entry {} for a snapshot, but it reappeared on disk",
                 i + 1
             ));
         }
         if log.begins < model.begins {
             return Err(format!(
-                "the log of host {host} begins after {}, and it confirmed {}",
+                "the log of host {host} starts after {}, but was durably reset to start after {}",
                 log.begins, model.begins
             ));
         }
         let known = log.peers == model.peers || Some(&log.peers) == model.peers_begun.as_ref();
         if !known && forgets.is_none() {
-            return Err(format!("host {host} forgot the starts of its peers: {:?}", model.peers));
+            return Err(format!(
+                "host {host} lost its durable list of peer boots: {:?}",
+                model.peers
+            ));
         }
         if model.state.as_ref().is_some_and(|state| *state != log.state) {
             return Err(format!(
-                "host {host} was {:?} and its disk says {:?}",
+                "host {host} stored the identity {:?}, but its disk has {:?}",
                 model.state, log.state
             ));
         }
@@ -316,17 +352,17 @@ impl DiskModels {
         if now.term < held.term
             || now.term == held.term && held.voted_for.is_some() && now.voted_for != held.voted_for
         {
-            return Err(format!("host {host} confirmed {held}, and its disk holds {now}"));
+            return Err(format!("host {host} reported {held} as durable, but its disk has {now}"));
         }
         Ok(())
     }
 }
 
-/// Log as it was read from a server's disk.
+/// A log as it was read from a server's disk.
 #[derive(Debug)]
 pub(super) struct DiskLog {
     pub(super) hard_state: HardState,
-    /// All entries from the first on. Those below the beginning of the log are in a snapshot.
+    /// All entries, starting at index 1. Those before the start of the log are in a snapshot.
     pub(super) entries: Vec<EntryDigest>,
     begins: Index,
     peers: Vec<PeerBoot>,
@@ -336,7 +372,7 @@ pub(super) struct DiskLog {
 /// Reason why the log on a server's disk cannot be read.
 #[derive(Debug)]
 pub(super) enum LogError {
-    /// A start would be refused.
+    /// The server would refuse to start.
     Refused(OpenError),
     /// The log was opened, but its entries cannot be read.
     Corrupt(ReadError),
@@ -347,7 +383,7 @@ fn committed_through(at: LogId, committed: &[EntryDigest]) -> CheckResult<Vec<En
     let below = committed.get(..at.index.0 as usize);
     match below.filter(|below| below.last().is_some_and(|digest| digest.term == at.term)) {
         Some(below) => Ok(below.to_vec()),
-        None => Err(format!("a log begins after {at}, which nobody committed")),
+        None => Err(format!("a log was reset to {at}, which is not a committed entry")),
     }
 }
 
@@ -357,7 +393,7 @@ fn open_data_dir(disk: Arc<dyn Disk>) -> Result<DataDir, OpenError> {
     DataDir::open_seeded(disk, holder, Some(1))
 }
 
-/// Reads the log that a power cut would leave on a disk. Returns `None` if the server is not a
+/// Reads the log that a power loss would leave on a disk. Returns `None` if the server is not a
 /// member.
 pub(super) fn read_log(
     sim_disk: &SimulatedDisk,
@@ -372,11 +408,13 @@ pub(super) fn read_log(
     let options =
         Options { segment_bytes_start: start, segment_bytes_max: start, spares: 0, seed: Some(1) };
     let log = dir.open_log(options).map_err(LogError::Refused)?;
-    let stands_for = newest_readable_snapshot(&snapshots, &log, entry_in_database(&**dir.disk()))?;
-    read_opened_log(&log, state, stands_for, committed).map(Some)
+    let snapshot_index =
+        newest_readable_snapshot(&snapshots, &log, entry_in_database(&**dir.disk()))?;
+    read_opened_log(&log, state, snapshot_index, committed).map(Some)
 }
 
-/// Returns the index of the newest intact snapshot that a starting server could use, or else that of its database.
+/// Returns the index of the newest intact snapshot that the server could start from. If there is
+/// none, returns the index of the last entry in its database.
 fn newest_readable_snapshot(
     snapshots: &Snapshots,
     log: &Log,
@@ -389,17 +427,18 @@ fn newest_readable_snapshot(
             Err(error) => wrong = error.into(),
         }
     }
-    match log.recovered.start.index > database.index {
-        true => Err(LogError::Refused(error_of_start(wrong))),
-        false => Ok(database.index),
+    if log.recovered.start.index > database.index {
+        return Err(LogError::Refused(error_of_start(wrong)));
     }
+    Ok(database.index)
 }
 
-/// Converts the error of a snapshot or a database into the error of the start that fails because of it.
+/// Converts an error from loading a snapshot or a database into the resulting startup error.
 pub(crate) fn error_of_start(error: LoadError) -> OpenError {
     let damaged =
         |file, offset, what| OpenError::Damaged { file, offset, what, first: None, last: None };
-    // No database is damaged here. One that does not fit has lost the end of its log, or a newer snapshot.
+    // The simulator never corrupts a database. If a database does not match the log, then the
+    // server has lost the end of its log or a newer snapshot.
     let error = match error {
         LoadError::Snapshot(error) => error,
         LoadError::StateMachine(source)
@@ -429,13 +468,13 @@ pub(crate) fn error_of_start(error: LoadError) -> OpenError {
     }
 }
 
-/// Returns the snapshots of the data directory with these files, if it has any.
+/// Opens the snapshot directory of the data directory that consists of these files, if possible.
 pub(super) fn open_snapshots(files: &FileContents) -> Option<Snapshots> {
     open_data_dir(files.to_disk()).ok()?.snapshots()
 }
 
-/// Returns the intact snapshots among these files, and descriptions of the damaged ones. Does not
-/// read those in `known`, which are known to be intact.
+/// Returns the intact snapshots among these files, and an error message for each corrupt snapshot.
+/// The snapshots in `known` are assumed to be intact and are not read again.
 pub(super) fn list_snapshots(
     files: &FileContents,
     known: &[SnapshotInfo],
@@ -456,18 +495,18 @@ pub(super) fn list_snapshots(
     Ok((found, wrong))
 }
 
-/// Reads all entries of a log that was just opened. A snapshot replaces the entries up to
-/// `stands_for`.
+/// Reads all entries of a log that was just opened. A snapshot covers the entries up to
+/// `snapshot_index`.
 pub(super) fn read_opened_log(
     log: &Log,
     state: NodeState,
-    stands_for: Index,
+    snapshot_index: Index,
     committed: &[EntryDigest],
 ) -> Result<DiskLog, LogError> {
     let (begins, last) = (log.recovered.start.index, log.recovered.last_index);
-    let held = committed.get(..begins.min(stands_for).0 as usize).unwrap_or_default();
+    let held = committed.get(..begins.min(snapshot_index).0 as usize).unwrap_or_default();
     let mut entries = held.to_vec();
-    // If no snapshot reaches the beginning of the log, the entries in the log do not count.
+    // If the snapshot does not reach the start of the log, the log's entries are unusable.
     while held.len() as u64 == begins.0 && (entries.len() as u64) < last.0 {
         let first = Index(entries.len() as u64 + 1);
         let range = log.reader.read(first, last, 1 << 20).map_err(LogError::Corrupt)?;
@@ -477,7 +516,8 @@ pub(super) fn read_opened_log(
     Ok(DiskLog { hard_state, entries, begins, peers, state })
 }
 
-/// Returns the configurations in a log that was just opened, after those that its snapshot covers.
+/// Appends the configurations of a newly opened log to `found`, which contains the configurations
+/// that the snapshot covers.
 pub(super) fn configurations_in(
     mut found: Vec<(Index, Arc<Membership>)>,
     log: &Log,

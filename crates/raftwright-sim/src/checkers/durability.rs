@@ -1,15 +1,20 @@
-//! Checks that the promises of a message are on its sender's disk when it leaves: rules R1 to R4. A
-//! term is durable before any message in it, a vote before it is asked for or given, and entries
-//! before they are acknowledged (paper, figure 2: "updated on stable storage before responding to
-//! RPCs").
+//! Checks that a member makes its state durable before it sends a message that depends on that
+//! state (paper, figure 2: "updated on stable storage before responding to RPCs").
+//!
+//! - A term must be durable before any message of that term is sent. Pre-votes are exempt.
+//! - A vote must be durable before it is granted. A candidate's own vote must be durable before it
+//!   requests votes.
+//! - Entries must be durable before they are acknowledged.
+//!
+//! These are the rules R1 to R4 in `docs/learn/paper-to-code.md`.
 
 use raftwright_core::{AppendResult, Message, NodeId, Raft, Term};
 
 use super::disks::position_of;
 use super::{CheckResult, Checkers};
 
-/// Checks that everything that a message promises is on its sender's disk: term, vote and
-/// acknowledged entries.
+/// Checks that the term, the vote and the entries that a message depends on are on its sender's
+/// disk.
 pub(super) fn check_durable_before_sent(
     Checkers { disks, elected_logs, .. }: &Checkers,
     host: usize,
@@ -26,16 +31,20 @@ pub(super) fn check_durable_before_sent(
         Message::PreVote(_) | Message::PreVoteResponse(_) => return Ok(()),
         Message::RequestVote(request) => {
             if !durable(term, model.id) {
-                return Err(format!("{me} asks for votes in term {term} and its disk has {held}"));
+                return Err(format!(
+                    "{me} requested votes in term {term}, but its disk has {held}"
+                ));
             }
             let last = request.last_log_id;
             if last.index.0 > 0 && !disks.is_durable(host, last) {
-                return Err(format!("{me} offers a log up to {last} that its disk does not have"));
+                return Err(format!(
+                    "{me} requested votes before its last entry {last} was durable"
+                ));
             }
         }
         Message::RequestVoteResponse(response) if response.refusal.is_none() => {
             if !durable(term, Some(to)) {
-                return Err(format!("{me} votes for {to} in term {term}, its disk has {held}"));
+                return Err(format!("{me} voted for {to} in term {term}, but its disk has {held}"));
             }
         }
         Message::AppendEntriesResponse(response) => {
@@ -44,14 +53,18 @@ pub(super) fn check_durable_before_sent(
             {
                 let at = position_of(index);
                 let on_disk = model.durable.get(at);
-                let Some(on_disk) = on_disk.filter(|digest| model.handed.get(at) == Some(*digest))
+                let Some(on_disk) =
+                    on_disk.filter(|digest| model.submitted.get(at) == Some(*digest))
                 else {
-                    return Err(format!("{me} acknowledges {index}, which its disk does not have"));
+                    return Err(format!("{me} acknowledged entry {index} before it was durable"));
                 };
-                // The leader must have the same entry: rule R3, and rejections never count (CCF's "commit on NACK").
+                // The leader must have the same entry (rule R3). This also catches a rejection that
+                // is treated as an acknowledgement, like the "commit on NACK" bug in CCF.
                 let differs = |log: &Vec<_>| log.get(at) != Some(on_disk);
                 if on_disk.term != term && elected_logs.get(&term).is_some_and(differs) {
-                    return Err(format!("{me} acknowledges {index}, which is not {to}'s entry"));
+                    return Err(format!(
+                        "{me} acknowledged entry {index}, which differs from leader {to}'s entry"
+                    ));
                 }
             }
         }
@@ -62,13 +75,13 @@ pub(super) fn check_durable_before_sent(
         | Message::ReadIndexResponse(_) => {}
     }
     if !durable(term, None) {
-        return Err(format!("{me} speaks in term {term} and its disk has {held}"));
+        return Err(format!("{me} sent a message in term {term}, but its disk has {held}"));
     }
     Ok(())
 }
 
-/// Checks that a new member gets no entries before the entry that adds it is committed, because
-/// until then another server may get its id.
+/// Checks that the leader sends no entries to a new member until the entry that adds the member is
+/// committed. Until then, the member's ID could still be assigned to a different server.
 pub(super) fn check_new_member_committed(
     to: NodeId,
     message: &Message,
@@ -78,7 +91,7 @@ pub(super) fn check_new_member_committed(
     let is_append = matches!(message, Message::AppendEntries(_));
     if is_append && raft.membership().members.contains_key(&to) && added_at > raft.commit_index() {
         return Err(format!(
-            "{to} gets entries, and entry {added_at}, which adds it, is not committed"
+            "entries were sent to {to} before entry {added_at}, which adds it, was committed"
         ));
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Checks that compare all servers: of their disks during a run, and of everything at its end.
+//! Checks that involve all servers at once: a check of all disks, which can run at any time, and
+//! the final checks at the end of a run.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use crate::host::Host;
 use crate::probes::Probe;
 
 impl Checkers {
-    /// Checks all disks as if the power were cut now: committed entries must be on the disks of a
-    /// quorum.
+    /// Checks all disks as if every machine lost power now. Every committed entry must be on the
+    /// disks of a quorum.
     pub(crate) fn check_disks(&mut self, hosts: &[Host]) {
         let mut logs = BTreeMap::new();
         for Host { index: host, sim_disk, .. } in hosts {
@@ -36,8 +37,11 @@ impl Checkers {
         self.record_result("nothing committed is lost", self.check_commits_on_disks(&logs));
     }
 
-    /// Runs the final checks, when all servers agree: each must have printed every line up to its
+    /// Runs the final checks after all servers have converged. `hosts` contains each host and its
     /// applied index.
+    ///
+    /// Each server must have applied every command and printed every line up to its applied index.
+    /// No acknowledged write may be lost, and all client histories must be linearizable.
     pub(crate) fn check_final_state(&mut self, now: Time, hosts: &[(usize, Index)]) {
         for (host, applied) in hosts {
             self.record_result("shown once", self.printed_lines.check_all_printed(*host, *applied));

@@ -1,10 +1,15 @@
-//! **Idempotency keys**: a user's key is used by at most one applied command, all successful calls of a write get the
-//! same log position and response, and a call that repeats an applied write is never refused by admission or for lack
-//! of room for keys.
+//! Checks writes that have an idempotency key. A client may retry such a write, and each attempt is
+//! called a *call* here.
 //!
-//! All calls of one write are a single operation for the other checkers. It begins with the first call, ends with the
-//! first success, and has an unknown outcome until then. "Exactly once" in [`super::applied`] finds a repeat that is
-//! applied again. The workload repeats only keys whose retention is longer than any run.
+//! - Each of a user's keys is used by at most one applied command.
+//! - All successful calls of a write return the same log position and the same response.
+//! - A retry of an applied write is never rejected by admission control, or because the table of
+//!   keys is full.
+//!
+//! The other checkers see all calls of a write as a single operation. That operation starts with
+//! the first call and completes with the first success. Until then, its outcome is unknown. If a
+//! retry is applied a second time, the `exactly once` check in [`super::applied`] reports it. The
+//! workload retries only with keys whose retention period is longer than any run.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +23,11 @@ use crate::client::ClientResult;
 use crate::host::observed_store::AppliedCommand;
 use crate::probes::Probe;
 
-/// The hash of a key, and whether it belongs to the user with limited rights.
+/// The hash of an idempotency key, and whether the key belongs to the user with limited
+/// permissions. Different users can use the same key independently.
 type ScopedKey = ([u8; 16], bool);
 
-/// All writes with a key, and the log position at which each key was used.
+/// All writes that have an idempotency key, and the log position at which each key was used.
 #[derive(Debug, Default)]
 pub(super) struct IdempotencyChecker {
     /// Writes by their command. No two writes have the same command.
@@ -36,16 +42,17 @@ struct KeyedWrite {
     first_answer: Option<(LogId, Bytes)>,
 }
 
-/// One call of a write with a key.
+/// One attempt of a write that has an idempotency key.
 #[derive(Debug)]
 pub(crate) struct KeyedCall {
     command: Bytes,
-    /// The command was applied before this call began.
+    /// Whether the command had already been applied when this call started.
     was_applied: bool,
 }
 
 impl Checkers {
-    /// Records a call with a key. Returns the value to pass to [`Self::check_keyed_call`].
+    /// Records the start of a call with an idempotency key. Returns the value to pass to
+    /// [`Self::check_keyed_call`].
     pub(crate) fn keyed_call_started(
         &mut self,
         client: usize,
@@ -62,15 +69,18 @@ impl Checkers {
         KeyedCall { was_applied: self.applied.places.contains_key(&command), command }
     }
 
-    /// Checks a command that is applied for the first time: no other command may have used its key.
+    /// Checks that no other command has used the idempotency key of a newly applied command.
     pub(super) fn check_key_is_unused(&mut self, seen: &AppliedCommand) {
         let Some(write) = self.idempotency.writes.get(&seen.command) else { return };
         if let Some(first) = self.idempotency.used_at.insert(write.key, seen.at) {
-            self.fail("idempotency", format!("{seen:?} has a key that was used at {first}"));
+            self.fail(
+                "idempotency",
+                format!("{seen:?} has a key that was already used at {first}"),
+            );
         }
     }
 
-    /// Checks the result of a call with a key.
+    /// Checks the result of a call with an idempotency key.
     pub(crate) fn check_keyed_call(
         &mut self,
         call: KeyedCall,
@@ -78,7 +88,11 @@ impl Checkers {
         result: ClientResult<'_>,
     ) {
         let KeyedCall { command, was_applied } = call;
-        let write = self.idempotency.writes.get_mut(&command).expect("the call has started");
+        let write = self
+            .idempotency
+            .writes
+            .get_mut(&command)
+            .expect("`keyed_call_started` recorded the write");
         match result {
             Ok(Answer::Written { at, response }) => {
                 let answer = (*at, response.clone());
@@ -88,18 +102,24 @@ impl Checkers {
                     return self.check_acknowledged_write(started, now, *at, response);
                 };
                 if *first != answer {
-                    let what = format!("{command:?} got {first:?}, and its repeat {answer:?}");
+                    let what =
+                        format!("{command:?} returned {first:?}, but a retry returned {answer:?}");
                     self.fail("idempotency", what);
                 }
                 self.probe(Probe::KeyRepeated);
             }
-            Ok(other) => self.fail("conversation", format!("{command:?} -> {other:?}")),
+            Ok(other) => {
+                self.fail("conversation", format!("unexpected response to {command:?}: {other:?}"))
+            }
             Err(ClientError { reason: Some(Reason::IdempotencyKeyReused { at }), .. }) => {
                 let used_at = self.idempotency.used_at.get(&write.key);
                 let is_used_by_another = used_at.is_some_and(|used_at| used_at.index == *at)
                     && !self.applied.places.contains_key(&command);
                 if !is_used_by_another {
-                    let what = format!("no other command has used the key of {command:?} at {at}");
+                    let what = format!(
+                        "{command:?} was rejected for reusing a key, but no other command used \
+                         that key at {at}"
+                    );
                     self.fail("idempotency", what);
                 }
                 self.probe(Probe::KeyReused);
@@ -116,7 +136,8 @@ impl Checkers {
                 ..
             }) => {
                 if was_applied {
-                    let what = format!("{command:?} was applied, and its repeat refused: {reason}");
+                    let what =
+                        format!("{command:?} was applied, but a retry was rejected: {reason}");
                     self.fail("idempotency", what);
                 }
                 self.probe_if(

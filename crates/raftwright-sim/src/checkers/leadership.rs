@@ -1,7 +1,13 @@
-//! Checks that leadership ends by itself. A leader steps down if no quorum answers it for an
-//! election timeout (thesis 6.2), if its disk hangs while the others commit (rule R15), or if it was removed (thesis
-//! 4.2.2). Otherwise a cluster that could work does not, because no other member is elected while
-//! the leader sends messages.
+//! Checks that a leader steps down when it can no longer do its job.
+//!
+//! No other member can win an election while the leader keeps sending heartbeats. A leader that
+//! does not step down can therefore block a cluster that would otherwise work. It must step down in
+//! these cases:
+//!
+//! - No quorum has responded to it for an election timeout (thesis 6.2).
+//! - Its disk hangs while the other members commit entries (rule R15 in
+//!   `docs/learn/paper-to-code.md`).
+//! - It was removed from the cluster (thesis 4.2.2).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,28 +17,32 @@ use raftwright_log::Write;
 use super::CheckResult;
 use super::commits::is_quorum;
 
-/// Checks that a leader steps down in time if it cannot lead.
+/// Checks that a leader steps down in time.
 #[derive(Debug, Default)]
 pub(super) struct LeadershipChecker {
     /// Election timeout T, in milliseconds.
     pub(super) t: u64,
     leaders: BTreeMap<usize, CurrentLeader>,
-    /// Times at which the unconfirmed writes of each server were given to its log.
+    /// For each server, the submission times of the log writes that are not durable yet.
     writes: BTreeMap<usize, VecDeque<Time>>,
 }
 
-/// A member that leads, and the last answer that it got from each peer.
+/// The timing information that is tracked for a leader.
 #[derive(Debug, Default)]
 struct CurrentLeader {
     term: Term,
+    /// Time of the election.
     since: Time,
+    /// Time of the last response from each peer.
     answered: BTreeMap<NodeId, Time>,
-    /// Last index after each step that has appended entries, until it is committed.
+    /// The last log index and the time of each step that appended entries. An element is removed
+    /// when its index is committed.
     uncommitted: VecDeque<(Index, Time)>,
-    /// Last time at which an entry had waited long for its commit.
+    /// The last time at which an entry had been uncommitted for over a quarter of the election
+    /// timeout.
     slow_commit_at: Time,
     stepped_at: Time,
-    /// End of the last gap between two steps that may have been a suspension.
+    /// End of the last gap between two steps that was long enough to be a process pause.
     resumed_at: Time,
 }
 
@@ -54,7 +64,7 @@ impl CurrentLeader {
 }
 
 impl LeadershipChecker {
-    /// Forgets the leadership and the unconfirmed writes of a member that starts again.
+    /// Forgets a member's leadership and pending writes when the member restarts.
     pub(super) fn member_started(&mut self, host: usize) {
         self.leaders.remove(&host);
         self.writes.remove(&host);
@@ -70,8 +80,8 @@ impl LeadershipChecker {
         self.writes.entry(host).or_default().push_back(now);
     }
 
-    /// Removes writes that the log confirmed as durable. Tables of peers do not count: they do not
-    /// come from the consensus core, and nothing waits for them.
+    /// Removes the pending writes that are now durable. Writes of the list of peer boots are
+    /// ignored, because they do not come from the consensus core and nothing waits for them.
     pub(super) fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
         let done = writes.iter().filter(|write| write.peers.is_none()).count();
         if let Some(out) = self.writes.get_mut(&host) {
@@ -79,7 +89,7 @@ impl LeadershipChecker {
         }
     }
 
-    /// Records the time at which a leader receives an answer of a peer.
+    /// Records the time at which a leader receives an AppendEntries response from a peer.
     pub(super) fn answer_received(
         &mut self,
         host: usize,
@@ -95,8 +105,10 @@ impl LeadershipChecker {
         }
     }
 
-    /// Checks that a leader that must step down has done so. `left_out`: a committed configuration
-    /// is in force in which this member does not vote.
+    /// Checks that a member is not still the leader after it should have stepped down.
+    ///
+    /// `left_out` is `true` if the member's current configuration is committed and the member is
+    /// not a voter in it.
     pub(super) fn check_leader(
         &mut self,
         host: usize,
@@ -110,32 +122,45 @@ impl LeadershipChecker {
             return Ok(());
         }
         if left_out {
-            return Err(format!("{me} leads, and is no voter of {}", raft.membership()));
+            return Err(format!(
+                "{me} is still the leader, but not a voter in {}",
+                raft.membership()
+            ));
         }
         let Some(leading) = self.leaders.get_mut(&host) else { return Ok(()) };
         leading.record_step(raft, now, self.t);
+
+        // If the commit index is ahead of the leader's durable index, the followers are committing
+        // entries without the leader's disk. The leader gets more time if commits have been slow
+        // too, or if it has just resumed from a pause.
         let since = self.writes.get(&host).and_then(VecDeque::front).copied();
-        if let Some(since) = since.filter(|_| raft.commit_index() > raft.durable_index()) {
-            let limit = match leading.slow_commit_at < since {
-                true => since + 3 * self.t,
-                false => leading.slow_commit_at + 12 * self.t,
+        if let Some(since) = since
+            && raft.commit_index() > raft.durable_index()
+        {
+            let limit = if leading.slow_commit_at < since {
+                since + 3 * self.t
+            } else {
+                leading.slow_commit_at + 12 * self.t
             };
             if now > limit.max(leading.resumed_at + 2 * self.t) {
                 return Err(format!(
-                    "{me} leads, and only its disk hangs since {} ms",
+                    "{me} is still the leader, but its disk has hung for {} ms while others commit",
                     now - since
                 ));
             }
         }
-        // Maximum time without answers from a quorum: T, and as much again for differences between
-        // clocks.
+
+        // A leader may go without responses from a quorum for one election timeout. Allow twice
+        // that, because the clocks run at different speeds.
         let silence_max = 2 * self.t;
         let heard = |id: NodeId| {
             let answered = leading.answered.get(&id).copied().unwrap_or(leading.since);
             id == me || now - answered <= silence_max
         };
         if !is_quorum(raft.membership(), heard) && now > leading.resumed_at + self.t {
-            return Err(format!("{me} leads, and no quorum has answered for {silence_max} ms"));
+            return Err(format!(
+                "{me} is still the leader, but no quorum has responded for {silence_max} ms"
+            ));
         }
         Ok(())
     }

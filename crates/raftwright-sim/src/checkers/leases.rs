@@ -1,15 +1,25 @@
-//! A lease ends if, and only if, its holder could have renewed it and did not. [`super::map`] checks leases in
-//! cluster time; these checkers use other clocks.
+//! Checks that a lease expires if, and only if, its holder could have renewed it and did not.
 //!
-//! - *Lease lasts*: no lease ends before its TTL has passed since the client sent the grant or the last
-//!   renewal. The holder of a lock relies on this. It is measured in true time, with an allowance for clocks
-//!   that run fast or jump ahead. Few leases end right after a jump of the cluster time, so it is also checked
-//!   for every other TTL that a client could have asked for.
-//! - *Lease kept*: the same, but only the time counts in which a leader served ([`super::service_time`]).
-//! - *Renewal in time*: a renewal that reached the leader within the TTL finds its lease, however long it
-//!   waited there.
-//! - *Lease overdue*: a command that reached the leader after it had served for the whole TTL does not find
-//!   the lease.
+//! Servers measure leases in *cluster time*, a clock that the leader advances and records in log
+//! entries. [`super::map`] checks leases against that clock. This module uses independent clocks,
+//! so it also catches errors in the cluster time itself. It has four checkers:
+//!
+//! - `lease lasts`: a lease does not expire until its TTL has passed since the client sent the
+//!   grant or the last renewal. The holder of a lock relies on this. The check uses true simulation
+//!   time, with an allowance for clocks that run fast or jump ahead.
+//! - `lease kept`: the same rule, but counting only the time in which a leader could accept
+//!   renewals. [`super::service_time`] measures this *service time*.
+//! - `renewal in time`: a renewal that reached the leader within the TTL succeeds, no matter how
+//!   long it was queued there.
+//! - `lease overdue`: once a leader has served for the whole TTL without a renewal, the lease no
+//!   longer exists for any command that arrives afterward.
+//!
+//! For example, a client sends a grant with a TTL of 5 s at time 0, and there is no leader from 2 s
+//! to 6 s. Expiry at 4 s violates `lease lasts`. Expiry at 7 s violates `lease kept`, because the
+//! holder had only 3 s in which it could renew.
+//!
+//! Few leases happen to expire right after the cluster time has jumped ahead. To catch such jumps
+//! anyway, `lease lasts` also checks whether a lease with any other TTL could have expired early.
 
 use std::collections::BTreeMap;
 
@@ -25,61 +35,67 @@ use super::service_time::ServiceTime;
 use crate::host::observed_store::{AppliedCommand, message_text};
 use crate::probes::Probe;
 
-/// Milliseconds by which a lease may end early, because each clock rounds to whole milliseconds.
+/// Tolerance for early expiry, in milliseconds. It is needed because each clock rounds to whole
+/// milliseconds.
 const ROUNDING: u64 = 5;
 
 /// Times at which leases were granted and renewed.
 #[derive(Debug, Default)]
 pub(super) struct LeaseChecker {
-    /// Largest deviation of a clock, in thousandths.
+    /// Maximum drift of a clock, in parts per thousand.
     pub(super) skew: u64,
     /// Sum of the jumps of all clocks, in milliseconds.
     jumps: u64,
     service: ServiceTime,
-    /// Moment at which a client sent each command for leases.
+    /// When each lease command was sent by its client.
     sent: BTreeMap<Bytes, Moment>,
-    /// Arrivals of commands at the leader of a term.
+    /// When each command arrived at the leader of a term.
     arrivals: BTreeMap<(Term, Bytes), Arrival>,
     leases: BTreeMap<u64, Lease>,
-    /// Time on the fastest clock up to which each expired lease was certain to last.
+    /// For each expired lease, the time on the fastest clock until which it was guaranteed to last.
     expired: BTreeMap<u64, u64>,
-    /// Largest lag of the cluster time behind the fastest clock at any lease command, in milliseconds.
+    /// The largest lag of the cluster time behind the fastest clock at any lease command, in
+    /// milliseconds.
     lag: u64,
 }
 
-/// A moment on two clocks, in milliseconds.
+/// A point in time as measured by two clocks, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
+    /// Time according to [`LeaseChecker::fastest_clock`].
     fastest: u64,
-    /// Time in which a leader may have served.
+    /// Total time so far in which a leader may have been serving.
     served: u64,
 }
 
-/// Arrival of a command at a leader. A client may send it several times, and any copy may be applied.
+/// The arrival of a command at a leader. A client may send a command several times, and any of the
+/// copies may be the one that is applied.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
-    /// Time for which this leader had certainly served at the first copy.
+    /// How long this leader had certainly been serving when the first copy arrived.
     first_served: u64,
-    /// Time on the fastest clock at the last copy.
+    /// Time on the fastest clock when the last copy arrived.
     last: u64,
 }
 
-/// A lease with its grant or its last renewal.
+/// A lease, and the timing of its grant or last renewal.
 #[derive(Debug)]
 struct Lease {
     ttl: u64,
     sent: Moment,
-    /// Term of that command, and the time for which its leader had certainly served when it was applied.
+    /// The term of the grant or renewal, and how long that term's leader had certainly been serving
+    /// when the command was applied.
     applied: (Term, u64),
 }
 
 impl LeaseChecker {
-    /// Returns the time on a clock that is as fast as any, and makes all jumps.
+    /// Returns the time on a worst-case clock, which has the maximum drift and includes the jumps
+    /// of all clocks.
     const fn fastest_clock(&self, now: Time) -> u64 {
         now.0 + now.0 * self.skew / 1000 + self.jumps
     }
 
-    /// Records that a client sends a command.
+    /// Records when a client sends a command, if it is a lease command.
     pub(super) fn command_sent(&mut self, command: &Bytes, now: Time) {
         if command.first() == Some(&LEASE_FORMAT) {
             let moment = self.moment(now);
@@ -91,14 +107,21 @@ impl LeaseChecker {
         Moment { fastest: self.fastest_clock(now), served: self.service.possible }
     }
 
-    /// Returns the description of a lease that should have ended before a command.
+    /// Looks for a lease that should have expired before this command arrived. Returns a
+    /// description of the violation if there is one.
     fn find_overdue(&self, seen: &AppliedCommand, arrival: Arrival) -> Option<String> {
-        self.leases.iter().find_map(|(id, Lease { ttl, applied: (term, before), .. })| {
+        for (id, Lease { ttl, applied: (term, before), .. }) in &self.leases {
             let before = if *term == seen.at.term { *before } else { 0 };
             let served = arrival.first_served.saturating_sub(before);
-            let what = || format!("lease {id} of {ttl} ms exists at {} after {served} ms", seen.at);
-            (served >= *ttl).then(what)
-        })
+            if served >= *ttl {
+                return Some(format!(
+                    "lease {id} with a TTL of {ttl} ms still exists at {}, after the leader \
+                     served for {served} ms",
+                    seen.at
+                ));
+            }
+        }
+        None
     }
 }
 
@@ -108,12 +131,13 @@ impl Checkers {
         self.leases.jumps += by;
     }
 
-    /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
+    /// Returns the ID of the lease that expires next, and the milliseconds of cluster time from the
+    /// last command until it expires.
     pub(crate) fn next_lease_end(&self) -> Option<(u64, u64)> {
         self.applied.map.next_lease_end()
     }
 
-    /// Returns `true` if a lease was granted and has not ended.
+    /// Returns `true` if a lease was granted and has neither expired nor been revoked.
     pub(crate) fn has_lease(&self, id: u64) -> bool {
         self.applied.map.has_lease(id)
     }
@@ -141,7 +165,8 @@ impl Checkers {
         }
     }
 
-    /// Records a step of a replica at this time on its clock, for the time in which leases can be renewed.
+    /// Updates the service time after a step of a replica. `now` is the time on the replica's own
+    /// clock.
     pub(crate) fn measure_service(
         &mut self,
         host: usize,
@@ -150,12 +175,14 @@ impl Checkers {
         ready: &Ready,
     ) {
         let outage = self.leases.service.record_step(host, now, replica, ready);
-        if let Some(probe) = outage.filter(|_| !self.leases.leases.is_empty()) {
+        if let Some(probe) = outage
+            && !self.leases.leases.is_empty()
+        {
             self.probe(probe);
         }
     }
 
-    /// Checks the leases at a new command, after the model has applied it.
+    /// Checks all leases after the model has applied a new command.
     pub(super) fn check_leases(&mut self, seen: &AppliedCommand) {
         let sent = self.leases.sent.remove(&seen.command);
         let command = sent.and_then(|_| Command::decode(&seen.command).ok());
@@ -167,7 +194,7 @@ impl Checkers {
         self.check_expired_leases(seen);
         self.check_time_does_not_catch_up(seen, sent);
         let arrival = self.leases.arrivals.remove(&(seen.at.term, seen.command.clone()));
-        // Clients send some commands many times.
+        // The arrival time is ambiguous for commands that clients send many times.
         let arrival = arrival.filter(|_| is_sent_once(&seen.command));
         if let Some(what) = arrival.and_then(|arrival| self.leases.find_overdue(seen, arrival)) {
             self.fail("lease overdue", what);
@@ -192,20 +219,24 @@ impl Checkers {
         }
     }
 
-    /// Checks that the cluster time never regains what it has lost: a lease could end that much too early.
+    /// Checks that the cluster time never catches up after it has fallen behind. If it did, a lease
+    /// that was granted in between could expire early by the same amount.
     fn check_time_does_not_catch_up(&mut self, seen: &AppliedCommand, sent: Option<Moment>) {
         let lag_at = |fastest: u64| fastest.saturating_sub(seen.time_ms);
         let now = self.leases.fastest_clock(self.observer.now);
         let early = self.leases.lag.saturating_sub(lag_at(now));
         if early > ROUNDING {
-            self.fail("lease lasts", format!("a lease could end {early} ms early at {}", seen.at));
+            self.fail(
+                "lease lasts",
+                format!("a lease could expire {early} ms early at {}", seen.at),
+            );
         }
         if let Some(sent) = sent {
             self.leases.lag = self.leases.lag.max(lag_at(sent.fastest));
         }
     }
 
-    /// Checks that the leases that ended before a command had their time.
+    /// Checks that the leases that expired before this command lasted for their full TTL.
     fn check_expired_leases(&mut self, seen: &AppliedCommand) {
         let now = self.leases.moment(self.observer.now);
         let ended = self.leases.leases.extract_if(.., |id, _| !self.applied.map.has_lease(*id));
@@ -213,21 +244,28 @@ impl Checkers {
             self.probe(Probe::LeaseExpired);
             self.leases.expired.insert(id, sent.fastest + ttl);
             let (lasted, served) = (now.fastest - sent.fastest, now.served - sent.served);
-            let what = format!("lease {id} of {ttl} ms ends at {} after {lasted} ms", seen.at);
+            let what = format!(
+                "lease {id} with a TTL of {ttl} ms expired at {} after {lasted} ms",
+                seen.at
+            );
             if lasted + ROUNDING < ttl {
                 self.fail("lease lasts", what);
             } else if served < ttl {
-                self.fail("lease kept", format!("{what}, and could be renewed for {served} ms"));
+                self.fail("lease kept", format!("{what}, but was renewable for only {served} ms"));
             }
         }
     }
 
-    /// Checks that a renewal that found no lease did not reach the leader before the lease had expired.
+    /// Checks that a renewal that did not find its lease really reached the leader too late.
     fn check_renewal_was_late(&mut self, id: u64, seen: &AppliedCommand, arrival: Arrival) {
         let left = self.leases.expired.get(&id).map_or(0, |end| end.saturating_sub(arrival.last));
         if left > ROUNDING {
-            let what = format!("the renewal at {} came {left} ms before the end", seen.at);
-            self.fail("renewal in time", format!("{what} of lease {id}, which is gone"));
+            let what = format!(
+                "the renewal at {} reached the leader {left} ms before lease {id} was due to \
+                 expire, but did not find the lease",
+                seen.at
+            );
+            self.fail("renewal in time", what);
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Log Matching: "If two logs contain an entry with the same index and term, then the logs are
-//! identical in all entries up through the given index" (paper, figure 3; `LogMatching` in the TLA+
-//! specification). The check is by induction: an index and a term always identify one content and
-//! one predecessor, on the wire and on the way to a disk.
+//! Checks Log Matching: "If two logs contain an entry with the same index and term, then the logs
+//! are identical in all entries up through the given index" (paper, figure 3; `LogMatching` in the
+//! TLA+ specification).
+//!
+//! The checker never compares whole logs. It checks that all entries with the same index and term
+//! have the same content and the same predecessor, from which the property follows by induction. It
+//! sees every entry that is sent to a peer or submitted to a log.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +14,26 @@ use raftwright_log::{Entry, decode_entries};
 
 use super::{CheckResult, EntryDigest};
 
-/// Checks the Log Matching property: an index and a term identify one entry and the entry before
-/// it.
+/// Checks that an index and a term uniquely identify an entry and its predecessor.
 #[derive(Debug, Default)]
 pub(super) struct LogMatching {
+    /// The term of each entry's predecessor, and the entry's checksum.
     entries: BTreeMap<LogId, (Term, u32)>,
 }
 
 impl LogMatching {
-    /// Checks that all entries with this index and term have the same content, and that the entries
-    /// before them are of the same term, `before`.
+    /// Checks that an entry matches all previously seen entries with the same index and term.
+    /// `before` is the term of the entry's predecessor.
     pub(super) fn check_entry(&mut self, entry: &Entry, before: Term) -> CheckResult {
         let (id, digest) = (LogId { term: entry.term, index: entry.index }, digest_of(entry));
         let (known_before, checksum) = *self.entries.entry(id).or_insert((before, digest.checksum));
         if checksum != digest.checksum {
-            return Err(format!("two different entries are both {id}"));
+            return Err(format!("two different entries have the ID {id}"));
         }
         if known_before != before {
-            return Err(format!("{id} follows an entry of term {before}, and of {known_before}"));
+            return Err(format!(
+                "{id} follows an entry of term {before}, but of term {known_before} elsewhere"
+            ));
         }
         Ok(())
     }
@@ -43,14 +48,17 @@ impl LogMatching {
         let mut before = append.prev_log_id;
         for entry in decode_slices(slices)? {
             if entry.index != before.index.next() {
-                return Err(format!("{} is sent right after {before}", entry.index));
+                return Err(format!("entry {} was sent as the successor of {before}", entry.index));
             }
             self.check_entry(&entry, before.term)?;
             before = LogId { term: entry.term, index: entry.index };
         }
         let last = Index(append.prev_log_id.index.0 + append.entries.len() as u64);
         if before.index != last {
-            return Err(format!("entries up to {} are sent as entries up to {last}", before.index));
+            return Err(format!(
+                "a message contains entries up to {}, but declares entries up to {last}",
+                before.index
+            ));
         }
         Ok(())
     }

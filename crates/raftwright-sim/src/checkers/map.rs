@@ -1,14 +1,18 @@
-//! Model of the store's map, with the whole history of each key. It applies the committed
-//! transactions in the order of the log, and computes the expected answer to every query about the
-//! map.
+//! A simple reference model of the key-value store that keeps the full history of every key.
 //!
-//! - A transaction takes effect as a whole: its conditions are judged on the state right before it,
-//!   and all its changes make one revision, the next one.
-//! - A range is the state after one entry of the log.
-//! - An older revision is read as it was, or reported as compacted: by a client, or by the leader.
-//! - A leader compacts no revision that its policy keeps, and none twice.
-//! - A lease ends at the first entry whose cluster time has reached its end, with all its keys.
-//! - A client that asks for changes gets each one, once and in order.
+//! The model applies the committed commands in log order and computes the expected response to each
+//! command and query. Comparing the store with the model checks these rules:
+//!
+//! - A transaction is atomic. Its conditions are evaluated on the state just before it, and all its
+//!   changes share one new revision.
+//! - A range query returns the state as of a single log entry.
+//! - A read at an older revision returns the state at that revision, or an error if a client or the
+//!   leader has compacted the revision.
+//! - A leader never compacts a revision that its retention policy keeps, and never compacts the
+//!   same revision twice.
+//! - A lease expires, and its keys are deleted, at the first entry whose cluster time has reached
+//!   the lease's expiry time. Cluster time is the clock that the leader records in log entries.
+//! - A client that requests changes receives each change once and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,49 +27,48 @@ use super::CheckResult;
 use super::applied::is_text_message;
 use crate::host::observed_store::{AppliedCommand, LEASES_ENDED};
 
-/// First revision: that of an empty map.
+/// The revision of an empty store.
 const EMPTY: u64 = 1;
 
-/// Simple model of the key-value map that keeps every revision, for comparison with the answers of
-/// the store.
+/// Reference model of the key-value store. It keeps every revision, even after a compaction.
 #[derive(Debug, Default)]
 pub(super) struct MapModel {
-    /// Policy by which the leaders compact; `None` if the clients do.
+    /// The retention policy of the leaders, or `None` if clients compact the history instead.
     pub(super) retention: Option<Retention>,
-    /// Place in the log and cluster time of each revision after the first one.
-    made: Vec<(Index, u64)>,
-    /// All states of each key, by revision. A deletion is a state with version 0.
+    /// The log index and cluster time at which each revision after [`EMPTY`] was created.
+    revisions: Vec<(Index, u64)>,
+    /// All versions of each key, in revision order. A deletion is a record with version 0.
     keys: BTreeMap<Bytes, Vec<Record>>,
-    /// The same states in the order of the operations.
+    /// The same records as in `keys`, in the order in which they were written.
     changes: Vec<Record>,
-    /// Duration and end of each lease, in cluster time.
+    /// The TTL and expiry time of each lease, in milliseconds of cluster time.
     leases: BTreeMap<u64, (u64, u64)>,
     /// Revisions that deleted the keys of a lease.
     lease_revisions: BTreeSet<u64>,
-    /// Revision of each compaction, by its place in the log.
+    /// The revision of each history compaction, by log index.
     compactions: BTreeMap<Index, u64>,
     /// Cluster time of the last command.
     time_ms: u64,
 }
 
 impl MapModel {
-    /// Returns the newest revision of the modelled map.
+    /// Returns the newest revision.
     pub(super) fn revision(&self) -> u64 {
-        EMPTY + self.made.len() as u64
+        EMPTY + self.revisions.len() as u64
     }
 
-    /// Returns the newest revision after a log entry.
+    /// Returns the newest revision as of a log index.
     fn revision_at(&self, applied: Index) -> u64 {
-        EMPTY + self.made.partition_point(|(at, _)| *at <= applied) as u64
+        EMPTY + self.revisions.partition_point(|(at, _)| *at <= applied) as u64
     }
 
-    /// Returns the revision after which the history begins, after a log entry.
+    /// Returns the revision up to which the history was compacted as of a log index.
     pub(super) fn oldest_revision(&self, applied: Index) -> u64 {
         let compacted = self.compactions.range(..=applied).next_back();
         compacted.map_or(EMPTY, |(_, revision)| *revision)
     }
 
-    /// Returns `true` if the command at this index removed history.
+    /// Returns `true` if the command at this index compacted the history.
     pub(super) fn is_compaction(&self, at: Index) -> bool {
         self.compactions.contains_key(&at)
     }
@@ -79,7 +82,8 @@ impl MapModel {
         self.leases.contains_key(&id)
     }
 
-    /// Returns the keys of a lease; none if it has ended by this cluster time.
+    /// Returns the keys attached to a lease. The list is empty if the lease has expired by cluster
+    /// time `now`.
     pub(super) fn keys_of_lease(&self, id: u64, now: u64) -> Vec<Bytes> {
         let exists = self.leases.get(&id).is_some_and(|(_, end)| *end > now);
         let records = self.records_at(&Keys::prefix(""), self.revision());
@@ -87,7 +91,8 @@ impl MapModel {
         attached.map(|record| Bytes::copy_from_slice(record.key())).collect()
     }
 
-    /// Returns the id of the lease that ends next, and the cluster time from the last command until its end.
+    /// Returns the ID of the lease that expires next, and the milliseconds of cluster time from the
+    /// last command until it expires.
     pub(super) fn next_lease_end(&self) -> Option<(u64, u64)> {
         let left = self.leases.iter().map(|(id, (_, end))| (*id, end - self.time_ms));
         left.min_by_key(|(_, left)| *left)
@@ -98,8 +103,8 @@ impl MapModel {
         self.records_at(&Keys::One(key.clone()), revision - 1).pop()
     }
 
-    /// Applies the next command of the log to the modelled map, and compares the result with the
-    /// answer of the store.
+    /// Applies the next command of the log to the model, and compares the result with the store's
+    /// response.
     pub(super) fn check_applied_command(&mut self, seen: &AppliedCommand) -> CheckResult {
         let (at, now) = (seen.at.index, seen.time_ms);
         self.time_ms = now;
@@ -107,7 +112,7 @@ impl MapModel {
         if is_text_message(&seen.command) || seen.command == LEASES_ENDED {
             return Ok(());
         }
-        let due = match Command::decode(&seen.command) {
+        let expected = match Command::decode(&seen.command) {
             Ok(Command::Txn(txn)) => self.apply_transaction(at, &txn),
             Ok(Command::Message(_) | Command::SetFence { .. } | Command::Standby(_)) => {
                 return Ok(());
@@ -128,7 +133,10 @@ impl MapModel {
                 None => Answer::Refused(Refusal::LeaseNotFound),
             },
             Ok(Command::Compact(revision)) if !self.may_compact(at, revision) => {
-                return Err(format!("{seen:?} is not due by {:?}", self.retention));
+                return Err(format!(
+                    "compaction {seen:?} violates the retention policy {:?}",
+                    self.retention
+                ));
             }
             Ok(Command::Compact(revision)) => self.compact(at, revision),
             Ok(Command::MarkCompacted(_) | Command::SetAlarm { .. }) => {
@@ -137,28 +145,32 @@ impl MapModel {
             Err(refusal) => Answer::Refused(refusal),
         };
         match Answer::decode(&seen.response) {
-            Ok(answer) if answer == due => Ok(()),
-            answer => Err(format!("{seen:?} is answered {answer:?}, and not {due:?}")),
+            Ok(answer) if answer == expected => Ok(()),
+            answer => Err(format!("{seen:?} returned {answer:?}, expected {expected:?}")),
         }
     }
 
-    /// Returns `true` if the policy of the leaders, if there is one, allows a compaction now.
+    /// Returns `true` if the retention policy, if there is one, allows compacting up to this
+    /// revision.
     fn may_compact(&self, at: Index, revision: u64) -> bool {
         self.retention.is_none_or(|kept| {
             revision > self.oldest_revision(at)
                 && revision + kept.revisions <= self.revision()
-                && self.made[(revision - EMPTY - 1) as usize].1 + kept.age_ms <= self.time_ms
+                && self.revisions[(revision - EMPTY - 1) as usize].1 + kept.age_ms <= self.time_ms
         })
     }
 
-    /// Completes the next revision, if any key has changed in it. Returns `true` if so.
+    /// Completes the next revision if any key has changed in it. Returns `true` if a revision was
+    /// created.
     fn end_revision(&mut self, at: Index) -> bool {
         let is_new = self.changes.last().is_some_and(|last| last.mod_revision() > self.revision());
-        self.made.extend(is_new.then_some((at, self.time_ms)));
+        if is_new {
+            self.revisions.push((at, self.time_ms));
+        }
         is_new
     }
 
-    /// Removes the history up to a revision. Returns the expected answer.
+    /// Compacts the history up to a revision. Returns the expected response.
     fn compact(&mut self, at: Index, revision: u64) -> Answer {
         let (oldest, newest) = (self.oldest_revision(at), self.revision());
         if revision > newest {
@@ -171,7 +183,7 @@ impl MapModel {
         Answer::Changed { revision: newest }
     }
 
-    /// Ends all leases whose time has passed, in the order of their ends.
+    /// Removes all expired leases and deletes their keys, in order of expiry.
     fn end_leases(&mut self, at: Index, now: u64) {
         let ended = self.leases.extract_if(.., |_, (_, end)| *end <= now);
         for (_, id) in BTreeSet::from_iter(ended.map(|(id, (_, end))| (end, id))) {
@@ -179,7 +191,7 @@ impl MapModel {
         }
     }
 
-    /// Returns the time of the lease; 0 if there is none.
+    /// Renews a lease and returns its TTL, or 0 if the lease does not exist.
     fn renew_lease(&mut self, id: u64, now: u64) -> u64 {
         let Some((ttl, end)) = self.leases.get_mut(&id) else { return 0 };
         *end = now + *ttl;
@@ -198,7 +210,7 @@ impl MapModel {
         }
     }
 
-    /// Applies a transaction to the modelled map. Returns the expected answer.
+    /// Applies a transaction to the model. Returns the expected response.
     fn apply_transaction(&mut self, at: Index, txn: &Txn) -> Answer {
         let succeeded = txn.compares.iter().all(|compare| self.condition_holds(compare));
         let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -235,7 +247,7 @@ impl MapModel {
                 Op::Get(range) => {
                     Done::Got(select_records(range, self.records_at(&range.keys, next)))
                 }
-                // The workload has no others.
+                // The workload does not generate these operations.
                 Op::Update { .. } | Op::Txn(_) => continue,
             });
         }
@@ -243,7 +255,7 @@ impl MapModel {
         Answer::Txn { revision: self.revision(), succeeded, done }
     }
 
-    /// Sets the value and the lease of a key in the modelled map.
+    /// Sets the value and the lease of a key.
     fn put_key(&mut self, key: &Bytes, value: &[u8], revision: u64, lease: u64) {
         let old = self.records_at(&Keys::One(key.clone()), revision).pop();
         let (created, version) =
@@ -294,8 +306,8 @@ impl MapModel {
         }
     }
 
-    /// Returns the answer to a query that is expected of a member that has applied everything up to
-    /// this index; `None` if the query is not about the map.
+    /// Returns the expected response to a query on a member whose applied index is `applied`, or
+    /// `None` if the model does not cover this kind of query.
     pub(super) fn expected_answer(&self, query: &Query, applied: Index) -> Option<Answer> {
         let (oldest, newest) = (self.oldest_revision(applied), self.revision_at(applied));
         let compacted = Answer::Refused(Refusal::Compacted { oldest });
@@ -323,7 +335,7 @@ impl MapModel {
         })
     }
 
-    /// Returns all changes of some keys after one revision, up to another one.
+    /// Returns all changes to these keys after revision `after`, up to and including `through`.
     pub(super) fn expected_events(&self, keys: &Keys, after: u64, through: u64) -> Vec<Record> {
         let first = self.changes.partition_point(|record| record.mod_revision() <= after);
         let changes = self.changes.iter().skip(first);
@@ -352,7 +364,7 @@ fn compare_values<T: Ord + ?Sized>(left: &T, is: Is, right: &T) -> bool {
     }
 }
 
-/// Returns the part of the records that a range query asks for.
+/// Applies the limit and the count-only and keys-only options of a range query to the records.
 fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
     let count = records.len();
     match (range.only, range.limit) {
@@ -369,11 +381,11 @@ fn select_records(range: &Range, mut records: Vec<Record>) -> Found {
     Found { records, count: count as u64, more }
 }
 
-/// Encodes a record of the key-value map as `docs/reference/store-format.md` describes it.
+/// Encodes a record of the key-value store as specified in `docs/reference/store-format.md`.
 fn encode_record(key: &[u8], value: &[u8], meta: RecordMeta) -> Record {
     let numbers = [meta.create_revision, meta.mod_revision, meta.version, meta.lease];
     let numbers = numbers.map(u64::to_le_bytes).concat();
     let length = (key.len() as u32).to_le_bytes();
     let bytes = [&numbers[..], &length, key, value].concat();
-    Record::from_bytes(&bytes).expect("the numbers of a record")
+    Record::from_bytes(&bytes).expect("the model encodes valid records")
 }

@@ -1,7 +1,10 @@
-//! Changes of the members (thesis, chapter 4). "A server always uses the latest configuration in
-//! its log, regardless of whether the entry is committed". Only one change is under way at a time,
-//! and each begins after an entry of the leader's own term is committed. Any majorities of two
-//! successive configurations overlap.
+//! Checks the safety rules for membership changes (thesis, chapter 4).
+//!
+//! - "A server always uses the latest configuration in its log, regardless of whether the entry is
+//!   committed".
+//! - Only one configuration entry is uncommitted at a time.
+//! - A leader appends a configuration only after it has committed an entry of its own term.
+//! - Every quorum of a configuration overlaps with every quorum of the next configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,27 +17,29 @@ use super::CheckResult;
 use super::commits::is_quorum;
 use super::log_matching::decode_slices;
 
-/// Checks that members change one at a time, and that each member uses the newest configuration in
-/// its log.
+/// Checks that configurations change one at a time, and that each member uses the newest
+/// configuration in its log.
 #[derive(Debug, Default)]
 pub(super) struct ConfigurationChecker {
-    /// Configurations in each log, oldest first; the initial members' is at index 0.
+    /// The configurations in each host's log, oldest first. The bootstrap configuration is at index
+    /// 0.
     logs: BTreeMap<usize, Vec<(Index, Arc<Membership>)>>,
-    /// Entries whose configurations were already judged.
-    judged: BTreeSet<LogId>,
-    /// Newest configuration in each member's log, and the one that it used, after its last step.
-    obeyed: BTreeMap<usize, (Arc<Membership>, Arc<Membership>)>,
+    /// Configuration entries that have already been checked.
+    checked: BTreeSet<LogId>,
+    /// For each host, the newest configuration in its log and the configuration that it was using
+    /// after its last step.
+    used: BTreeMap<usize, (Arc<Membership>, Arc<Membership>)>,
 }
 
 impl ConfigurationChecker {
-    /// Records the configurations that a member found in its log at its start.
+    /// Records the configurations that a member found in its log at startup.
     pub(super) fn member_started(&mut self, host: usize, found: Vec<(Index, Arc<Membership>)>) {
         self.logs.insert(host, found);
-        self.obeyed.remove(&host);
+        self.used.remove(&host);
     }
 
-    /// Checks the configurations in a write that a member submitted to its log; `raft` is the state
-    /// after that step.
+    /// Checks the configurations in a write that a member submitted to its log. `raft` is the
+    /// member's state after the step that submitted the write.
     pub(super) fn check_submitted_write(
         &mut self,
         host: usize,
@@ -51,9 +56,9 @@ impl ConfigurationChecker {
             }
             let new = decode_membership(&entry.payload).map_err(|error| error.to_string())?;
             let at = LogId { term: entry.term, index: entry.index };
-            // A leader writes its entry in the step that creates it, so its log is the first to
-            // have it.
-            if self.judged.insert(at) {
+            // A leader submits an entry in the same step that creates it, so the first time an
+            // entry is seen here, `raft` is the leader that created it.
+            if self.checked.insert(at) {
                 check_new_configuration(at, log.last(), &new, raft)?;
             }
             log.push((entry.index, Arc::new(new)));
@@ -64,27 +69,28 @@ impl ConfigurationChecker {
     /// Checks that the member uses the newest configuration in its log.
     pub(super) fn check_used_configuration(&mut self, host: usize, raft: &Raft) -> CheckResult {
         let Some((index, newest)) = self.newest_configuration(host) else { return Ok(()) };
-        let obeyed = raft.membership();
-        let known = self.obeyed.get(&host);
-        if known.is_some_and(|(log, known)| Arc::ptr_eq(log, newest) && Arc::ptr_eq(known, obeyed))
-        {
+        let used = raft.membership();
+        let known = self.used.get(&host);
+        if known.is_some_and(|(log, known)| Arc::ptr_eq(log, newest) && Arc::ptr_eq(known, used)) {
             return Ok(());
         }
-        if **newest != **obeyed {
-            return Err(format!("host {host} obeys {obeyed}, and entry {index} is {newest}"));
+        if **newest != **used {
+            return Err(format!(
+                "host {host} uses {used}, but its newest configuration is {newest} at {index}"
+            ));
         }
-        let looked_at = (Arc::clone(newest), Arc::clone(obeyed));
-        self.obeyed.insert(host, looked_at);
+        let looked_at = (Arc::clone(newest), Arc::clone(used));
+        self.used.insert(host, looked_at);
         Ok(())
     }
 
     /// Returns the configuration that a member used after its last step.
     pub(super) fn used_configuration(&self, host: usize) -> Option<&Membership> {
-        self.obeyed.get(&host).map(|(_, obeyed)| &**obeyed)
+        self.used.get(&host).map(|(_, used)| &**used)
     }
 
-    /// Returns `true` if the newest configuration in a member's log is committed, and the member
-    /// does not vote in it.
+    /// Returns `true` if the newest configuration in a member's log is committed and the member is
+    /// not a voter in it.
     pub(super) fn is_left_out(&self, host: usize, id: NodeId, commit: Index) -> bool {
         self.newest_configuration(host)
             .is_some_and(|(at, newest)| *at <= commit && !newest.is_voter(id))
@@ -96,8 +102,8 @@ impl ConfigurationChecker {
     }
 }
 
-/// Checks a new configuration: no other change is in progress, and its quorums overlap with those
-/// of the one before.
+/// Checks that a new configuration does not start while another change is in progress, and that its
+/// quorums overlap with those of the previous configuration.
 fn check_new_configuration(
     at: LogId,
     before: Option<&(Index, Arc<Membership>)>,
@@ -106,20 +112,27 @@ fn check_new_configuration(
 ) -> CheckResult {
     let commit = raft.commit_index();
     if raft.term_at(commit).ok() < Some(at.term) {
-        return Err(format!("{at} changes the members, and nothing of its term is committed"));
+        return Err(format!(
+            "configuration {at} was appended before any entry of its term was committed"
+        ));
     }
     let Some((index, old)) = before else { return Ok(()) };
     if *index > commit {
-        return Err(format!("{at} changes the members, and the change at {index} goes on"));
+        return Err(format!(
+            "configuration {at} was appended before the one at {index} was committed"
+        ));
     }
     if have_disjoint_quorums(old, new) {
-        return Err(format!("{at} is {new}: a majority of it need not meet one of {old}"));
+        return Err(format!(
+            "entry {at} changes {old} to {new}, but their quorums may be disjoint"
+        ));
     }
     Ok(())
 }
 
-/// Returns `true` if a quorum of one configuration and a quorum of the other have no common member.
-/// Tries every division of the voters, because there are only a few.
+/// Returns `true` if a quorum of one configuration and a quorum of the other can be disjoint.
+///
+/// There are only a few voters, so this tries every way to split them into two groups.
 fn have_disjoint_quorums(one: &Membership, other: &Membership) -> bool {
     let is_voter = |id: &&NodeId| one.is_voter(**id) || other.is_voter(**id);
     let all: BTreeSet<_> =

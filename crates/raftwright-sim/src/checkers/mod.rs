@@ -1,5 +1,14 @@
-//! Checkers of properties that must always hold, one file for each property. They see every event
-//! at the interfaces of a server, and every answer to a client. The first violation ends the run.
+//! Invariant checkers for the simulator, with one module for each group of properties.
+//!
+//! The simulator reports to [`Checkers`] every event at a server's interfaces (messages, log
+//! writes, applied commands, startups and crashes) and every response to a client. The methods of
+//! `Checkers` pass each event to the checkers that need it. The first violation ends the run.
+//!
+//! A violation carries the short name of its checker, such as `election safety`.
+//! `docs/internals/mutation-tests.md` lists these names.
+//!
+//! Throughout this module, a `host` is the index of a simulated machine. A *step* is one round in
+//! which a server handles its pending inputs and produces its outputs.
 
 mod applied;
 mod authority;
@@ -63,14 +72,16 @@ pub(crate) use watches::{WatchEvent, WatchHistory};
 #[derive(Debug, Default)]
 pub(crate) struct Checkers {
     violation: Option<Violation>,
-    /// The one checker that still counts after a fault that no cluster survives.
+    /// If set, only this checker can report violations. It is set after a fault that Raft cannot
+    /// tolerate, which would trip the other checkers.
     pub only: Option<&'static str>,
     disks: disks::DiskModels,
     damage: damage::DamageChecker,
-    /// The database of each server as it was seen last: its file, and the last entry that is durable in it.
+    /// The last seen state of each server's database: its file, and the last log entry that is
+    /// durable in it.
     databases: BTreeMap<usize, (FileContents, LogId)>,
-    /// Log of each leader when it was elected. Followers may acknowledge only these entries and those
-    /// of the leader's own term.
+    /// Each leader's log at the time of its election. Followers may acknowledge only these entries
+    /// and entries of the leader's own term.
     elected_logs: BTreeMap<Term, Vec<EntryDigest>>,
     log_matching: log_matching::LogMatching,
     elections: elections::ElectionChecker,
@@ -92,11 +103,15 @@ pub(crate) struct Checkers {
     state_files: state_files::StateFileChecker,
     history: history::AnswerChecker,
     idempotency: idempotency::IdempotencyChecker,
+    /// Whether a write was rejected because of a full disk, and no write has been acknowledged
+    /// since.
     is_full: bool,
     message_history: message_history::MessageHistory,
-    /// Requests of clients that arrived since the last step and were not handled yet, by connection and number.
+    /// Client requests that have arrived but have not been handled yet, as connection and request
+    /// ID.
     waiting_requests: BTreeSet<(u64, u64)>,
-    /// Hosts that have had to guess the cost of a command since their start.
+    /// Hosts that have had to estimate the cost of a command since their last startup. They are
+    /// exempt from the fairness check in [`waiting_requests`].
     guessing_hosts: BTreeSet<usize>,
     values: values::KeyHistories,
     verification: verification::VerificationChecker,
@@ -104,21 +119,22 @@ pub(crate) struct Checkers {
     pub observer: Observer,
     /// Time of the step that is being checked.
     now: Time,
-    /// Server that sends false messages. They prove nothing about it, nor about members that accept them.
+    /// The host that sends invalid messages, if any. Those messages do not reflect its real state,
+    /// so some checks ignore them and excuse the members that accept them.
     byzantine: Option<usize>,
 }
 
-/// A broken rule of Raft or of the client interface, which ends the run as failed.
+/// A violation of a Raft invariant or of a guarantee to clients. It fails the run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{checker}: {what}")]
 pub struct Violation {
-    /// Checker that found it.
+    /// Name of the checker that found the violation.
     pub checker: &'static str,
     /// Description of the violation.
     pub what: String,
 }
 
-/// Term and checksum of a log entry, in place of its bytes.
+/// The term and checksum of a log entry, which the checkers store instead of the entry's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EntryDigest {
     /// Term of the entry.
@@ -130,11 +146,13 @@ pub(crate) struct EntryDigest {
 /// Result of a check. The error describes the violation.
 type CheckResult<T = ()> = Result<T, String>;
 
-/// Result of a check of several properties. The error contains the property and the description.
+/// Result of a check that covers several properties. The error contains the checker's name and a
+/// description of the violation.
 type NamedCheckResult = Result<(), (&'static str, String)>;
 
 impl Checkers {
-    /// Creates the checkers of a run in which the leaders must keep this history.
+    /// Creates the checkers for a run. `history` is the retention policy that leaders must follow
+    /// when they compact the key-value history.
     pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
         let mut checkers = Self { byzantine: settings.byzantine, ..Self::default() };
         checkers.snapshots.sessions = settings.empty_session_table();
@@ -146,7 +164,7 @@ impl Checkers {
         checkers
     }
 
-    /// Records a violation, which ends the run as failed. Only the first one is kept.
+    /// Records a violation, which fails the run. Only the first violation is kept.
     pub(crate) fn fail(&mut self, checker: &'static str, what: String) {
         if self.violation.is_none() && self.only.is_none_or(|only| only == checker) {
             self.observer.record_event(|| TraceEvent::Violation(format!("{checker}: {what}")));
@@ -154,7 +172,7 @@ impl Checkers {
         }
     }
 
-    /// Counts that the run reached a probe, which is a situation that a good simulation reaches.
+    /// Counts that the run reached a probe, which is a situation that the simulation should cover.
     pub(crate) fn probe(&mut self, probe: Probe) {
         self.observer.probe(probe);
     }
@@ -174,15 +192,15 @@ impl Checkers {
         self.commits.committed.len()
     }
 
-    /// Returns the last entry that a member knows to be committed, and the one before it. The
-    /// simulator needs them to send the member false messages.
+    /// Returns the last entry that a member knows to be committed, and its predecessor. The
+    /// simulator uses them to construct invalid messages for that member.
     pub(crate) fn last_commit_known_to(&self, host: usize) -> KnownCommit {
         let index = self.monotone.commit_index(host);
         let at = |index: Index| LogId { term: self.commits.term_at(index), index };
         KnownCommit { committed: at(index), before: at(index.previous()) }
     }
 
-    /// Returns the last start of each peer that a member has certainly seen.
+    /// Returns the latest boot of each peer that a member has stored durably.
     pub(crate) fn peer_starts_known_to(&self, host: usize) -> Vec<PeerBoot> {
         let model = self.disks.model_of(host);
         model.map(|model| model.seen.values().copied().collect()).unwrap_or_default()
@@ -200,15 +218,15 @@ impl Checkers {
         }
     }
 
-    /// Records a violation if a check of several properties failed.
+    /// Records a violation if a check that covers several properties failed.
     fn record_named_result(&mut self, checked: NamedCheckResult) {
         if let Err((checker, what)) = checked {
             self.fail(checker, what);
         }
     }
 
-    /// Checks a member that started, with its recovered log and the snapshot that it starts from,
-    /// if any.
+    /// Checks a member at startup. `log` is its recovered log, and `base` is the snapshot that it
+    /// starts from, if any.
     pub(crate) fn check_started_member(
         &mut self,
         host: usize,
@@ -230,12 +248,15 @@ impl Checkers {
         self.monotone.member_started(host, log.recovered.hard_state);
         self.commits.member_started(host);
         self.set_log_start(host, log.recovered.start);
+
+        // Compare the recovered log with what the member had reported as durable.
         let id = me.id;
-        let stands_for = base.map_or(Index(0), |base| base.at.index);
+        let snapshot_index = base.map_or(Index(0), |base| base.at.index);
         let state = NodeState::Member(me.clone());
-        let held = match disks::read_opened_log(log, state, stands_for, &self.commits.committed) {
+        let held = match disks::read_opened_log(log, state, snapshot_index, &self.commits.committed)
+        {
             Ok(held) => held,
-            // The entries were copied into a new segment, and damaged there.
+            // This startup copied the entries to a new segment, and the copy was corrupted.
             Err(disks::LogError::Corrupt(error)) => {
                 self.check_read_error(host, &error);
                 return self.damage.start_damaged(host);
@@ -253,23 +274,24 @@ impl Checkers {
             self.record_result("damage", self.damage.check_forgotten_commit(host, promised, log));
         }
         self.damage.newest_commit_proven(host);
-        self.restart_verification(host, id, stands_for);
-        let below = self.committed_configurations(stands_for);
+
+        self.restart_verification(host, id, snapshot_index);
+        let below = self.committed_configurations(snapshot_index);
         match below.and_then(|below| disks::configurations_in(below, log)) {
             Ok(found) => self.memberships.member_started(host, found),
             Err(what) => self.fail("recovery", what),
         }
     }
 
-    /// Records the end of a server's process; `dark` if its machine lost its power.
-    pub(crate) fn process_stopped(&mut self, host: usize, dark: bool) {
-        self.probe(if dark { Probe::PowerLost } else { Probe::ProcessEnded });
-        self.observer.record_stop(host, dark);
-        self.printed_lines.process_stopped(host, dark);
+    /// Records that a server's process has stopped, and whether its machine lost power.
+    pub(crate) fn process_stopped(&mut self, host: usize, lost_power: bool) {
+        self.probe(if lost_power { Probe::PowerLost } else { Probe::ProcessEnded });
+        self.observer.record_stop(host, lost_power);
+        self.printed_lines.process_stopped(host, lost_power);
     }
 
-    /// Records that a server starts an empty state machine; `lost` if the server does not know
-    /// which lines it has printed.
+    /// Records that a server starts with an empty state machine. `shown` is the index up to which
+    /// the server believes it has printed output, and `lost` is `true` if it has lost that index.
     pub(crate) fn machine_started(&mut self, host: usize, shown: Index, lost: bool) {
         self.probe_if(lost, Probe::MarkLost);
         self.damage.process_started(host);
@@ -277,12 +299,12 @@ impl Checkers {
         self.printed_lines.machine_started(host, shown, lost);
     }
 
-    /// Records that a server goes on with a state machine that has applied nothing.
+    /// Records that a server continues with a state machine that has applied nothing.
     pub(crate) fn machine_emptied(&mut self, host: usize) {
         self.applied.machine_started(host);
     }
 
-    /// Returns `true` if a member is the one that sends false messages.
+    /// Returns `true` if this member is the one that sends invalid messages.
     fn sends_false_messages(&self, member: NodeId) -> bool {
         self.byzantine.is_some() && self.disks.host_of(member) == self.byzantine
     }
@@ -307,7 +329,8 @@ impl Checkers {
 
     /// Records the messages in these frames, which a member handles in this step.
     pub(crate) fn messages_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
-        // A pong can make the member close the connection.
+        // A pong can cause the member to close the connection, in which case it never reads the
+        // frames after the pong.
         let pong = frames.iter().position(|frame| matches!(frame, Frame::Pong { .. }));
         let (before, behind) = frames.split_at(pong.unwrap_or(frames.len()));
         self.record_messages(host, from, before);
@@ -328,7 +351,8 @@ impl Checkers {
         }
     }
 
-    /// Records that a frame made a member close its connection, and ignore the frames behind it.
+    /// Records that a frame caused a member to close the connection and ignore the remaining
+    /// frames.
     pub(crate) fn messages_dropped(&mut self, host: usize) {
         self.votes.forget_unread_refusals(host);
     }
@@ -357,8 +381,8 @@ impl Checkers {
         }
     }
 
-    /// Checks that a snapshot covers all entries up to this one, because the log begins anew after
-    /// it.
+    /// Handles a write that resets the log to start after `at`. A durable snapshot must cover all
+    /// entries up to `at`.
     fn log_replaced(&mut self, host: usize, at: LogId) {
         self.probe(Probe::LogAnew);
         self.check_compaction(host, at);
@@ -368,7 +392,7 @@ impl Checkers {
         }
     }
 
-    /// Checks writes that a server's log confirmed as durable.
+    /// Checks writes that a server's log reported as durable.
     pub(crate) fn writes_persisted(&mut self, host: usize, writes: &[Write]) {
         self.leadership.writes_persisted(host, writes);
         self.observer.record_durable_writes(writes);
@@ -377,20 +401,20 @@ impl Checkers {
         self.damage.newest_commit_proven(host);
     }
 
-    /// Records writes that a server's log began and never confirmed.
+    /// Records log writes that a server started but that never completed.
     pub(crate) fn writes_interrupted(&mut self, host: usize, writes: &[Write]) {
         self.probe_if(!writes.is_empty(), Probe::WriteUnconfirmed);
         self.disks.writes_interrupted(host, writes, &self.commits.committed);
     }
 
-    /// Checks the identity that a server reads in its data directory.
+    /// Checks the identity that a server reads from its data directory.
     pub(crate) fn check_read_identity(&mut self, host: usize, state: &NodeState) {
         let checked = self.disks.check_identity(host, state);
         self.record_result("recovery", checked);
         self.check_bootstrap(host, state);
     }
 
-    /// Checks that a member belongs to the one cluster that was created.
+    /// Checks that a member belongs to the same cluster as all other members.
     fn check_bootstrap(&mut self, host: usize, state: &NodeState) {
         if self.bootstrap.joins_late(state, self.committed_count()) {
             self.probe(Probe::LateInitialMember);
@@ -399,8 +423,8 @@ impl Checkers {
         self.record_result("bootstrap", checked);
     }
 
-    /// Checks the new identity in a server's data directory; `None` if it was written and not
-    /// confirmed.
+    /// Checks the identity that a server has written to its data directory. `None` means that the
+    /// write did not complete, so the identity is uncertain.
     pub(crate) fn check_new_identity(&mut self, host: usize, state: Option<NodeState>) {
         if let Some(state) = &state {
             self.check_bootstrap(host, state);
@@ -408,7 +432,7 @@ impl Checkers {
         self.disks.set_identity(host, state);
     }
 
-    /// Checks a message that a member sends to another.
+    /// Checks a message that a member sends to a peer.
     pub(crate) fn check_sent_message(
         &mut self,
         host: usize,
@@ -418,9 +442,10 @@ impl Checkers {
         raft: &Raft,
     ) {
         let state = self.disks.model_of(host).and_then(|model| model.state.as_ref());
-        // A server sends messages only as the member that its data directory names.
+        // A server may send messages only under the member ID that is stored in its data directory.
         if !matches!(state, Some(NodeState::Member(me)) if me.id == raft.id()) {
-            let what = format!("host {host} speaks as {}, and its disk says {state:?}", raft.id());
+            let what =
+                format!("host {host} sent a message as {}, but its disk has {state:?}", raft.id());
             self.fail("bootstrap", what);
         }
         self.observer.record_message(message);
@@ -442,7 +467,7 @@ impl Checkers {
     /// Checks a member that becomes leader.
     pub(crate) fn check_new_leader(&mut self, host: usize, term: Term, raft: &Raft) {
         self.probe(Probe::LeaderElected);
-        let log = self.disks.model_of(host).map(|model| model.handed.clone());
+        let log = self.disks.model_of(host).map(|model| model.submitted.clone());
         self.elected_logs.insert(term, log.unwrap_or_default());
         self.leadership.leader_elected(host, term, self.now);
         let checked = self.elections.check_new_leader(self.disks.id_of(host), term, raft);

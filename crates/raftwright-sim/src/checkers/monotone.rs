@@ -1,5 +1,6 @@
-//! Term, vote, commit index and applied index never go back while a process runs (paper,
-//! figure 2: "increases monotonically"), and a vote is never changed within its term.
+//! Checks that a member's term, commit index and applied index never decrease while its process
+//! runs (paper, figure 2: "increases monotonically"), and that it never changes its vote within a
+//! term.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use raftwright_server::replica::Replica;
 
 use super::CheckResult;
 
-/// Checks that term, vote, commit index and applied index of a running member never go back.
+/// Compares each member's term, vote, commit index and applied index with those of its previous
+/// step.
 #[derive(Debug, Default)]
 pub(super) struct MonotoneChecker {
     last: BTreeMap<usize, LastState>,
@@ -33,7 +35,8 @@ impl MonotoneChecker {
         self.last.get(&host).map_or(Index(0), |last| last.commit_index)
     }
 
-    /// Checks that nothing went back in a member's last step.
+    /// Checks that no value regressed in a member's last step, and that
+    /// `applied index <= commit index <= last log index`.
     pub(super) fn check_step(&mut self, host: usize, replica: &Replica) -> CheckResult {
         let raft = replica.raft();
         let now = LastState {
@@ -44,19 +47,19 @@ impl MonotoneChecker {
         let before = self.last.insert(host, now).unwrap_or_default();
         let (old, new) = (before.hard_state, now.hard_state);
         if new.term < old.term {
-            return Err(format!("host {host} goes back to term {}", new.term));
+            return Err(format!("the term of host {host} fell from {} to {}", old.term, new.term));
         }
         if new.term == old.term && old.voted_for.is_some() && new.voted_for != old.voted_for {
-            return Err(format!("host {host} changes its vote: {old}, then {new}"));
+            return Err(format!("host {host} changed its vote from {old} to {new}"));
         }
         if now.commit_index < before.commit_index || now.applied_index < before.applied_index {
-            return Err(format!("host {host} goes back: {before:?}, then {now:?}"));
+            return Err(format!("an index of host {host} decreased: from {before:?} to {now:?}"));
         }
         if now.applied_index > now.commit_index {
-            return Err(format!("host {host} applies beyond its commit index: {now:?}"));
+            return Err(format!("host {host} applied entries beyond its commit index: {now:?}"));
         }
         if now.commit_index > raft.last_log_id().index {
-            return Err(format!("host {host} commits beyond its log: {now:?}"));
+            return Err(format!("host {host} committed beyond the end of its log: {now:?}"));
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
-//! Pre-vote (thesis 9.6): "a candidate would only increment its term if it first learned from a
-//! majority of the cluster that they would be willing to grant the candidate their votes (if the
-//! candidate's log is sufficiently up-to-date ...)". So terms cannot grow without end.
+//! Checks the pre-vote rule (thesis 9.6): "a candidate would only increment its term if it first
+//! learned from a majority of the cluster that they would be willing to grant the candidate their
+//! votes (if the candidate's log is sufficiently up-to-date ...)".
+//!
+//! The rule keeps a member that cannot win an election from increasing its term indefinitely.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +12,12 @@ use super::commits::is_quorum;
 use super::{CheckResult, Checkers};
 
 impl Checkers {
-    /// Records granted pre-votes, and checks that a candidate that asks for votes has pre-votes
-    /// from a quorum. A server that sends false messages may have granted one, so it counts.
+    /// Records granted pre-votes, and checks that a candidate that requests votes has pre-votes
+    /// from a quorum.
+    ///
+    /// The member that sends invalid messages is assumed to have granted its pre-vote, because it
+    /// may have forged one. Elections for a leadership transfer skip the pre-vote and are not
+    /// checked.
     pub(super) fn check_pre_votes(
         &mut self,
         host: usize,
@@ -27,12 +33,14 @@ impl Checkers {
             Message::RequestVote(request) if !request.transfer => {
                 let granted = self.pre_votes.get(&(term, from));
                 let would = |id| id == from || granted.is_some_and(|by| by.contains(&id));
-                // The configuration before this step counts: entries that arrive in the step may change it.
-                let obeyed = self.memberships.used_configuration(host).unwrap_or(raft.membership());
-                if !is_quorum(obeyed, |id| would(id) || self.sends_false_messages(id)) {
+                // Use the configuration from before this step, because entries that arrived during
+                // the step may have changed it.
+                let used = self.memberships.used_configuration(host).unwrap_or(raft.membership());
+                if !is_quorum(used, |id| would(id) || self.sends_false_messages(id)) {
                     let granted = granted.map_or(0, BTreeSet::len);
                     return Err(format!(
-                        "{from} campaigns in term {term} with only {granted} pre-votes of others"
+                        "{from} requested votes in term {term} with only {granted} pre-votes from \
+                         its peers"
                     ));
                 }
             }

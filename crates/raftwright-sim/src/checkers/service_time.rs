@@ -1,9 +1,14 @@
-//! Measures the time in which holders can renew their leases. [`super::leases`] compares the lives of leases
-//! with it.
+//! Measures *service time*: the time during which a leader can accept lease renewals.
+//! [`super::leases`] compares the lifetime of each lease with it.
 //!
-//! The measurement uses the steps of the leaders, and never the cluster time. Not every cause shows from the
-//! outside, so there are two sums: the time in which a leader may have served, and the time in which it
-//! certainly did.
+//! The measurement is based on the leaders' steps. It never uses the cluster time, which is the
+//! clock under test. An outside observer cannot see every reason why a leader stops serving, so
+//! there are two totals:
+//!
+//! - An upper bound, the time in which a leader *may* have served. A lease must not expire before
+//!   this total has grown by its TTL.
+//! - A lower bound, the time in which a leader *certainly* served. A lease must have expired once
+//!   this total has grown by its TTL.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +18,13 @@ use raftwright_server::replica::{Origin, Ready, Replica};
 
 use crate::probes::Probe;
 
-/// Milliseconds without progress after which a leader no longer serves.
+/// A leader that makes no progress for this many milliseconds no longer counts as serving.
 const STALL: u64 = 1000;
 
-/// Milliseconds without a step after which a leader counts as suspended.
+/// A leader that takes no step for this many milliseconds counts as suspended.
 const SUSPENDED: u64 = 400;
 
-/// Sums of the time in which leaders served, in milliseconds on their own clocks.
+/// The total time in which leaders served, in milliseconds on their own clocks.
 #[derive(Debug, Default)]
 pub(super) struct ServiceTime {
     /// Time in which any leader may have served.
@@ -28,30 +33,34 @@ pub(super) struct ServiceTime {
     certain: BTreeMap<Term, u64>,
     /// Leaders by host.
     leaders: BTreeMap<usize, Leader>,
-    /// Requests with renewals that have no answer yet, by host.
+    /// Renewal requests that have no response yet, each with the host that received it.
     renewals: Vec<(usize, Origin)>,
 }
 
-/// A leader at the end of its last step.
+/// The state of a leader at the end of its last step.
 #[derive(Debug, Default)]
 struct Leader {
     term: Term,
     stepped: Time,
-    /// It may serve up to this time, and certainly does up to the next.
+    /// Without another step, the leader may be serving until this time.
     possible_until: Time,
+    /// Without another step, the leader is certainly serving until this time.
     certain_until: Time,
     commit: Wait,
     apply: Wait,
-    /// The wait of requests for the state machine, with or without an entry.
+    /// How long requests have been waiting for the state machine, including requests that have no
+    /// log entry.
     answers: Wait,
 }
 
-/// An index, and the time since which something waits for it to move.
+/// An index, and the time since which something has been waiting for that index to advance. `None`
+/// if nothing is waiting.
 #[derive(Debug, Default)]
 struct Wait(Option<(Index, Time)>);
 
 impl Wait {
-    /// Records the index. Returns the time at which it counts as stalled.
+    /// Records the current index and whether anything is waiting for it to advance. Returns the
+    /// time at which the index will count as stalled.
     fn stalls_at(&mut self, now: Time, index: Index, is_awaited: bool) -> Time {
         let unchanged = self.0.filter(|(before, _)| *before == index);
         self.0 = is_awaited.then(|| unchanged.unwrap_or((index, now)));
@@ -65,13 +74,15 @@ impl ServiceTime {
         self.certain.get(&term).copied().unwrap_or_default()
     }
 
-    /// Records a request with a renewal that has reached a leader.
+    /// Records that a renewal request has reached a leader.
     pub(super) fn renewal_arrived(&mut self, host: usize, origin: Origin) {
         self.renewals.push((host, origin));
     }
 
-    /// Adds the time since a member's last step, if it led then. Returns the cause if it leads and does not
-    /// serve from now on.
+    /// Adds the time since a member's last step to the totals, if the member was the leader then.
+    ///
+    /// If the member is the leader but cannot serve because of full disks or a stall, returns the
+    /// probe for that cause.
     pub(super) fn record_step(
         &mut self,
         host: usize,
@@ -83,7 +94,9 @@ impl ServiceTime {
         let before = self.leaders.remove(&host);
         let served =
             |leader: &Leader, until: Time| now.min(until).0.saturating_sub(leader.stepped.0);
-        self.possible += before.as_ref().map_or(0, |leader| served(leader, leader.possible_until));
+        if let Some(leader) = &before {
+            self.possible += served(leader, leader.possible_until);
+        }
         if !raft.is_leader() {
             self.renewals.retain(|(at, _)| *at != host);
             return None;
@@ -92,6 +105,7 @@ impl ServiceTime {
         let mut leader = before.filter(|leader| leader.term == term).unwrap_or_default();
         *self.certain.entry(term).or_default() += served(&leader, leader.certain_until);
 
+        // Determine how long the leader keeps serving if it takes no further step.
         let commit_stalls = leader.commit.stalls_at(now, commit, raft.last_log_id().index > commit);
         let apply_stalls = leader.apply.stalls_at(now, applied, commit > applied);
         let may_wait = commit > applied || replica.has_unanswered_requests();
@@ -106,6 +120,7 @@ impl ServiceTime {
         leader.certain_until = if is_certain { until.min(answers_stall) } else { now };
         (leader.term, leader.stepped, leader.possible_until) = (term, now, until);
         self.leaders.insert(host, leader);
+
         let causes = [
             (is_full, Probe::LeaseWithFullDisks),
             (commit_stalls <= now, Probe::LeaseWithStalledCommit),
@@ -114,7 +129,8 @@ impl ServiceTime {
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }
 
-    /// Forgets the renewals that a step answers. Returns `true` if it refuses one because disks are full.
+    /// Forgets the renewals that this step responds to. Returns `true` if the step rejects one of
+    /// them because the disks are full.
     fn has_refused_renewal(&mut self, host: usize, ready: &Ready) -> bool {
         let mut is_refused = false;
         for (origin, Reply { answer, .. }) in &ready.replies {

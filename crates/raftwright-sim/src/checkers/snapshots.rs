@@ -1,9 +1,14 @@
-//! Snapshots in place of log (thesis, chapter 5). A snapshot is the state after all committed
-//! entries up to its index, sessions and configuration included, and has the same bytes on every
-//! member, unless it lists files of the store. Entries below the beginning of a log are in a snapshot that is durable on that server. A
-//! snapshot contains only entries that are applied and durable.
+//! Checks snapshots and log compaction (thesis, chapter 5).
 //!
-//! The expected state comes from a separate state machine, which applies the committed entries and
+//! - A snapshot contains the state after all committed entries up to its index, including the
+//!   client sessions and the configuration.
+//! - A snapshot has the same bytes on every member. The exception is a *checkpoint*, which lists
+//!   the store's files instead of containing their data. [`super::state_files`] checks those.
+//! - A server discards log entries only after they are covered by a snapshot that is durable on
+//!   that server.
+//! - A snapshot covers only entries that are applied and durable.
+//!
+//! The expected state comes from a reference state machine, which replays the committed entries and
 //! never uses a snapshot.
 
 use std::collections::BTreeMap;
@@ -29,14 +34,16 @@ use crate::probes::Probe;
 #[derive(Debug, Default)]
 pub(super) struct SnapshotChecker {
     initial_members: Membership,
-    /// Sessions with which every state machine begins.
+    /// The session table that every state machine starts with.
     pub(super) sessions: Sessions,
-    /// Every entry that was ever given to a log.
+    /// Every entry that was ever submitted to a log.
     pub(super) entries: BTreeMap<LogId, Entry>,
-    /// Committed configurations up to `looked_to`, the initial members' first.
+    /// The committed configurations up to `scanned_through`, starting with the bootstrap
+    /// configuration.
     memberships: Vec<(Index, Arc<Membership>)>,
-    looked_to: Index,
-    /// State machines at several entries, so that a member that lags needs no replay from the first one.
+    scanned_through: Index,
+    /// Reference state machines at different log indexes. Keeping several avoids a replay from
+    /// index 1 whenever a lagging member takes a snapshot.
     references: Vec<(Machine, StoreObserver)>,
     /// Expected state at each snapshot.
     states: BTreeMap<LogId, ExpectedState>,
@@ -50,18 +57,19 @@ pub(super) struct SnapshotChecker {
 struct ServerSnapshots {
     /// Newest snapshot that is durable on this server.
     newest: LogId,
-    /// Beginning of its log in memory.
+    /// Start of the server's in-memory log.
     log_start: LogId,
-    /// Last snapshot that it installed from a leader, since its last start.
+    /// The last snapshot that the server installed from a leader since its last startup.
     installed: Option<LogId>,
-    /// Files that were checked last, and the intact snapshots among them.
+    /// The files at the time of the last check.
     files: FileContents,
+    /// The intact snapshots among `files`.
     found: Vec<SnapshotInfo>,
 }
 
 impl ServerSnapshots {
-    /// Returns the intact snapshots whose files have not changed: neither their own file nor any
-    /// that they may share.
+    /// Returns the intact snapshots that need not be read again, because neither their own file nor
+    /// any file that they may share has changed.
     fn unchanged_snapshots(&self, files: &FileContents) -> Vec<SnapshotInfo> {
         let shared = |name: &str| !name.contains('/') || name.ends_with(STATE_FILE);
         if !self.files.has_same_files(files, shared) {
@@ -86,7 +94,7 @@ struct ExpectedState {
 }
 
 impl SnapshotChecker {
-    /// Sets the cluster's initial members, with which every log begins.
+    /// Sets the bootstrap configuration, which every log starts with.
     pub(super) fn set_initial_members(&mut self, initial_members: Membership) {
         if self.memberships.is_empty() {
             self.memberships.push((Index(0), Arc::new(initial_members.clone())));
@@ -94,10 +102,10 @@ impl SnapshotChecker {
         }
     }
 
-    /// Returns a state machine for the checkers' own use, which has no place for files.
+    /// Creates an empty state machine for the checkers' own use. It has no directory for files.
     pub(super) fn empty_machine(&self, limits: StoreLimits) -> (Machine, StoreObserver) {
         let (store, observer) = ObservedStore::hosted(limits);
-        // Its lines are not needed.
+        // The checkers do not need its output, so treat every entry as already printed.
         let shown = Index(u64::MAX);
         let machine = Machine::new(Box::new(store), shown, self.initial_members.clone())
             .with_newest_format(NEWEST_FORMAT);
@@ -111,7 +119,7 @@ impl Checkers {
         let digest = self.commits.committed.get(position_of(index));
         let id = digest.map(|digest| LogId { term: digest.term, index });
         let entry = id.and_then(|id| self.snapshots.entries.get(&id));
-        entry.ok_or_else(|| format!("nobody committed an entry {index}"))
+        entry.ok_or_else(|| format!("no entry was committed at index {index}"))
     }
 
     /// Returns the committed configurations up to an index.
@@ -119,14 +127,14 @@ impl Checkers {
         &mut self,
         through: Index,
     ) -> CheckResult<Vec<(Index, Arc<Membership>)>> {
-        while self.snapshots.looked_to < through {
-            let index = self.snapshots.looked_to.next();
+        while self.snapshots.scanned_through < through {
+            let index = self.snapshots.scanned_through.next();
             let entry = self.committed_entry(index)?;
             if entry.kind == Kind::MEMBERSHIP {
                 let found = decode_membership(&entry.payload).map_err(|error| error.to_string())?;
                 self.snapshots.memberships.push((index, Arc::new(found)));
             }
-            self.snapshots.looked_to = index;
+            self.snapshots.scanned_through = index;
         }
         let found = self.snapshots.memberships.iter().filter(|(index, _)| *index <= through);
         Ok(found.cloned().collect())
@@ -136,17 +144,17 @@ impl Checkers {
     fn expected_state(&mut self, at: LogId) -> CheckResult<&ExpectedState> {
         let committed = self.commits.committed.get(position_of(at.index));
         if committed.map(|digest| digest.term) != Some(at.term) {
-            return Err(format!("a snapshot stands for {at}, which nobody committed"));
+            return Err(format!("a snapshot ends at {at}, which is not a committed entry"));
         }
         if !self.snapshots.states.contains_key(&at) {
             let state = self.compute_expected_state(at)?;
             self.snapshots.states.insert(at, state);
         }
-        self.snapshots.states.get(&at).ok_or_else(|| "there is no state".into())
+        self.snapshots.states.get(&at).ok_or_else(|| format!("no expected state at {at}"))
     }
 
-    /// Computes the expected state at an entry with a separate state machine that applies all
-    /// committed entries.
+    /// Computes the expected state at an entry by replaying the committed entries on the closest
+    /// reference state machine that has not passed that entry.
     fn compute_expected_state(&mut self, at: LogId) -> CheckResult<ExpectedState> {
         let references = &mut self.snapshots.references;
         let applied = references.iter().map(|(machine, _)| machine.applied()).enumerate();
@@ -165,7 +173,7 @@ impl Checkers {
         let state = ExpectedState {
             sessions: machine.sessions().clone(),
             final_membership: (index, final_membership.clone()),
-            membership: membership.ok_or("there are no initial members")?,
+            membership: membership.ok_or("the bootstrap configuration is unknown")?,
             store: observer.contents(),
         };
         drop(observer.take_activity());
@@ -173,23 +181,25 @@ impl Checkers {
         Ok(state)
     }
 
-    /// Checks the sessions and the configuration of a machine that continues from a snapshot.
+    /// Checks the sessions and the configuration of a state machine that was restored from a
+    /// snapshot.
     fn compare_restored_machine(&mut self, machine: &Machine, base: &Snapshot) -> CheckResult {
         let (at, (index, final_membership)) = (base.at, machine.final_membership());
-        let right = self.expected_state(at)?;
-        let what = if *machine.sessions() != right.sessions {
+        let expected = self.expected_state(at)?;
+        let what = if *machine.sessions() != expected.sessions {
             "sessions"
-        } else if (index, final_membership) != (right.final_membership.0, &right.final_membership.1)
+        } else if (index, final_membership)
+            != (expected.final_membership.0, &expected.final_membership.1)
         {
             "final configuration"
         } else if (base.membership_index, &*base.membership)
-            != (right.membership.0, &*right.membership.1)
+            != (expected.membership.0, &*expected.membership.1)
         {
             "configuration"
         } else {
             return Ok(());
         };
-        Err(format!("the snapshot of {at} has another {what} than was agreed on"))
+        Err(format!("the snapshot at {at} differs from the committed log in its {what}"))
     }
 
     /// Checks the sessions of a machine that has applied the log up to this entry.
@@ -198,10 +208,10 @@ impl Checkers {
         machine: &Machine,
         at: LogId,
     ) -> CheckResult {
-        match *machine.sessions() == self.expected_state(at)?.sessions {
-            true => Ok(()),
-            false => Err(format!("the state at {at} has other sessions than were agreed on")),
+        if *machine.sessions() != self.expected_state(at)?.sessions {
+            return Err(format!("the sessions at {at} do not match the committed log"));
         }
+        Ok(())
     }
 
     /// Checks the contents of the state machine that was restored from a snapshot.
@@ -210,21 +220,22 @@ impl Checkers {
         restored: &StoreContents,
         at: LogId,
     ) -> CheckResult {
-        let right = &self.expected_state(at)?.store;
-        let what = if restored.trail != right.trail {
+        let expected = &self.expected_state(at)?.store;
+        let what = if restored.trail != expected.trail {
             "commands"
-        } else if !restored.messages.iter().eq(right.messages.iter()) {
+        } else if !restored.messages.iter().eq(expected.messages.iter()) {
             "messages"
-        } else if restored.map.is_some() && restored.map != right.map {
+        } else if restored.map.is_some() && restored.map != expected.map {
             "values"
         } else {
             return Ok(());
         };
-        Err(format!("the snapshot of {at} has other {what} than were agreed on"))
+        Err(format!("the {what} in the snapshot at {at} do not match the committed log"))
     }
 
-    /// Checks a snapshot that is new on a disk. One without a list of files must be the same as on all other disks,
-    /// unless one of them is of a wrong state.
+    /// Checks a snapshot that is new on a disk. Unless it is a checkpoint, it must be identical to
+    /// the same snapshot on all other disks. Snapshots at an index where the simulator made a state
+    /// incorrect are exempt.
     fn check_new_snapshot(
         &mut self,
         host: usize,
@@ -237,13 +248,13 @@ impl Checkers {
         }
         let known = self.snapshots.files.entry(info.id).or_insert(info);
         if *known != info && !self.verification.wrong_snapshots.contains(&info.id) {
-            return Err(format!("host {host} has {info:?}, and others have {known:?}"));
+            return Err(format!("host {host} has {info:?}, but other hosts have {known:?}"));
         }
         Ok(())
     }
 
-    /// Checks the snapshots that a power cut would leave on a server's disk. Called when some may
-    /// be new or missing.
+    /// Checks the snapshots that a power loss would leave on a server's disk. Call this whenever
+    /// snapshots may have been added or removed.
     pub(crate) fn check_snapshots_on_disk(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let server = self.snapshots.servers.entry(host).or_default();
         let others = ["LOCK", "SHOWN", "wal", DATABASE];
@@ -253,7 +264,7 @@ impl Checkers {
             return;
         }
         let known = server.unchanged_snapshots(&files);
-        // If none can be read, the check of a start, or of the whole disk, reports the reason.
+        // Ignore an error here. The check at startup, or the check of the whole disk, reports it.
         let (found, wrong) = disks::list_snapshots(&files, &known).unwrap_or_default();
         let before = std::mem::replace(&mut server.found, found.clone());
         server.newest =
@@ -268,8 +279,10 @@ impl Checkers {
         self.snapshots.servers.entry(host).or_default().files = files;
     }
 
-    /// Checks a snapshot that a member wrote. It shares files with earlier snapshots, but must not
-    /// contain damage from before the process began, because the right bytes were in memory.
+    /// Checks that a snapshot that a member wrote has not inherited corruption.
+    ///
+    /// The snapshot may share files with earlier snapshots. It must not include a file that was
+    /// corrupted before the process started, because the process had the correct bytes in memory.
     pub(crate) fn check_written_snapshot(
         &mut self,
         host: usize,
@@ -284,14 +297,18 @@ impl Checkers {
         if found.iter().any(|info| info.id == id) {
             self.probe(Probe::SnapshotBeside);
         } else if wrong.first().is_some_and(|newest| newest.contains(STATE_FILE)) {
-            // A checkpoint lists the files of the store without reading them.
+            // A checkpoint lists the store's files without reading them, so it may list a corrupt
+            // file.
         } else if !(found.is_empty() && wrong.is_empty()) {
             let wrong = wrong.join("; ");
-            self.fail("snapshots agree", format!("host {host} wrote {id} with damage: {wrong}"));
+            self.fail(
+                "snapshots agree",
+                format!("host {host} wrote a corrupt snapshot at {id}: {wrong}"),
+            );
         }
     }
 
-    /// Checks the snapshots of a server that has removed those that its database has reached.
+    /// Checks a server's snapshots after it has deleted those that its database has made obsolete.
     pub(crate) fn files_discarded(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let newest = |checkers: &Self| checkers.snapshots.servers.get(&host).map(|it| it.newest);
         let before = newest(self);
@@ -299,7 +316,8 @@ impl Checkers {
         self.probe_if(newest(self) < before, Probe::FileRemoved);
     }
 
-    /// Returns the term and index of the newest snapshot that is durable on a server, as a file or in its database.
+    /// Returns the term and index of the newest snapshot that is durable on a server. A database
+    /// counts as a snapshot.
     pub(crate) fn newest_snapshot(&self, host: usize) -> LogId {
         let file = self.snapshots.servers.get(&host).map(|server| server.newest);
         file.unwrap_or_default().max(self.entry_in_database(host))
@@ -311,16 +329,18 @@ impl Checkers {
         if at.index.0 > durable || at.index != replica.applied_index() {
             let applied = replica.applied_index();
             let what = format!(
-                "host {host} takes a snapshot of {at}: {applied} is applied, {durable} durable"
+                "host {host} took a snapshot at {at}, but its applied index is {applied} and its \
+                 durable index is {durable}"
             );
             self.fail("snapshot in place of log", what);
         }
     }
 
-    /// Checks the sessions and the configuration of a state machine that is about to continue from
-    /// a snapshot, of a leader or its own.
+    /// Checks the sessions and the configuration of a state machine that was restored from a
+    /// snapshot, either its own or the leader's.
     pub(crate) fn check_restored_machine(&mut self, host: usize, machine: &Machine) {
-        // A machine that was kept from an earlier start has applied more since.
+        // Skip a state machine that was kept from an earlier startup and has applied more entries
+        // since it was restored.
         let base = machine.restored_snapshot().filter(|base| base.at.index == machine.applied());
         let Some(base) = base else { return };
         if let Err(what) = self.compare_restored_machine(machine, base) {
@@ -343,24 +363,28 @@ impl Checkers {
         self.record_result("state machine safety", checked);
     }
 
-    /// Checks that a durable snapshot covers the entries up to this one, which a log drops. Damaged
-    /// disks are not checked, because their snapshots may be unreadable.
+    /// Checks that a durable snapshot covers the entries up to `through`, which the log is
+    /// discarding. Corrupt disks are exempt, because their snapshots may be unreadable.
     pub(crate) fn check_compaction(&mut self, host: usize, through: LogId) {
         let newest = self.newest_snapshot(host);
         if through.index > newest.index && !self.damage.is_damaged(host) {
             let what = format!(
-                "host {host} gives up its log up to {through}, and its newest durable snapshot is {newest}"
+                "host {host} discarded its log up to {through}, but its newest durable snapshot \
+                 is at {newest}"
             );
             self.fail("snapshot in place of log", what);
         }
     }
 
-    /// Records that a member installs a snapshot from the leader. The member does not apply the
-    /// last `skipped` entries.
+    /// Records that a member installs a snapshot from the leader. `skipped` is the number of
+    /// entries that the snapshot covers and that the member had not applied.
     pub(crate) fn snapshot_installed(&mut self, host: usize, at: LogId, skipped: u64) {
         self.snapshots.servers.entry(host).or_default().installed = Some(at);
         if skipped == 0 {
-            self.fail("monotone", format!("host {host} had applied {at} and goes back to it"));
+            self.fail(
+                "monotone",
+                format!("host {host} installed a snapshot at {at}, which it had already applied"),
+            );
         }
         self.printed_lines.skip_lines(host, Index(at.index.0.saturating_sub(skipped)), at.index);
     }
@@ -369,28 +393,35 @@ impl Checkers {
     pub(crate) fn check_reported_snapshot(&mut self, host: usize) {
         let server = self.snapshots.servers.get(&host);
         let Some(at) = server.and_then(|server| server.installed) else {
-            return self.fail("durable before sent", format!("host {host} installed nothing"));
+            return self.fail(
+                "durable before sent",
+                format!("host {host} reported a snapshot as installed, but installed none"),
+            );
         };
         if !self.disks.is_durable(host, at) {
-            let what = format!("host {host} says that {at} is installed, and it is not durable");
+            let what =
+                format!("host {host} reported snapshot {at} as installed before it was durable");
             self.fail("durable before sent", what);
         }
     }
 
-    /// Checks the beginning of a member's log after a step: it never goes back, and all entries
-    /// before it are applied, and covered by a durable snapshot.
+    /// Checks the start of a member's log after a step. The start must never move backward, and all
+    /// entries before it must be applied and covered by a durable snapshot.
     pub(super) fn check_log_start(&mut self, host: usize, replica: &Replica) {
         let (start, applied) = (replica.raft().log_start(), replica.applied_index());
         let server = self.snapshots.servers.entry(host).or_default();
         let before = std::mem::replace(&mut server.log_start, start);
         if !(before.index..=applied).contains(&start.index) {
-            let what = format!("began after {before}, now after {start}, and {applied} is applied");
-            self.fail("snapshot in place of log", format!("the log of host {host} {what}"));
+            let what = format!(
+                "the log start of host {host} moved from {before} to {start}, but must neither \
+                 decrease nor pass the applied index {applied}"
+            );
+            self.fail("snapshot in place of log", what);
         }
         self.check_compaction(host, start);
     }
 
-    /// Records the beginning of the log with which a member starts.
+    /// Records the start of a member's log at startup.
     pub(super) fn set_log_start(&mut self, host: usize, log_start: LogId) {
         let server = self.snapshots.servers.entry(host).or_default();
         (server.log_start, server.installed) = (log_start, None);

@@ -1,8 +1,14 @@
-//! **State files**: a durable checkpoint has all files that it lists, and they contain the map of a store that never used
-//! files. A member finds damage only where there is some, and a client's read fails only then. In the end, no file is left
-//! that no snapshot lists.
+//! Checks the files in which the key-value store keeps its data. A *checkpoint* is a snapshot that
+//! lists these files instead of containing their data.
 //!
-//! These checkers read copies of the disks, so they use up no fault, and show no damage to a server.
+//! - All files that a durable checkpoint lists exist. They contain the same data as a reference
+//!   store that never used files.
+//! - A member reports corruption, and a client's read fails as unreadable, only if the simulator
+//!   has injected a fault that can explain it.
+//! - At the end of the run, no file remains that the newest snapshot does not list.
+//!
+//! The checks read copies of the disks. This way they do not consume an injected fault, and do not
+//! reveal corruption to a server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +22,26 @@ use crate::disk::{FileContents, STATE_FILE, SimulatedDisk};
 use crate::host::observed_store::StoreLimits;
 use crate::probes::Probe;
 
-/// The files of the members' stores, and the damage that was found in them.
+/// Tracks the files of each member's store, and the corruption that was found in them.
 #[derive(Debug, Default)]
 pub(super) struct StateFileChecker {
-    /// The stores of this run may use files.
+    /// Whether the stores in this run may use files.
     pub(super) are_used: bool,
     hosts: BTreeMap<usize, HostFiles>,
-    /// Number of times that a member has stopped serving because of damage.
+    /// How often a member has stopped serving because of a corrupt file.
     healings: u64,
 }
 
 #[derive(Debug, Default)]
 struct HostFiles {
-    /// Files of its last checkpoint by name, each with the end of its span if it is a value-log file.
+    /// The files of the host's last checkpoint, by name. For a value-log file, the value is the end
+    /// of the span that the file covers.
     listed: BTreeMap<u64, Option<u128>>,
-    /// Last snapshot that it has begun to receive.
+    /// The last snapshot that the host started to receive.
     offered: Option<SnapshotInfo>,
-    /// A read error was injected, which a server cannot tell from damage.
+    /// Whether a read error was injected. A server cannot distinguish a read error from corruption.
     has_read_fault: bool,
+    /// Whether the member has stopped serving and is waiting for a resync.
     is_healing: bool,
 }
 
@@ -44,7 +52,7 @@ impl StateFileChecker {
 }
 
 impl Checkers {
-    /// Records that a read of a host's disk is going to fail.
+    /// Records that the simulator has injected a read error into a host's disk.
     pub(crate) fn read_may_fail(&mut self, host: usize) {
         self.state_files.hosts.entry(host).or_default().has_read_fault = true;
     }
@@ -54,32 +62,39 @@ impl Checkers {
         self.state_files.hosts.entry(host).or_default().offered = Some(info);
     }
 
-    /// Returns the number of times that a member has stopped serving because of a damaged file.
+    /// Returns how often a member has stopped serving because of a corrupt file.
     pub(crate) const fn healing_count(&self) -> u64 {
         self.state_files.healings
     }
 
-    /// Returns `true` if a fault may keep a host from reading a file of its store.
+    /// Returns `true` if an injected fault may prevent a host from reading a file of its store.
     pub(super) fn may_be_unreadable(&self, host: usize) -> bool {
         let has_read_fault = self.state_files.hosts.get(&host).is_some_and(|it| it.has_read_fault);
         self.state_files.are_used && (has_read_fault || self.damage.has_damaged_state_file(host))
     }
 
-    /// Checks a client's read that was refused because a file cannot be read.
+    /// Checks that an injected fault explains why a client's read failed as unreadable.
     pub(super) fn check_unreadable(&mut self, query: &Query) {
         self.probe(Probe::ReadUnreadable);
         if !self.state_files.hosts.keys().any(|host| self.may_be_unreadable(*host)) {
-            self.fail("state files", format!("{query:?} is unreadable, and no file has a fault"));
+            self.fail(
+                "state files",
+                format!("{query:?} failed as unreadable without an injected fault"),
+            );
         }
     }
 
-    /// Checks the part of a step that concerns damaged files.
+    /// Checks that an injected fault explains any corruption that a member reports in this step,
+    /// and tracks the resync that follows.
     pub(crate) fn check_file_damage(&mut self, host: usize, replica: &Replica, ready: &Ready) {
         let stops = matches!(ready.divergence, Some(Divergence::Damage(_)));
         let damage = replica.machine().damage();
         if (stops || damage.is_some()) && !self.may_be_unreadable(host) {
             let what = damage.unwrap_or_default();
-            self.fail("state files", format!("host {host} finds damage without a fault: {what}"));
+            self.fail(
+                "state files",
+                format!("host {host} reported corruption without an injected fault: {what}"),
+            );
         }
         self.probe_if(ready.damage.is_some(), Probe::FileDamageFound);
         let is_healing = &mut self.state_files.hosts.entry(host).or_default().is_healing;
@@ -97,7 +112,8 @@ impl Checkers {
         }
     }
 
-    /// Checks that the files of the snapshot that a member has just stored were durable before its name.
+    /// Checks that the files listed in a newly stored snapshot were durable before the snapshot was
+    /// given its final name.
     pub(crate) fn check_files_precede_snapshot(&mut self, host: usize, sim_disk: &SimulatedDisk) {
         let mut late = sim_disk.unsynced_at_snapshot();
         late.retain(|name| name.ends_with(STATE_FILE));
@@ -107,24 +123,28 @@ impl Checkers {
         {
             self.fail(
                 "state files",
-                format!("host {host} names a snapshot before {name} is durable"),
+                format!("host {host} published a snapshot before its file {name} was durable"),
             );
         }
     }
 
-    /// Compares a new snapshot with the expected state, if it lists files. Returns `true` if it does.
+    /// Compares a new snapshot with the expected state, if the snapshot is a checkpoint. Returns
+    /// `true` if it is a checkpoint.
     pub(super) fn check_checkpoint(
         &mut self,
         host: usize,
         files: &FileContents,
         info: SnapshotInfo,
     ) -> CheckResult<bool> {
-        let snapshots = self.state_files.are_used.then(|| disks::open_snapshots(files)).flatten();
+        let snapshots = if self.state_files.are_used { disks::open_snapshots(files) } else { None };
         let reader = snapshots.and_then(|snapshots| snapshots.open(info.id).ok());
         let Some(reader) = reader.filter(SnapshotReader::lists_files) else { return Ok(false) };
-        let failed = |error: SnapshotError| format!("host {host} cannot use {}: {error}", info.id);
+        let failed = |error: SnapshotError| {
+            format!("host {host} cannot restore checkpoint {}: {error}", info.id)
+        };
 
-        // Half of the maps are loaded, and the others are read from their files.
+        // Cover both modes: load half of the checkpoints into memory, and read the others from
+        // their files.
         let in_memory_bytes = if info.id.index.0.is_multiple_of(2) { 0 } else { u64::MAX };
         let storage =
             Storage::new(StorageOptions { in_memory_bytes, ..StorageOptions::for_cache(1 << 20) });
@@ -137,7 +157,8 @@ impl Checkers {
         Ok(true)
     }
 
-    /// Counts the work that lies between a member's last checkpoint and this one.
+    /// Compares a checkpoint with the member's previous one, and counts the probes for memtable
+    /// flushes, LSM compactions, value-log GC and reused files.
     fn probe_changes_of_list(&mut self, host: usize, info: SnapshotInfo, files: &[ListedFile]) {
         let (of_messages, of_map): (Vec<_>, Vec<_>) = files.iter().partition(|it| has_messages(it));
         self.probe_if(!of_messages.is_empty(), Probe::MessagesInFiles);
@@ -155,7 +176,8 @@ impl Checkers {
     }
 }
 
-/// Returns the names of the files that the newest snapshot on a disk lists; `None` if `NODE` is damaged.
+/// Returns the names of the files that the newest snapshot on a disk lists, or `None` if the
+/// identity file `NODE` is corrupt.
 fn listed_files(sim_disk: &SimulatedDisk) -> Option<BTreeSet<String>> {
     let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
     let snapshots = disks::open_snapshots(&files)?;

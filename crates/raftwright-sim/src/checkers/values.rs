@@ -1,5 +1,7 @@
-//! Checks the answers to clients about keys and their values. Each key has a linearizable history
-//! of puts, compares and swaps, and linearizable reads. Local reads are not in it.
+//! Checks that the operations on each single key are linearizable.
+//!
+//! Each key is modeled as a register with its own history of puts, compare-and-swaps and
+//! linearizable reads. Local reads may be stale, so they are not part of the history.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +15,13 @@ use crate::linear::{
     self, HistoryOf, Register, RegisterInput, RegisterOutput, SearchLimits, Verdict,
 };
 
-/// Limit of steps of the search. A history that needs more is left undecided.
+/// Maximum number of search steps. A history that needs more is undecided, which fails the run.
 const STEPS_MAX: u64 = 200_000;
 
-/// Value of a key. Every value is put once, so it identifies its put.
+/// The value of a key. Each value is written only once, so it identifies the put that wrote it.
 type Value = u64;
 
-/// A key, and the read, put, or compare and swap that a client requests for it.
+/// A key, and the read, put or compare-and-swap that a client requests for that key.
 type KeyRequest = (Bytes, RegisterInput<Value>);
 
 /// Identifies a client's operation on a key: the key, and the operation's number in the history of
@@ -27,14 +29,14 @@ type KeyRequest = (Bytes, RegisterInput<Value>);
 #[derive(Clone, Debug)]
 pub(super) struct KeyOperationId(Bytes, usize);
 
-/// Calls and answers of all clients for each key, to be checked for linearizability.
+/// The history of client requests and responses for each key.
 #[derive(Debug, Default)]
 pub(super) struct KeyHistories {
     histories: BTreeMap<Bytes, HistoryOf<Register<Value>>>,
 }
 
-/// Returns the key and the operation of a put, or of a compare and swap, as [`Txn::put`] and
-/// [`Txn::cas`] make them.
+/// Parses a command that was built by [`Txn::put`] or [`Txn::cas`]. Returns `None` for any other
+/// command, and for keys that have no history.
 pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
     let Ok(Command::Txn(Txn { compares, success, .. })) = Command::decode(command) else {
         return None;
@@ -54,7 +56,8 @@ pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
     Some((key.clone(), input))
 }
 
-/// Returns the key of a query that reads a single key.
+/// Parses a query that reads the current value of a single key. Returns `None` for any other query,
+/// and for keys that have no history.
 pub(super) fn parse_key_read(query: &Query) -> Option<KeyRequest> {
     match query {
         Query::Range(Range { keys: Keys::One(key), revision: 0, .. }) if has_own_history(key) => {
@@ -64,7 +67,8 @@ pub(super) fn parse_key_read(query: &Query) -> Option<KeyRequest> {
     }
 }
 
-/// Returns `true` if a key is only ever changed alone, so that it has a history of its own.
+/// Returns `true` if the workload never changes this key together with other keys, so that its
+/// history can be checked in isolation.
 fn has_own_history(key: &Bytes) -> bool {
     KEYS.iter().any(|single| single == key)
 }
@@ -86,7 +90,7 @@ impl KeyHistories {
         KeyOperationId(key, history.call(client as u64, now.0, input))
     }
 
-    /// Records the state machine's answer to an operation on a key.
+    /// Records the state machine's response to an operation on a key.
     pub(super) fn operation_answered(
         &mut self,
         operation: &KeyOperationId,
@@ -96,7 +100,7 @@ impl KeyHistories {
         let KeyOperationId(key, number) = operation;
         let history = self.histories.entry(key.clone()).or_default();
         let Some(one) = history.operations().get(*number) else {
-            return Err(format!("{operation:?} was never asked for"));
+            return Err(format!("{operation:?} completed, but was never started"));
         };
         let output = match (&one.input, Answer::decode(response)) {
             (RegisterInput::Write(_), Ok(Answer::Txn { succeeded: true, .. })) => {
@@ -108,13 +112,16 @@ impl KeyHistories {
             (RegisterInput::Read, Ok(Answer::Range { found, .. })) => RegisterOutput::Value(
                 found.records.first().map(Record::value).and_then(parse_value),
             ),
-            (input, answer) => return Err(format!("{input:?} of {key:?} -> {answer:?}")),
+            (input, answer) => {
+                return Err(format!("unexpected response to {input:?} on {key:?}: {answer:?}"));
+            }
         };
         history.ok(*number, now.0, output);
         Ok(())
     }
 
-    /// Records that an operation on a key certainly has no effect. A refused read never has one.
+    /// Records that an operation on a key certainly had no effect, which is true of every failed
+    /// read.
     pub(super) fn operation_failed(
         &mut self,
         KeyOperationId(key, number): &KeyOperationId,
@@ -123,17 +130,18 @@ impl KeyHistories {
         self.histories.entry(key.clone()).or_default().failed(*number, now.0);
     }
 
-    /// Checks that the history of each key is linearizable: some order of all operations explains
-    /// all answers.
+    /// Checks that the history of each key is linearizable.
     pub(super) fn check_linearizable(&self) -> CheckResult {
         let limits = SearchLimits { steps: STEPS_MAX, ..SearchLimits::default() };
         for (key, history) in &self.histories {
             let key = String::from_utf8_lossy(key);
             match linear::check(&Register::default(), history, limits).verdict {
                 Verdict::Legal => {}
-                // A run without a verdict proves nothing, and must not count as a success.
+                // An undecided search proves nothing, so the run must not pass.
                 Verdict::Undecided => {
-                    return Err(format!("key {key}: not judged in {STEPS_MAX} steps"));
+                    return Err(format!(
+                        "key {key}: the search was still undecided after {STEPS_MAX} steps"
+                    ));
                 }
                 Verdict::Illegal(example) => return Err(format!("key {key}: {example}")),
             }

@@ -1,8 +1,21 @@
-//! **Verdicts**: a comparison of the members' states outvotes exactly those that differ from a majority of the voters.
-//! **Outvoted stops**: from the entry with that result on, such a member sends no message of consensus, answers no read
-//! and writes no snapshot, also after a restart, until a leader's snapshot replaces its state.
+//! Checks the comparison of state hashes, by which the cluster detects a member with incorrect
+//! state.
 //!
-//! The simulator knows which states it has made wrong, so no hash decides what is expected.
+//! The leader collects the members' state hashes and appends the result to the log, with a verdict
+//! for each member. The verdict `Outvoted` means that a majority of the voters agrees on a
+//! different hash. This module has three checkers:
+//!
+//! - `verdicts`: a member gets the verdict `Outvoted` if, and only if, a majority of the voters
+//!   shares a state that differs from the member's.
+//! - `outvoted stops`: once such a member has applied the result, it sends no Raft messages, serves
+//!   no reads and writes no snapshots. This holds across restarts, until a snapshot from the leader
+//!   replaces its state.
+//! - `digests`: no mismatch is reported unless the simulator has caused one.
+//!
+//! The simulator tags every state that it makes incorrect with a [`Flaw`]. The expected verdicts
+//! are computed from these tags, so they do not depend on the hashes being correct. For example, if
+//! n1 and n2 have no flaw and n3 has one, the verdicts must be `Agrees`, `Agrees` and `Outvoted`.
+//! If n2 also has a flaw, but a different one, all three verdicts must be `Differs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,27 +30,28 @@ use super::{CheckResult, Checkers, NamedCheckResult, is_quorum};
 use crate::host::observed_store::{Flaw, StoreObserver};
 use crate::probes::Probe;
 
-/// The comparisons of states, and the members that they have stopped.
+/// Tracks the comparisons of state hashes, and the members that must stop serving as a result.
 #[derive(Debug, Default)]
 pub(super) struct VerificationChecker {
-    /// Flaw of the state that has each hash.
+    /// For each hash, the flaw of the state that produced it.
     flaws: BTreeMap<String, Flaw>,
-    /// Flaws of the states that each host has captured for a hash, and that were not hashed yet.
+    /// For each host, the flaws of the states that it has captured for hashing but not hashed yet.
     captured: BTreeMap<usize, VecDeque<Flaw>>,
-    /// Hash of the right state at each entry.
-    right_hashes: BTreeMap<LogId, u64>,
-    /// Results that leaders have appended to their logs.
+    /// The hash of the correct state at each entry.
+    correct_hashes: BTreeMap<LogId, u64>,
+    /// The comparison results that leaders have appended to their logs.
     results: BTreeMap<LogId, Verification>,
     /// Applied index of each host after its last step.
     applied: BTreeMap<usize, Index>,
-    /// Members that must not serve, with the entry that says so.
+    /// Members that must not serve, each with the log entry that contains its `Outvoted` verdict.
     outvoted: BTreeMap<NodeId, LogId>,
-    /// Entries at which a snapshot of a wrong state was taken.
+    /// Entries at which a snapshot of an incorrect state was taken.
     pub(super) wrong_snapshots: BTreeSet<LogId>,
 }
 
 impl Checkers {
-    /// Checks an entry that a member gives to its log, if it is a new result of a comparison.
+    /// Checks the verdicts in an entry that a member submits to its log, if the entry is a new
+    /// comparison result.
     pub(super) fn check_verdicts(&mut self, entry: &Entry, raft: &Raft) {
         let at = LogId { term: entry.term, index: entry.index };
         if entry.kind != Kind::VERIFICATION || self.verification.results.contains_key(&at) {
@@ -52,19 +66,22 @@ impl Checkers {
         self.verification.results.insert(at, *result);
     }
 
-    /// Records the start of a member with the state at `base`. It knows only the results that were on its disk.
+    /// Records that a member starts with its state at index `base`. After a restart, the member
+    /// knows only the comparison results that were on its disk.
     pub(super) fn restart_verification(&mut self, host: usize, id: NodeId, base: Index) {
         self.verification.applied.insert(host, base);
         self.verification.captured.remove(&host);
         let Some(at) = self.verification.outvoted.remove(&id) else { return };
-        // It has written no snapshot since, so a later state is that of a leader.
+        // The member has written no snapshot since its verdict, so a state at or after that entry
+        // must have come from a leader.
         if base < at.index && self.disks.is_durable(host, at) {
             self.verification.outvoted.insert(id, at);
             self.probe(Probe::OutvotedRestarts);
         }
     }
 
-    /// Checks the hash of the oldest state that a member has captured.
+    /// Checks a hash that a member has computed. The hash belongs to the oldest state that the
+    /// member has captured and not hashed yet.
     pub(crate) fn check_hash(&mut self, host: usize, at: LogId, hash: &Result<u64, String>) {
         let flaw = self.verification.captured.entry(host).or_default().pop_front();
         let checked = match (hash, flaw) {
@@ -77,18 +94,20 @@ impl Checkers {
         self.record_named_result(checked);
     }
 
-    /// Checks a member that wants to use its own files in place of those of a leader's snapshot.
+    /// Checks a member that wants to reuse its own files instead of downloading those of the
+    /// leader's snapshot. It must not do so after a state hash mismatch.
     pub(crate) fn check_may_keep_files(&mut self, host: usize) {
         let id = self.disks.id_of(host);
         if let Some(at) = self.verification.outvoted.get(&id) {
             self.fail(
                 "outvoted stops",
-                format!("{id} keeps its files, although entry {at} outvotes it"),
+                format!("{id} reused its files despite its state hash mismatch in entry {at}"),
             );
         }
     }
 
-    /// Checks the part of a step that concerns the comparison of states.
+    /// Checks the mismatches that a member reports in this step, and that the member does not serve
+    /// after an `Outvoted` verdict.
     pub(crate) fn check_verification(
         &mut self,
         host: usize,
@@ -100,15 +119,21 @@ impl Checkers {
         if ready.to_hash.is_some() {
             self.verification.captured.entry(host).or_default().push_back(store.flaw());
         }
-        if let Some(frozen) = ready.frozen.as_ref().filter(|_| store.flaw() != Flaw::NONE) {
+        if let Some(frozen) = &ready.frozen
+            && store.flaw() != Flaw::NONE
+        {
             self.verification.wrong_snapshots.insert(frozen.at());
         }
-        // Lies contradict committed entries, too.
+        // Invalid messages can contradict committed entries too, so a diverged log is expected in
+        // runs that have them.
         let is_lie =
             self.byzantine.is_some() && matches!(ready.divergence, Some(Divergence::Log(_)));
-        // `state_files.rs` checks a stop for damage.
+        // A stop because of a corrupt file is checked in `state_files.rs`.
         let is_damage = matches!(ready.divergence, Some(Divergence::Damage(_)));
-        if let Some(divergence) = ready.divergence.filter(|_| !is_lie && !is_damage) {
+        if let Some(divergence) = ready.divergence
+            && !is_lie
+            && !is_damage
+        {
             self.record_result("digests", self.verification.check_divergence(id, divergence));
         }
         if let Some(installed) = ready.installed {
@@ -120,7 +145,7 @@ impl Checkers {
             if let Some(what) = sign_of_service(ready, store) {
                 self.fail(
                     "outvoted stops",
-                    format!("{id} {what}, although entry {at} outvotes it"),
+                    format!("{id} {what} despite its state hash mismatch in entry {at}"),
                 );
             }
         } else if let Some((at, compared)) = self.verification.newly_outvoted(host, replica) {
@@ -133,7 +158,7 @@ impl Checkers {
 }
 
 impl VerificationChecker {
-    /// Returns `true` if a wrong state was hashed, or written to a snapshot.
+    /// Returns `true` if an incorrect state was ever hashed or written to a snapshot.
     pub(super) fn had_wrong_state(&self) -> bool {
         !self.wrong_snapshots.is_empty() || self.flaws.values().any(|flaw| *flaw != Flaw::NONE)
     }
@@ -142,12 +167,13 @@ impl VerificationChecker {
         if *self.flaws.entry(format!("{hash:016x}")).or_insert(flaw) != flaw {
             return Err(("verdicts", format!("different states at {at} have the same hash")));
         }
-        if flaw == Flaw::NONE && *self.right_hashes.entry(at).or_insert(hash) != hash {
+        if flaw == Flaw::NONE && *self.correct_hashes.entry(at).or_insert(hash) != hash {
             return Err(("digests", format!("equal states at {at} have different hashes")));
         }
         Ok(())
     }
 
+    /// Checks one member's verdict against the flaws of the members that run the same version.
     fn check_verdict(
         &self,
         result: &Verification,
@@ -165,43 +191,53 @@ impl VerificationChecker {
         if rivals.is_empty() {
             return match member.verdict {
                 Verdict::Agrees | Verdict::NotCompared => Ok(()),
-                _ => {
-                    Err(("digests", format!("{} is accused without a fault: {result}", member.id)))
-                }
+                _ => Err((
+                    "digests",
+                    format!(
+                        "{} has a mismatch verdict, but all states are equal: {result}",
+                        member.id
+                    ),
+                )),
             };
         }
-        // The leader has counted in one of the configurations since the compared state.
+        // The leader may have counted votes in any configuration since the compared index.
         let indexes = (result.index.0..=raft.last_log_id().index.0).map(Index);
-        let mut expected =
-            indexes.filter_map(|index| raft.membership_at(index)).map(|(_, voters)| {
-                let is_majority =
-                    |ids: &BTreeSet<NodeId>| is_quorum(voters, |id| ids.contains(&id));
-                match rivals.values().any(is_majority) {
-                    true => Verdict::Outvoted,
-                    false if is_majority(&allies) => Verdict::Agrees,
-                    false => Verdict::Differs,
-                }
-            });
-        match expected.any(|verdict| verdict == member.verdict) {
-            true => Ok(()),
-            false => Err(("verdicts", format!("{allies:?} differ from {rivals:?}, but: {result}"))),
+        for (_, voters) in indexes.filter_map(|index| raft.membership_at(index)) {
+            let is_majority = |ids: &BTreeSet<NodeId>| is_quorum(voters, |id| ids.contains(&id));
+            let expected = if rivals.values().any(is_majority) {
+                Verdict::Outvoted
+            } else if is_majority(&allies) {
+                Verdict::Agrees
+            } else {
+                Verdict::Differs
+            };
+            if expected == member.verdict {
+                return Ok(());
+            }
         }
+        let what = format!(
+            "wrong verdict for {}: the state of {allies:?} differs from that of {rivals:?}, but \
+             the result is: {result}",
+            member.id
+        );
+        Err(("verdicts", what))
     }
 
-    /// Checks that a member reports only a difference that a comparison has found.
+    /// Checks that a comparison result justifies the divergence that a member reports.
     fn check_divergence(&self, id: NodeId, divergence: Divergence) -> CheckResult {
         let is_cause = |result: &Verification| match verdict_for(result, id) {
             Some(Verdict::Outvoted) => divergence == Divergence::State(result.index),
             Some(Verdict::Differs) => divergence == Divergence::Undecided(result.index),
             _ => false,
         };
-        match self.results.values().any(is_cause) {
-            true => Ok(()),
-            false => Err(format!("{id} is accused: {divergence:?}")),
+        if !self.results.values().any(is_cause) {
+            return Err(format!("{id} reported a divergence without a cause: {divergence:?}"));
         }
+        Ok(())
     }
 
-    /// Returns the entry that outvotes a member, and the index that was compared, if this step has applied one.
+    /// Checks whether this step applied an `Outvoted` verdict for the member. If so, returns the
+    /// entry with the verdict and the index at which the states were compared.
     fn newly_outvoted(&mut self, host: usize, replica: &Replica) -> Option<(LogId, Index)> {
         let raft = replica.raft();
         let before = self.applied.insert(host, replica.applied_index()).unwrap_or_default();
@@ -218,15 +254,16 @@ fn verdict_for(result: &Verification, id: NodeId) -> Option<Verdict> {
     result.members.iter().find(|member| member.id == id).map(|member| member.verdict)
 }
 
-/// Returns something that a step does, and that a stopped member must not do.
+/// Returns a description of an action in this step that a stopped member must not take, if there is
+/// one.
 fn sign_of_service(ready: &Ready, store: &StoreObserver) -> Option<&'static str> {
     let reads = ready.replies.iter().any(|(_, reply)| matches!(reply.answer, Answer::Read(_)));
     let signs = [
-        (!ready.messages.is_empty(), "takes part in consensus"),
-        (reads, "answers a read"),
-        (store.is_readable(), "lets its program read"),
-        (ready.frozen.is_some(), "takes a snapshot"),
-        (!ready.snapshot_receivers.is_empty(), "sends a snapshot"),
+        (!ready.messages.is_empty(), "sent a Raft message"),
+        (reads, "served a read"),
+        (store.is_readable(), "let the application read its state"),
+        (ready.frozen.is_some(), "took a snapshot"),
+        (!ready.snapshot_receivers.is_empty(), "sent a snapshot"),
     ];
     signs.into_iter().find_map(|(holds, what)| holds.then_some(what))
 }

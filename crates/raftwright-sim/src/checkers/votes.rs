@@ -1,7 +1,11 @@
-//! "The voter denies its vote if its own log is more up-to-date than that of the candidate" (paper,
-//! section 5.4.1). The same holds for a pre-vote. A refusal also contains the voter's term: "If RPC
-//! request or response contains term T > currentTerm: set currentTerm = T" (paper, figure 2).
-//! Without that, a member with an old term would campaign in vain for ever.
+//! Checks the rules for granting and rejecting votes and pre-votes.
+//!
+//! - "The voter denies its vote if its own log is more up-to-date than that of the candidate"
+//!   (paper, section 5.4.1). A member that has lost entries to disk corruption must vote as if it
+//!   still had them, and must not become a candidate.
+//! - A rejection contains the voter's term, and the candidate must adopt it: "If RPC request or
+//!   response contains term T > currentTerm: set currentTerm = T" (paper, figure 2). Otherwise a
+//!   member with an old term would keep starting elections that it cannot win.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +18,23 @@ use super::{CheckResult, NamedCheckResult};
 pub(super) struct VoteChecker {
     steps: BTreeMap<usize, VotingStep>,
     /// Term and vote of each server after its last step.
-    given: BTreeMap<usize, HardState>,
-    /// Whether each member lacked lost entries after its last step.
+    hard_states: BTreeMap<usize, HardState>,
+    /// Whether each member was still missing entries lost to corruption after its last step.
     lacks_entries: BTreeMap<NodeId, bool>,
 }
 
-/// Vote requests and refusals that a member receives in one step.
+/// The vote requests and rejections that a member receives in one step.
 #[derive(Debug, Default)]
 struct VotingStep {
-    /// Last entry of its log before the step.
+    /// The last entry of the member's log before the step.
     last_log_id: LogId,
-    /// Last entry of each log that was offered for a vote, by candidate and term.
+    /// The last log entry in each vote request, by candidate and term.
     offered: BTreeMap<(NodeId, Term), LogId>,
-    /// Highest term in a refusal.
-    taught: Term,
-    /// Value of `taught` before the first pong among the latest frames.
-    surely_taught: Term,
+    /// The highest term in any rejection.
+    rejection_term: Term,
+    /// The value of `rejection_term` before the first pong among the latest frames. A pong can
+    /// close the connection, so the member may never read the later frames.
+    confirmed_rejection_term: Term,
 }
 
 impl VoteChecker {
@@ -37,7 +42,7 @@ impl VoteChecker {
     pub(super) fn check_loss_kept(&self, id: NodeId, lost_through: Option<LogId>) -> CheckResult {
         if self.lacks_entries.get(&id) == Some(&true) && lost_through.is_none() {
             return Err(format!(
-                "{id} lacked lost entries, and takes its log for whole after a restart"
+                "{id} had lost entries, but considers its log complete after a restart"
             ));
         }
         Ok(())
@@ -48,7 +53,7 @@ impl VoteChecker {
         self.steps.insert(host, VotingStep { last_log_id, ..VotingStep::default() });
     }
 
-    /// Records the vote requests and refusals that a member receives in a step.
+    /// Records a vote request or a rejection that a member receives in this step.
     pub(super) fn message_received(&mut self, host: usize, from: NodeId, message: &Message) {
         let Some(step) = self.steps.get_mut(&host) else { return };
         match message {
@@ -59,20 +64,25 @@ impl VoteChecker {
             Message::PreVoteResponse(response) | Message::RequestVoteResponse(response)
                 if response.refusal.is_some() =>
             {
-                step.taught = step.taught.max(response.term);
+                step.rejection_term = step.rejection_term.max(response.term);
             }
             _ => {}
         }
     }
 
-    /// Records that the member reads the refusals so far, whatever happens to the connection.
+    /// Records that the member will read the rejections received so far, even if the connection is
+    /// closed afterward.
     pub(super) fn confirm_refusals(&mut self, host: usize) {
-        self.steps.entry(host).and_modify(|step| step.surely_taught = step.taught);
+        if let Some(step) = self.steps.get_mut(&host) {
+            step.confirmed_rejection_term = step.rejection_term;
+        }
     }
 
-    /// Forgets the refusals since [`Self::confirm_refusals`].
+    /// Forgets the rejections received since the last [`Self::confirm_refusals`].
     pub(super) fn forget_unread_refusals(&mut self, host: usize) {
-        self.steps.entry(host).and_modify(|step| step.taught = step.surely_taught);
+        if let Some(step) = self.steps.get_mut(&host) {
+            step.rejection_term = step.confirmed_rejection_term;
+        }
     }
 
     /// Checks a granted pre-vote, which is sent in the step that receives the request.
@@ -91,37 +101,44 @@ impl VoteChecker {
         }
     }
 
-    /// Checks the term and the vote of a member after a step. A vote is checked only when it is
-    /// given. It is sent later, when it is durable, and the voter may have a longer log by then.
+    /// Checks a member's term and vote after a step.
+    ///
+    /// A vote is checked in the step that casts it, not when it is sent. The vote is sent only
+    /// after it is durable, and the voter's log may have grown by then.
     pub(super) fn check_vote(&mut self, host: usize, me: NodeId, raft: &Raft) -> NamedCheckResult {
         let hard_state = raft.hard_state();
         if let Some(step) = self.steps.get(&host)
-            && hard_state.term < step.taught
+            && hard_state.term < step.rejection_term
         {
-            let (term, taught) = (hard_state.term, step.taught);
-            let what = format!("{me} was refused in term {taught} and stays in term {term}");
+            let (term, rejection_term) = (hard_state.term, step.rejection_term);
+            let what = format!(
+                "{me} received a rejection with term {rejection_term}, but stayed in term {term}"
+            );
             return Err(("terms spread", what));
         }
         self.lacks_entries.insert(me, raft.lost_through().is_some());
-        if let Some(lost) = raft.lost_through().filter(|_| raft.status().role != RoleKind::Follower)
+        if let Some(lost) = raft.lost_through()
+            && raft.status().role != RoleKind::Follower
         {
             return Err((
                 "votes look at logs",
-                format!("{me} campaigns, and lacks entries up to {lost}"),
+                format!("{me} started an election although it has lost entries up to {lost}"),
             ));
         }
-        let is_new = self.given.insert(host, hard_state) != Some(hard_state);
-        match hard_state.voted_for.filter(|to| is_new && *to != me) {
-            Some(to) => {
-                let looked = self.check_candidate_log(host, to, hard_state.term, raft);
-                looked.map_err(|what| ("votes look at logs", what))
-            }
-            None => Ok(()),
+        let is_new = self.hard_states.insert(host, hard_state) != Some(hard_state);
+        if let Some(to) = hard_state.voted_for
+            && is_new
+            && to != me
+        {
+            let checked = self.check_candidate_log(host, to, hard_state.term, raft);
+            return checked.map_err(|what| ("votes look at logs", what));
         }
+        Ok(())
     }
 
-    /// Checks that the candidate's log was at least as up-to-date as the voter's. The step may also
-    /// have changed the voter's log, so the vote may have been given with the old or the new one.
+    /// Checks that the candidate's log was at least as up-to-date as the voter's. The same step may
+    /// also have changed the voter's log, so the vote is valid if it is correct for either the old
+    /// or the new log.
     fn check_candidate_log(&self, host: usize, to: NodeId, term: Term, raft: &Raft) -> CheckResult {
         let Some(step) = self.steps.get(&host) else { return Ok(()) };
         let Some(offered) = step.offered.get(&(to, term)) else { return Ok(()) };
@@ -129,7 +146,8 @@ impl VoteChecker {
         let held = held.max(raft.lost_through().unwrap_or_default());
         if held > *offered {
             return Err(format!(
-                "host {host} votes for {to}, which holds {offered}, and itself holds {held}"
+                "host {host} voted for {to}, whose log ends at {offered}, but its own log ends at \
+                 {held}"
             ));
         }
         Ok(())

@@ -1,8 +1,9 @@
-//! Checks that a client with few requests under way never waits for others: each of its requests is
-//! handled in the step in which it arrives.
+//! Checks fair scheduling: a client with few requests in progress is never queued behind other
+//! clients. Each of its requests must be handled in the step in which it arrives.
 //!
-//! While the state machine works, a server cannot know the cost of a transaction that scans a range, and assumes a high
-//! one. There, few requests can be much work.
+//! There is one exception. While its state machine is busy, a server cannot determine the cost of a
+//! transaction that scans a range, and assumes a high cost. Even a few requests can then count as a
+//! lot of work, so such a server is exempt until it restarts.
 
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::Frame;
@@ -23,12 +24,12 @@ impl Checkers {
         self.waiting_requests.extend(frames.iter().filter_map(request));
     }
 
-    /// Records a request of such a client inside the process of a server.
+    /// Records a request from an in-process client that has few requests in progress.
     pub(crate) fn local_request_received(&mut self, origin: &Origin) {
         self.waiting_requests.insert((origin.connection, origin.request));
     }
 
-    /// Records a request whose turn has come.
+    /// Records that a server has started to handle a request.
     pub(super) fn request_began(
         &mut self,
         host: usize,
@@ -50,9 +51,11 @@ impl Checkers {
         if let Some((connection, request)) = std::mem::take(&mut self.waiting_requests).first()
             && !self.guessing_hosts.contains(&host)
         {
-            let what =
-                format!("host {host} keeps request {request} of connection {connection} waiting");
-            self.fail("fairness", format!("{what}, whose client asks for little"));
+            let what = format!(
+                "host {host} delayed request {request} of connection {connection}, although that \
+                 client has few requests in progress"
+            );
+            self.fail("fairness", what);
         }
     }
 }

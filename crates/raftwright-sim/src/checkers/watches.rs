@@ -1,14 +1,19 @@
-//! The guarantees of a watch in etcd's API. Each is a checker of its own, such as `watch ordered`.
+//! Checks the guarantees of etcd's watch API. Each guarantee is reported under its own checker
+//! name, such as `watch ordered`.
 //!
-//! - ordered: events come in the order of their revisions, and within one in the order of the operations.
-//! - unique: no event comes twice.
-//! - atomic: all events of a revision are in one response.
-//! - reliable: no event is missing, and each one is a change that happened.
-//! - resumable: a watch begins exactly at its start revision, unless that is compacted.
-//! - bookmarkable: after a progress notification, the client has all events up to its revision.
-//! - filter: all events have the keys and the kind that the client asked for.
-//! - prev_kv: an event has the replaced record if the client asked for it and it is not compacted.
-//! - is_create: the revisions of an event show a creation exactly if the key did not exist.
+//! - `ordered`: events arrive in revision order. Within a revision, they arrive in the order of the
+//!   operations.
+//! - `unique`: no event is delivered twice.
+//! - `atomic`: all events of a revision are in the same response.
+//! - `reliable`: no event is missing, and every event is a change that really happened.
+//! - `resumable`: a watch starts exactly at its start revision, unless that revision is compacted.
+//! - `bookmarkable`: after a progress notification, the client has all events up to the
+//!   notification's revision.
+//! - `filter`: all events match the keys and the event types that the client requested.
+//! - `prev_kv`: an event includes the key's previous record if the client requested it and the
+//!   record is not compacted.
+//! - `is_create`: an event's create revision equals its mod revision if, and only if, the key did
+//!   not exist before.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +31,7 @@ use crate::probes::Probe;
 pub(crate) struct WatchEvent {
     /// New record of the key.
     pub record: Record,
-    /// Replaced record.
+    /// The key's previous record.
     pub previous: Option<Record>,
 }
 
@@ -36,7 +41,7 @@ pub(crate) struct WatchHistory {
     selection: Selection,
     /// First revision that the client wants.
     start: u64,
-    /// Revision of the last event or progress notification; at first the one before `start`.
+    /// Revision of the last event or progress notification. Initially `start - 1`.
     known: u64,
     /// Revision of the last progress notification.
     progress: u64,
@@ -45,8 +50,8 @@ pub(crate) struct WatchHistory {
 }
 
 impl WatchHistory {
-    /// Begins the history of a watch from the revision `start` on. If that is 0, the watch begins after
-    /// `newest`, the revision of the member.
+    /// Creates the history of a watch that starts at revision `start`. If `start` is 0, the watch
+    /// starts after `newest`, the member's current revision.
     pub(crate) const fn new(selection: Selection, start: u64, newest: u64) -> Self {
         let start = if start == 0 { newest + 1 } else { start };
         Self { selection, start, known: start - 1, progress: 0, received: BTreeSet::new() }
@@ -64,35 +69,42 @@ impl WatchHistory {
     }
 
     /// Returns the events up to a revision that the client has not received.
-    fn due_events(&self, map: &MapModel, through: u64) -> Vec<Record> {
-        let mut due = map.expected_events(&self.selection.keys, self.known, through);
-        due.retain(|record| self.wants(record));
-        due
+    fn pending_events(&self, map: &MapModel, through: u64) -> Vec<Record> {
+        let mut expected = map.expected_events(&self.selection.keys, self.known, through);
+        expected.retain(|record| self.wants(record));
+        expected
     }
 
-    /// Checks a response, which must have all remaining events up to the revision `through`.
+    /// Checks a response, which must contain all remaining events up to revision `through`.
     fn check_response(
         &mut self,
         map: &MapModel,
         events: &[WatchEvent],
         through: u64,
     ) -> NamedCheckResult {
-        events.iter().try_for_each(|event| self.check_event(map, event))?;
-        let due = self.due_events(map, through);
+        for event in events {
+            self.check_event(map, event)?;
+        }
+        let expected = self.pending_events(map, through);
         let records: Vec<Record> = events.iter().map(|event| event.record.clone()).collect();
-        if records == due {
+        if records == expected {
             self.known = records.last().map_or(self.known, Record::mod_revision);
             return Ok(());
         }
+
+        // Use the first missing event to determine which guarantee was violated.
         let has_revision = |revision| records.iter().any(|one| one.mod_revision() == revision);
-        let checker = match due.iter().find(|one| !records.contains(one)).map(Record::mod_revision)
-        {
-            Some(missing) if has_revision(missing) => "watch atomic",
-            Some(missing) if missing == self.start => "watch resumable",
-            None if records.len() == due.len() => "watch ordered",
-            _ => "watch reliable",
-        };
-        Err((checker, format!("gets {records:?} up to {through}, and not {due:?}")))
+        let checker =
+            match expected.iter().find(|one| !records.contains(one)).map(Record::mod_revision) {
+                Some(missing) if has_revision(missing) => "watch atomic",
+                Some(missing) if missing == self.start => "watch resumable",
+                None if records.len() == expected.len() => "watch ordered",
+                _ => "watch reliable",
+            };
+        Err((
+            checker,
+            format!("received {records:?} up to revision {through}, expected {expected:?}"),
+        ))
     }
 
     fn check_event(&mut self, map: &MapModel, event: &WatchEvent) -> NamedCheckResult {
@@ -101,9 +113,9 @@ impl WatchHistory {
         let before = map.record_before(&key, revision);
         let has_previous = self.selection.has_previous && revision > self.selection.compacted;
         let (checker, what) = if !self.wants(record) {
-            ("watch filter", "which it did not ask for")
+            ("watch filter", "that does not match its filter")
         } else if revision < self.start {
-            ("watch resumable", "which is before its start")
+            ("watch resumable", "from before its start revision")
         } else if !self.received.insert((revision, key)) {
             ("watch unique", "for the second time")
         } else if revision <= self.progress {
@@ -117,12 +129,13 @@ impl WatchHistory {
         } else {
             return Ok(());
         };
-        Err((checker, format!("gets {event:?} {what}; the key was {before:?}")))
+        Err((checker, format!("received {event:?} {what}; the previous record was {before:?}")))
     }
 }
 
 impl Checkers {
-    /// Checks a response to a watcher, which must have all remaining events up to the revision `through`.
+    /// Checks a response to a watcher, which must contain all remaining events up to revision
+    /// `through`.
     pub(crate) fn check_watch_response(
         &mut self,
         watch: &mut WatchHistory,
@@ -143,19 +156,24 @@ impl Checkers {
         }
     }
 
-    /// Checks a progress notification: the client has all events up to this revision, and knows no newer one.
+    /// Checks a progress notification. The client must have received all events up to this
+    /// revision, and must not have seen a newer revision.
     pub(crate) fn check_watch_progress(&mut self, watch: &mut WatchHistory, revision: u64) {
         self.probe(Probe::WatchProgress);
-        let missing = watch.due_events(&self.applied.map, revision);
+        let missing = watch.pending_events(&self.applied.map, revision);
         if !missing.is_empty() || !(watch.known..=self.map_revision()).contains(&revision) {
-            let what = format!("is told the progress {revision}, and lacks {missing:?}");
+            let what = format!(
+                "received an invalid progress notification for revision {revision}; missing \
+                 events: {missing:?}"
+            );
             self.fail_watch("watch bookmarkable", watch, &what);
         }
         (watch.known, watch.progress) = (revision, revision);
     }
 
-    /// Checks a watch that a member cancels after the entry `applied`: its next revision is compacted, and
-    /// `compacted` is the first one that is not.
+    /// Checks a watch that a member cancels because of a compaction. As of log index `applied`, the
+    /// watch's next revision must be compacted, and `compacted` must be the first revision that is
+    /// still available.
     pub(crate) fn check_watch_compacted(
         &mut self,
         watch: &WatchHistory,
@@ -165,16 +183,24 @@ impl Checkers {
         self.probe(Probe::WatchCompacted);
         let oldest = self.applied.map.oldest_revision(applied);
         if watch.known >= oldest || compacted != oldest + 1 {
-            let what = format!("is compacted at {compacted}; the history begins after {oldest}");
+            let what = format!(
+                "was wrongly canceled with compact revision {compacted}; the history is compacted \
+                 up to {oldest}"
+            );
             self.fail_watch("watch resumable", watch, &what);
         }
     }
 
-    /// Checks a feed that finds the changes after a revision compacted. Only a state from a snapshot may lack them.
+    /// Checks a member's change feed, from which its watchers read, when the feed finds that the
+    /// changes after revision `after` are compacted. This is allowed only if the state was restored
+    /// from a snapshot.
     pub(crate) fn check_missed_changes(&mut self, after: u64, restored_revision: u64) {
         self.probe(Probe::FeedCompacted);
         if restored_revision == 0 {
-            self.fail("watch reliable", format!("a feed misses the changes after {after}"));
+            self.fail(
+                "watch reliable",
+                format!("a change feed missed the changes after revision {after}"),
+            );
         }
     }
 
@@ -182,7 +208,7 @@ impl Checkers {
         let WatchHistory { selection, start, known, .. } = watch;
         self.fail(
             checker,
-            format!("a watch of {selection:?} from {start}, now at {known}, {what}"),
+            format!("a watch on {selection:?} (start revision {start}, now at {known}) {what}"),
         );
     }
 }

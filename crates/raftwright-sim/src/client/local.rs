@@ -1,4 +1,7 @@
-//! Clients that run inside a server, like the connections of etcd's API.
+//! In-process clients, which run inside a server instead of connecting over the network. The
+//! handlers of etcd's API submit their requests in the same way.
+//!
+//! This file is the client side. The server side is in `host/local_calls.rs`.
 
 use std::mem;
 
@@ -10,14 +13,17 @@ use crate::network::Participant;
 use crate::schedule::Schedule;
 use crate::world::random::random_stream;
 
-/// In one of this many runs without a special schedule, the first client and the greedy one run inside a server.
+/// In one of this many runs with [`Schedule::Random`], client 0 and the greedy client are
+/// in-process clients.
 const LOCAL_ONE_IN: u64 = 3;
 
-/// Before one of this many operations, such a client gives up those in progress.
+/// Before each new operation, an in-process client cancels its pending operations with a
+/// probability of one in this many.
 const CANCELS_ONE_IN: u64 = 6;
 
 impl Cluster {
-    /// Returns the caller for a new client, if that runs inside a server.
+    /// Returns the identity of the new client `index` if it is an in-process client, and `None` if
+    /// it uses the network.
     pub(super) fn new_local_caller(
         &mut self,
         index: usize,
@@ -36,26 +42,27 @@ impl Cluster {
         })
     }
 
-    /// Cancels the operations of a client inside a server, now and then.
+    /// Occasionally cancels the pending operations of an in-process client.
     pub(super) fn maybe_cancel_local_calls(&mut self, index: usize) {
         if self.clients[index].local.is_some() && self.world.random.below(CANCELS_ONE_IN) == 0 {
             self.cancel_local_calls(index);
         }
     }
 
-    /// Cancels the operations of a client, if it runs inside a server.
+    /// Cancels the pending operations of an in-process client. Does nothing for other clients.
     pub(super) fn cancel_local_calls(&mut self, index: usize) {
         let Some(caller) = self.clients[index].local else { return };
         for host in &mut self.hosts {
             self.world.set_current_actor(host.participant());
-            host.process
-                .iter_mut()
-                .for_each(|process| process.cancel_local(&mut self.world, caller));
+            if let Some(process) = &mut host.process {
+                process.cancel_local(&mut self.world, caller);
+            }
         }
         self.world.set_current_actor(Participant::Client(index));
     }
 
-    /// Passes new operations to a server, and results to their clients. All use the same server while it is a member.
+    /// Passes the new operations of in-process clients to their server, and passes results back.
+    /// All in-process clients use the same server for as long as it is a member.
     pub(crate) fn carry_local_calls(&mut self) {
         while !self.world.local_calls.is_empty() || !self.world.local_results.is_empty() {
             let first = self.world.plan.seed as usize % self.hosts.len();
@@ -73,7 +80,7 @@ impl Cluster {
             }
             for (caller, id, result) in mem::take(&mut self.world.local_results) {
                 let client = &mut self.clients[caller.index];
-                // Another client may have taken its place.
+                // The client may have been replaced since it submitted the operation.
                 if client.local == Some(caller) {
                     self.world.set_current_actor(Participant::Client(caller.index));
                     client.finish_operation(&mut self.world, id, result);

@@ -1,5 +1,7 @@
-//! A simulated client: the production `ClientCore` on simulated wires, and a user who submits
-//! operations.
+//! A simulated client. It runs the production `ClientCore` over the simulated network, and reports
+//! the start and the result of every operation to the checkers.
+//!
+//! The `workload` module chooses the operations.
 
 mod local;
 pub(crate) mod watchers;
@@ -26,7 +28,7 @@ use crate::network::{DialResult, Participant, WireEnd, WireId};
 use crate::probes::Probe;
 use crate::world::World;
 
-/// The answer to an operation of a client, or its error.
+/// The response to a client's operation, or its error.
 pub(crate) type ClientResult<'a> = Result<&'a Answer, &'a ClientError>;
 
 /// A client and its connection.
@@ -34,51 +36,58 @@ pub(crate) type ClientResult<'a> = Result<&'a Answer, &'a ClientError>;
 pub(crate) struct VirtualClient {
     index: usize,
     core: ClientCore,
-    /// Set if the client runs inside a server. Then it needs neither its core nor a wire.
+    /// Set for an in-process client, which runs inside a server and uses neither `core` nor `wire`.
     local: Option<LocalCaller>,
     /// Secret that proves to servers that the sessions belong to this client.
     secret: u128,
     endpoints: Vec<String>,
+    /// ID of the current connection attempt. Results of earlier attempts are ignored.
     dial: u64,
     wire: Option<WireId>,
-    welcome: bool,
+    /// `true` once the server has accepted the handshake on `wire`.
+    is_connected: bool,
     last_op: u64,
-    asked: BTreeMap<OpId, SubmittedOperation>,
-    /// Writes with an unknown outcome, by the operation that asks for it.
-    doubts: BTreeMap<OpId, StartedWrite>,
+    /// Operations that have been submitted and have not finished.
+    pending: BTreeMap<OpId, SubmittedOperation>,
+    /// Writes with an unknown outcome, indexed by the operation that looks up that outcome.
+    unknown_outcomes: BTreeMap<OpId, StartedWrite>,
     watching: Option<Watching>,
-    /// Membership change in progress; there is one at a time.
+    /// The request ID of the membership change in progress. A client has at most one.
     change: Option<RequestId>,
-    /// Open sessions, except those that the client has begun to end.
+    /// Open sessions, except those that the client has asked to close.
     sessions: BTreeSet<u64>,
-    /// Operations that ended since the last [`VirtualClient::take_ended`], with their results.
+    /// Operations that finished since the last call of [`VirtualClient::take_ended`], with their
+    /// results.
     ended: Vec<(Op, Result<Success, ClientError>)>,
 }
 
+/// A pending operation, with the record that the checkers need to verify its result.
 #[derive(Debug)]
 struct SubmittedOperation {
     op: Op,
-    /// Record of the operation in the checkers, if it is a write.
+    /// Set if the operation is a write.
     write: Option<StartedWrite>,
-    /// Record of the operation in the checkers, if it is a read.
+    /// Set if the operation is a read that the checkers track.
     read: Option<StartedRead>,
-    /// Record of the operation in the checkers, if it is a write with an idempotency key.
+    /// Set if the operation is a write with an idempotency key.
     keyed: Option<KeyedCall>,
 }
 
-/// Keys that the user watches.
+/// A client's watch on a set of keys, implemented by long polling.
 #[derive(Debug)]
 struct Watching {
     watch: Watch,
-    /// Request that is in progress.
+    /// The poll that is in progress.
     asked: Option<OpId>,
-    /// Server that answered last.
+    /// Address of the server that responded to the last poll.
     at: String,
+    /// The revision up to which the client has received all changes, for the checkers.
     shown: WatchProgress,
 }
 
 impl VirtualClient {
-    /// Creates a client that uses these servers.
+    /// Creates a client for the servers at `endpoints`. Its operations time out after `timeout`
+    /// milliseconds.
     pub(crate) fn new(
         world: &mut World,
         index: usize,
@@ -102,10 +111,10 @@ impl VirtualClient {
             endpoints,
             dial: world.random.next_u64() << 8,
             wire: None,
-            welcome: false,
+            is_connected: false,
             last_op: 0,
-            asked: BTreeMap::new(),
-            doubts: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            unknown_outcomes: BTreeMap::new(),
             watching: None,
             change: None,
             sessions: BTreeSet::new(),
@@ -115,23 +124,23 @@ impl VirtualClient {
 
     /// Returns the number of operations in progress.
     pub(crate) fn pending(&self) -> usize {
-        self.asked.len()
+        self.pending.len()
     }
 
-    /// Returns the operations that ended since the last call, with their results.
+    /// Returns the operations that finished since the last call, with their results.
     pub(crate) fn take_ended(&mut self) -> Vec<(Op, Result<Success, ClientError>)> {
         std::mem::take(&mut self.ended)
     }
 
-    /// Returns the time at which the client needs its timer.
+    /// Returns the time at which the client's next timer is due.
     pub(crate) fn next_wake(&self) -> Option<Time> {
         self.core.next_deadline()
     }
 
-    /// Submits an operation of the user.
+    /// Records the start of an operation with the checkers, and submits it.
     pub(crate) fn submit(&mut self, world: &mut World, op: Op) {
         let client = self.index;
-        world.trace(format_args!("{} asks {op:?}", Participant::Client(client)));
+        world.trace(format_args!("{} submits {op:?}", Participant::Client(client)));
         self.last_op += 1;
         let id = OpId(self.last_op);
         let write = match &op {
@@ -160,16 +169,16 @@ impl VirtualClient {
             }
             _ => None,
         };
-        self.asked.insert(id, SubmittedOperation { op: op.clone(), write, read, keyed });
+        self.pending.insert(id, SubmittedOperation { op: op.clone(), write, read, keyed });
         match self.local {
             Some(caller) => world.local_calls.push((caller, id, op)),
             None => self.run_core(world, |core, now, outputs| core.submit(now, id, op, outputs)),
         }
     }
 
-    /// Asks for changes of the watched keys. If there are none yet, the client begins to watch
-    /// `keys`, after the revision `after`. Servers may wait up to `within` milliseconds for a
-    /// change.
+    /// Polls for changes to the watched keys, unless a poll is already in progress. If the client
+    /// has no watch yet, it starts one on `keys`, after the revision `after`. The server may wait
+    /// up to `within` milliseconds for a change.
     pub(crate) fn watch(&mut self, world: &mut World, keys: Keys, after: u64, within: u32) {
         let watching = self.watching.get_or_insert_with(|| Watching {
             watch: Watch::new(keys.clone(), after, 0),
@@ -189,7 +198,7 @@ impl VirtualClient {
         );
     }
 
-    /// Handles the answer to a request for changes of the watched keys.
+    /// Handles the response to a poll, and checks its events.
     fn watch_answered(&mut self, world: &mut World, result: &Result<Success, ClientError>) {
         let Some(Watching { watch, asked, at, shown }) = &mut self.watching else { return };
         *asked = None;
@@ -197,7 +206,7 @@ impl VirtualClient {
         let Answer::Read(ReadAnswer { response, version, .. }) = &success.answer else { return };
         let Ok(answer) = raftwright_store::Answer::decode(response) else { return };
         let Ok(events) = watch.handle_answer(answer, *version) else {
-            // The history does not go back that far, so the user has to begin again.
+            // The requested revision has been compacted, so the client must start a new watch.
             self.watching = None;
             return;
         };
@@ -206,12 +215,12 @@ impl VirtualClient {
         at.clone_from(&success.contacted);
     }
 
-    /// Handles a timer.
+    /// Runs the client's timers that are due.
     pub(crate) fn wake(&mut self, world: &mut World) {
         self.run_core(world, ClientCore::timer);
     }
 
-    /// Handles the result of a dial.
+    /// Handles the result of a connection attempt, and starts the handshake if it succeeded.
     pub(crate) fn dialled(&mut self, world: &mut World, dial: u64, result: DialResult) {
         if dial != self.dial {
             if let Ok(wire) = result {
@@ -232,14 +241,12 @@ impl VirtualClient {
                 world.send((wire, WireEnd::Dialler), Frame::Hello(hello).encode());
             }
             Err(_) => {
-                self.run_core(world, |core, now, out| {
-                    core.refused(now, "nobody listens there", out)
-                });
+                self.run_core(world, |core, now, out| core.refused(now, "connection refused", out));
             }
         }
     }
 
-    /// Handles bytes that arrived.
+    /// Decodes bytes from the server, and handles the resulting frames.
     pub(crate) fn bytes(&mut self, world: &mut World, wire: WireId, bytes: &[u8]) {
         if self.wire != Some(wire) {
             return;
@@ -250,7 +257,11 @@ impl VirtualClient {
                 self.ended(world, wire);
             }
             Err(what) => world.checkers.fail("codec", what),
-            Ok(frames) => frames.into_iter().for_each(|it| self.handle_frame(world, wire, it)),
+            Ok(frames) => {
+                for frame in frames {
+                    self.handle_frame(world, wire, frame);
+                }
+            }
         }
     }
 
@@ -261,7 +272,7 @@ impl VirtualClient {
         }
         match frame {
             Frame::Welcome(_) => {
-                self.welcome = true;
+                self.is_connected = true;
                 self.run_core(world, ClientCore::connected);
             }
             Frame::Refused(refused) => {
@@ -275,54 +286,60 @@ impl VirtualClient {
             Frame::Pong { .. } => self.run_core(world, ClientCore::heard),
             Frame::Ping { nonce } => self.send(world, &Frame::Pong { nonce }),
             frame => {
-                let what = format!("client {} is told {frame:?}", self.index);
+                let what = format!("client {} received an unexpected frame: {frame:?}", self.index);
                 world.checkers.fail("conversation", what);
             }
         }
     }
 
-    /// Checks that servers keep every session that its client has not ended. Only runs with
-    /// `few_sessions` may evict one.
+    /// Checks that servers do not expire a session that the client still has open. Only runs with
+    /// `few_sessions` may evict sessions.
     fn check_session_kept(&mut self, world: &mut World, answer: &Answer) {
         match answer {
-            Answer::Registered { session } => _ = self.sessions.insert(*session),
+            Answer::Registered { session } => {
+                self.sessions.insert(*session);
+            }
             Answer::Refused(Refusal { reason: Reason::SessionExpired { session }, .. })
                 if self.sessions.remove(session) && !world.settings.few_sessions =>
             {
-                let what = format!("session {session} of client {} is forgotten", self.index);
+                let what =
+                    format!("session {session} of client {} expired while in use", self.index);
                 world.checkers.fail("sessions kept", what);
             }
             _ => {}
         }
     }
 
-    /// Handles the end of a wire.
+    /// Handles a connection that broke or was closed by the server.
     pub(crate) fn ended(&mut self, world: &mut World, wire: WireId) {
         if self.wire != Some(wire) {
             return;
         }
-        let welcome = self.welcome;
+        let was_connected = self.is_connected;
         self.close_connection(world);
-        self.run_core(world, |core, now, outputs| match welcome {
-            true => core.disconnected(now, outputs),
-            false => core.refused(now, "hung up", outputs),
-        });
+        if was_connected {
+            self.run_core(world, |core, now, outputs| core.disconnected(now, outputs));
+        } else {
+            self.run_core(world, |core, now, outputs| core.refused(now, "hung up", outputs));
+        }
     }
 
     /// Closes the client's connection, if there is one.
     fn close_connection(&mut self, world: &mut World) {
         self.dial += 1;
-        self.welcome = false;
+        self.is_connected = false;
         if let Some(wire) = self.wire.take() {
             world.close(wire, WireEnd::Dialler);
         }
     }
 
     fn send(&self, world: &mut World, frame: &Frame) {
-        self.wire.iter().for_each(|wire| world.send((*wire, WireEnd::Dialler), frame.encode()));
+        if let Some(wire) = self.wire {
+            world.send((wire, WireEnd::Dialler), frame.encode());
+        }
     }
 
-    /// Gives the client's core an input, and carries out its outputs.
+    /// Calls `act` on the `ClientCore`, and executes the outputs that it produces.
     fn run_core(
         &mut self,
         world: &mut World,
@@ -332,9 +349,9 @@ impl VirtualClient {
         act(&mut self.core, world.now(), &mut outputs);
         for output in outputs {
             match output {
-                Output::Dial(place) => {
+                Output::Dial(endpoint) => {
                     self.close_connection(world);
-                    let address = self.endpoints.get(place).cloned().unwrap_or_default();
+                    let address = self.endpoints.get(endpoint).cloned().unwrap_or_default();
                     world.start_dial(Participant::Client(self.index), address, self.dial);
                 }
                 Output::Close => self.close_connection(world),
@@ -343,12 +360,14 @@ impl VirtualClient {
                         Request::Change { request, change } => {
                             let before = self.change.replace(*request);
                             if before.is_some_and(|before| before != *request) {
-                                let what = format!("{change:?} is sent again by another name");
+                                let what = format!("{change:?} was retried with a new request ID");
                                 world.checkers.fail("changes of members", what);
                             }
                             world.checkers.change_requested(*request, change);
                         }
-                        Request::EndSession { session } => _ = self.sessions.remove(session),
+                        Request::EndSession { session } => {
+                            self.sessions.remove(session);
+                        }
                         _ => {}
                     }
                     self.send(world, &Frame::Request { id: request, request: body });
@@ -360,15 +379,16 @@ impl VirtualClient {
         }
     }
 
-    /// Reports the result of an operation to the checkers.
+    /// Reports the result of an operation to the checkers. If a write has an unknown outcome, may
+    /// first look up that outcome with another request.
     fn finish_operation(
         &mut self,
         world: &mut World,
         id: OpId,
         result: Result<Success, ClientError>,
     ) {
-        let Some(SubmittedOperation { op, write, read, keyed }) = self.asked.remove(&id) else {
-            return world.checkers.fail("conversation", format!("{id:?} ends twice"));
+        let Some(SubmittedOperation { op, write, read, keyed }) = self.pending.remove(&id) else {
+            return world.checkers.fail("conversation", format!("{id:?} finished twice"));
         };
         let answer = result.as_ref().map(|success| &success.answer);
         world.checkers.observer.record_client_result(self.index, &op, answer);
@@ -387,20 +407,23 @@ impl VirtualClient {
         if self.watching.as_ref().is_some_and(|watching| watching.asked == Some(id)) {
             self.watch_answered(world, &result);
         }
-        if let Some(request) = self.change.take_if(|_| matches!(op, Op::Change(_))) {
+        if matches!(op, Op::Change(_))
+            && let Some(request) = self.change.take()
+        {
             world.checkers.check_change_outcome(request, answer);
         }
         if let Err(ClientError { reason: Some(reason @ Reason::Full { .. }), .. }) = answer
             && world.settings.text_bytes_max.is_none()
         {
-            world.checkers.fail("conversation", format!("{op:?} -> {reason}"));
+            let what = format!("{op:?} was rejected in a run without a size limit: {reason}");
+            world.checkers.fail("conversation", what);
         }
-        if let Some(write) = self.doubts.remove(&id) {
+        if let Some(write) = self.unknown_outcomes.remove(&id) {
             report_looked_up_outcome(world, write, answer);
         }
         match (write, write_to_look_up(answer)) {
             (Some(write), Some(request)) => {
-                self.doubts.insert(OpId(self.last_op + 1), write);
+                self.unknown_outcomes.insert(OpId(self.last_op + 1), write);
                 self.submit(world, Op::Send(Request::Result(request)));
             }
             (Some(write), None) => report_write_result(world, write, answer),
@@ -410,14 +433,15 @@ impl VirtualClient {
     }
 }
 
-/// Returns the name of a write without an answer, if the user asks for its outcome. The user does
-/// so for every other write, and not at random, so that no random number is drawn.
+/// Returns the request token of a write with an unknown outcome, if the client should look up that
+/// outcome. The client looks up every second write. The choice depends on the token, so that it
+/// does not consume a random number.
 fn write_to_look_up(result: ClientResult<'_>) -> Option<RequestToken> {
     let request = result.err()?.request.as_deref().copied();
     request.filter(|token| (token.name.session + token.name.sequence).is_multiple_of(2))
 }
 
-/// Reports to the checkers the outcome of a write that the client asked for later.
+/// Reports the outcome of a write to the checkers, after the client has looked it up.
 fn report_looked_up_outcome(world: &mut World, write: StartedWrite, result: ClientResult<'_>) {
     let (now, checkers) = (world.now(), &mut world.checkers);
     let Ok(Answer::WriteResult(result)) = result else {
@@ -431,14 +455,14 @@ fn report_looked_up_outcome(world: &mut World, write: StartedWrite, result: Clie
             checkers.check_failed_write(write, now, Outcome::NotApplied)
         }
         WriteResult::Forgotten => {
-            let what = format!("the result of {:?} is forgotten", write.command);
+            let what = format!("the cluster no longer has the result of {:?}", write.command);
             checkers.fail("sessions kept", what);
         }
         WriteResult::Expired => checkers.check_failed_write(write, now, Outcome::Unknown),
     }
 }
 
-/// Returns the probe that an answer to a client reaches, if any.
+/// Returns the coverage probe that this response triggers, if any.
 fn probe_for_answer(answer: &Answer) -> Option<Probe> {
     match answer {
         Answer::Changed(Changed::Added { .. }) => Some(Probe::MemberAdded),
@@ -463,7 +487,10 @@ fn report_write_result(world: &mut World, write: StartedWrite, result: ClientRes
         Ok(Answer::Written { at, response }) => {
             checkers.check_acknowledged_write(write, now, *at, response)
         }
-        Ok(other) => checkers.fail("conversation", format!("{:?} -> {other:?}", write.command)),
+        Ok(other) => {
+            let what = format!("unexpected response to the write {:?}: {other:?}", write.command);
+            checkers.fail("conversation", what);
+        }
         Err(error) => {
             if error.reason == Some(Reason::DiskFull) {
                 checkers.write_refused_disk_full();

@@ -1,9 +1,19 @@
-//! Simulated watchers of etcd's API. A watcher reads the state machine of one member, as `raftwright-etcd` does in
-//! the process of a server, with the same code from [`raftwright_store::watcher`]. It resumes at another member
-//! if that one dies or has no leader. Like Kubernetes, it may first list its keys in pages at one revision.
+//! Simulated clients of etcd's Watch API.
 //!
-//! Watchers send no messages, schedule no events and have their own random numbers, so they do not change a
-//! run, unless its stores use files: there they read the disk, and hold back the cleaning.
+//! A watcher reads one member's state machine directly. It uses the same code,
+//! [`raftwright_store::watcher`], that `raftwright-etcd` runs inside a real server. The checkers
+//! verify the events that it receives. A typical watcher does the following:
+//!
+//! 1. Like a Kubernetes client, it lists its keys in pages, all at one revision, for example 40.
+//! 2. It creates a watch from revision 41.
+//! 3. It receives events from the member's *feed*, which is a cache of recent changes that the
+//!    member's watchers share. If it falls behind the feed, it reads the store's history instead.
+//! 4. If the member crashes or has no leader, the watcher moves to another member. Having seen
+//!    revision 45, it resumes from 46.
+//!
+//! Watchers send no messages, schedule no events and have their own random stream, so they normally
+//! do not affect the run. The exception is a run whose stores use files, where watchers read from
+//! the disk and delay value-log GC.
 
 use std::collections::BTreeMap;
 
@@ -24,31 +34,34 @@ use crate::world::random::{pick, random_stream};
 /// Number of watchers in a run that has some.
 const WATCHERS: usize = 4;
 
-/// One run in this many has no watchers.
+/// One in this many runs has no watchers.
 const NO_WATCHERS_ONE_IN: u64 = 3;
 
-/// Number of keys in a page of a list.
+/// Number of keys per page when a watcher lists its keys.
 const PAGE_KEYS: u64 = 2;
 
-/// All watchers of a run, and the feeds of their members.
+/// All watchers of a run, and the feeds of the members that they are connected to.
 #[derive(Debug)]
 pub(crate) struct Watchers {
     random: Random,
-    /// Time of the next turn.
+    /// The true time at which the watchers next run.
     due: Time,
+    /// Size limit of one watch response, in bytes.
     batch_bytes: usize,
+    /// Size limit of each feed, in bytes.
     recent_bytes_max: usize,
     feeds: BTreeMap<MemberStart, RecentChanges>,
     watchers: Vec<Watcher>,
 }
 
-/// Index of a host, and the start of its server.
+/// Identifies a running member by its host index and its start number, which changes with every
+/// restart.
 type MemberStart = (usize, u64);
 
 #[derive(Debug)]
 struct Watcher {
     selection: Selection,
-    /// The watcher acts in one turn of this many.
+    /// The watcher acts in one of this many rounds. A high value simulates a slow client.
     acts_one_in: u64,
     member: Option<MemberStart>,
     state: WatcherState,
@@ -56,24 +69,26 @@ struct Watcher {
 
 #[derive(Debug)]
 enum WatcherState {
-    /// The client reads this page of its keys next.
+    /// The client is listing its keys, and reads this page next.
     Listing(Range),
-    /// The client creates a watch from this revision on; 0 for the changes after the newest one.
+    /// The client is about to create a watch from this revision. As in etcd, 0 means the changes
+    /// after the current revision.
     Starting(u64),
     Watching(Watch),
 }
 
-/// A watch at one member.
+/// An active watch on one member.
 #[derive(Debug)]
 struct Watch {
     cursor: Cursor,
-    /// Revision after which there are unread changes, if there are any.
+    /// If set, the watch may have unread changes after this revision.
     mark: Option<u64>,
     history: WatchHistory,
 }
 
 impl Watchers {
-    /// Creates the watchers of a run. Small limits make them fall behind the feed, and get many batches.
+    /// Creates the watchers of a run. Some runs use tiny size limits, so that watchers fall behind
+    /// the feed and receive their events in many batches.
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = random_stream(seed, "watchers", 0);
         let count = if random.below(NO_WATCHERS_ONE_IN) == 0 { 0 } else { WATCHERS };
@@ -88,7 +103,8 @@ impl Watchers {
         }
     }
 
-    /// Lets feeds and watchers act, if it is time for that.
+    /// Runs one round if it is due. In a round, each watcher may update its member's feed and take
+    /// one step.
     pub(crate) fn take_turn(&mut self, world: &mut World, hosts: &[Host]) {
         if world.time() < self.due || world.checkers.violation().is_some() {
             return;
@@ -111,6 +127,7 @@ impl Watchers {
                 }
             });
         }
+        // Drop the feeds that no watcher uses, and release the history that they were holding.
         self.feeds.retain(|member, _| {
             let is_used = self.watchers.iter().any(|one| one.member == Some(*member));
             let host = &hosts[member.0];
@@ -121,7 +138,8 @@ impl Watchers {
         });
     }
 
-    /// Checks that each watch gets its remaining events from a member that has applied all entries.
+    /// Moves all watchers to `host` at the end of the run, and checks that each one receives all
+    /// its remaining events. The member on `host` must have applied all entries.
     pub(crate) fn finish(&mut self, checkers: &mut Checkers, host: &Host) {
         let Some(member) = host.member_start() else { return };
         host.read_store(|state| {
@@ -145,8 +163,9 @@ impl Watchers {
         });
     }
 
-    /// Moves a watcher to a random member if its own has ended. It may also leave one that has no leader, or
-    /// lose its connection. Now and then a new watcher takes its place.
+    /// Moves a watcher to a random member if its current member has stopped. At random, a watcher
+    /// also leaves a member that has no leader, loses its connection, or is replaced by a new
+    /// watcher.
     fn choose_member(&mut self, index: usize, checkers: &mut Checkers, hosts: &[Host]) {
         let (watcher, random) = (&mut self.watchers[index], &mut self.random);
         if random.below(64) == 0 {
@@ -155,11 +174,15 @@ impl Watchers {
         if let Some(member) = watcher.member {
             let host = &hosts[member.0];
             let has_leader = host.raft().is_some_and(|raft| raft.leader().is_some());
-            let probe = match random.below(32) {
-                _ if host.member_start() != Some(member) => Probe::WatcherLostMember,
-                0..4 if !has_leader => Probe::WatcherWithoutLeader,
-                4 => Probe::WatcherReconnects,
-                _ => return,
+            let roll = random.below(32);
+            let probe = if host.member_start() != Some(member) {
+                Probe::WatcherLostMember
+            } else if roll < 4 && !has_leader {
+                Probe::WatcherWithoutLeader
+            } else if roll == 4 {
+                Probe::WatcherReconnects
+            } else {
+                return;
             };
             if matches!(watcher.state, WatcherState::Watching(_)) {
                 checkers.probe(probe);
@@ -168,7 +191,8 @@ impl Watchers {
         watcher.move_to(hosts[random.below(hosts.len() as u64) as usize].member_start());
     }
 
-    /// Reads the new changes of a member into its feed, and marks their watchers.
+    /// Reads a member's new changes into its feed, and marks the affected watches as having unread
+    /// changes.
     fn read_changes(
         &mut self,
         member: MemberStart,
@@ -181,7 +205,8 @@ impl Watchers {
             feed.restart(store.revision());
             feed
         });
-        // The watchers have had their turn for the changes that the feed read before.
+        // The watchers have already had a chance to read the changes that are in the feed, so the
+        // store only needs to hold the later ones.
         store.release_changes(feed.through());
         store.hold_changes(feed.through());
         while feed.through() < store.revision() {
@@ -213,7 +238,7 @@ impl Watchers {
         }
     }
 
-    /// Lets a watcher read a page, create its watch, or get the next response.
+    /// Runs one step of a watcher: reads a page, creates the watch, or receives the next response.
     fn act(
         &mut self,
         index: usize,
@@ -221,9 +246,8 @@ impl Watchers {
         checkers: &mut Checkers,
         state: StoreState<'_>,
     ) {
-        let (Some(feed), watcher) = (self.feeds.get(&member), &mut self.watchers[index]) else {
-            return;
-        };
+        let Some(feed) = self.feeds.get(&member) else { return };
+        let watcher = &mut self.watchers[index];
         let (selection, random) = (&mut watcher.selection, &mut self.random);
         watcher.state = match &mut watcher.state {
             WatcherState::Listing(page) => read_page(page, &selection.keys, checkers, state),
@@ -250,7 +274,7 @@ impl Watchers {
 }
 
 impl Watcher {
-    /// Creates a watcher that begins near the revision `newest`.
+    /// Creates a watcher with random keys and options that starts near the revision `newest`.
     fn new(random: &mut Random, newest: u64) -> Self {
         let keys = if random.below(2) == 0 { Keys::prefix("") } else { random_keys(random) };
         let state = match random.below(4) {
@@ -265,7 +289,8 @@ impl Watcher {
         Self { selection, acts_one_in: pick(random, [1, 2, 12]), member: None, state }
     }
 
-    /// Connects to another member. A watch resumes after the last revision that the client knows.
+    /// Connects to another member. An active watch resumes after the last revision that the client
+    /// has seen.
     fn move_to(&mut self, member: Option<MemberStart>) {
         self.member = member;
         if let WatcherState::Watching(watch) = &self.state {
@@ -283,7 +308,8 @@ impl Watch {
         self.mark = Some(self.mark.map_or(after, |mark| mark.min(after)));
     }
 
-    /// Sends the next batch of events. The error is the compacted revision, if the history begins too late.
+    /// Sends the next batch of events. If the events have been compacted, returns the compacted
+    /// revision as the error.
     fn send_changes(
         &mut self,
         selection: &Selection,
@@ -330,7 +356,8 @@ impl Watch {
         Ok(())
     }
 
-    /// Tells the client the revision up to which it has all changes, if that is allowed now.
+    /// Sends a progress notification, if one is allowed now. It tells the client the revision up to
+    /// which it has received all changes.
     fn send_progress(&mut self, feed: &RecentChanges, checkers: &mut Checkers) {
         if allows_progress(feed.through(), self.cursor.after(), self.mark.is_some()) {
             checkers.check_watch_progress(&mut self.history, feed.through());
@@ -342,7 +369,8 @@ fn first_page(keys: &Keys) -> Range {
     Range { limit: PAGE_KEYS, ..Range::of(keys.clone()) }
 }
 
-/// Reads a page of a list. All pages have the revision of the first one, and the watch begins after it.
+/// Reads one page of a list, and returns the watcher's next state. All pages are read at the
+/// revision of the first page, and the watch starts after that revision.
 fn read_page(
     page: &Range,
     keys: &Keys,
@@ -364,7 +392,7 @@ fn read_page(
                 None => WatcherState::Starting(listed + 1),
             }
         }
-        // This member is behind the one that answered the first page.
+        // This member lags behind the member that served the first page. Retry later.
         Answer::Refused(Refusal::Future { .. }) => WatcherState::Listing(page.clone()),
         _ => {
             checkers.probe(Probe::ListCompacted);

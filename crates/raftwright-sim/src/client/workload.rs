@@ -1,4 +1,13 @@
-//! The operations of the clients, drawn while the run goes on.
+//! The random workload of the simulated clients. Operations are drawn one at a time during the run.
+//!
+//! There are three kinds of clients, in order of their index:
+//!
+//! - Ordinary clients read, write and watch.
+//! - Admin clients change the membership and transfer leadership.
+//! - Some runs have one greedy client, which floods the servers with reads to test fair queuing.
+//!
+//! The checkers identify a write by its bytes, so the workload avoids generating the same command
+//! twice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,29 +34,28 @@ use crate::schedule::Schedule;
 use crate::world::clock::ScheduledEvent;
 use crate::world::random::{pick, random_stream};
 
-/// Keys that all clients use, one at a time.
+/// Keys that all clients read and write with single-key operations.
 pub(crate) const KEYS: [&[u8]; 3] = [b"beer", b"wine", b"water"];
 
-/// Keys that transactions change together. They sort after [`KEYS`], so that [`KEYS`] survive the
-/// deletion of all keys from one of these on.
-const YARD: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard/5"];
+/// Keys for multi-key transactions. They sort after [`KEYS`], so that an open-ended range delete
+/// that starts at one of these keys does not delete [`KEYS`].
+const TXN_KEYS: [&[u8]; 5] = [b"yard/1", b"yard/2", b"yard/3", b"yard/4", b"yard/5"];
 
-/// One run in this many has a greedy client besides the others.
+/// One in this many runs has a greedy client.
 const GREEDY_ONE_IN: u64 = 8;
 
-/// Name of the user with limited rights, and of the user's role.
+/// Name of the user with limited permissions, and of that user's role.
 const USER: &str = "alice";
 
 /// Number of reads that the greedy client submits at once.
 const GREEDY_READS: usize = 200;
 
-/// Limits for the requests of clients. One greedy client is enough to reach them.
+/// Limits on client requests, low enough for a single greedy client to reach them.
 pub(crate) const CLIENT_LIMITS: ClientLimits =
     ClientLimits { quantum: 64, shared_max: 64, unread_bytes_max: 256 << 20 };
 
 impl Cluster {
-    /// Creates all simulated clients, and schedules their first operations. The last ones change
-    /// the membership, and after them comes one that sends very many requests.
+    /// Creates all clients, and schedules their first operations.
     pub(crate) fn create_clients(&mut self) {
         let greedy = random_stream(self.world.plan.seed, "greedy", 0).below(GREEDY_ONE_IN) == 0;
         for index in 0..self.world.first_greedy() + usize::from(greedy) {
@@ -55,7 +63,7 @@ impl Cluster {
             let client = self.new_client(index);
             self.clients.push(client);
             let delay = self.world.random.below(self.world.settings.t);
-            self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
+            self.world.clock.schedule_after(delay, ScheduledEvent::NextOperation { client: index });
         }
     }
 
@@ -76,23 +84,24 @@ impl Cluster {
         VirtualClient { local, ..VirtualClient::new(&mut self.world, index, endpoints, timeout) }
     }
 
-    /// Returns the write of a new message to the text log.
+    /// Returns a command that appends a new, unique message to the message log.
     fn next_message(&mut self) -> Bytes {
         self.messages += 1;
-        // Some messages take several pages on the disk, so that more of them can be torn.
+        // Some messages span several disk pages, which makes torn writes more likely.
         let large = self.world.random.below(10) == 0;
-        // A write within one sector cannot be torn.
+        // `CrashAll` needs torn writes, and a write that fits in one sector cannot be torn.
         let least = if self.world.settings.schedule == Schedule::CrashAll { 1500 } else { 0 };
         let padding = if large { self.world.random.below(9000) } else { least };
         let padding = " beer".repeat(padding as usize / 5);
         message(format!("message {}{padding}", self.messages).as_bytes())
     }
 
-    /// Returns a read or write of a key that other clients use, too. No value is written twice.
+    /// Returns a read, put or compare-and-swap on one of the shared [`KEYS`]. No value is written
+    /// twice.
     fn key_operation(&mut self) -> Op {
         let (t, random) = (self.world.settings.t, &mut self.world.random);
-        let place = random.below(self.values.len() as u64) as usize;
-        let key = Bytes::from_static(KEYS[place]);
+        let key_index = random.below(self.values.len() as u64) as usize;
+        let key = Bytes::from_static(KEYS[key_index]);
         let what = random.below(10);
         if what < 5 {
             let query = Query::Range(Range::of(Keys::One(key))).encode();
@@ -102,8 +111,8 @@ impl Cluster {
             return Op::Send(Request::Read { query, consistency, wait });
         }
         self.messages += 1;
-        let (old, new) = (self.values[place], self.messages);
-        self.values[place] = new;
+        let (old, new) = (self.values[key_index], self.messages);
+        self.values[key_index] = new;
         let new = new.to_string();
         let txn = match what {
             5..8 => Txn::put(key, new),
@@ -112,8 +121,8 @@ impl Cluster {
         Op::Write(Command::from(txn).encode())
     }
 
-    /// Returns a write with an idempotency key, now and then: a new write, a repeat of any client's recent write, or
-    /// another command with the key of such a write.
+    /// Occasionally returns a write with an idempotency key. It is a new write, a repeat of a
+    /// recent write by any client, or a different command that reuses the key of a recent write.
     fn random_keyed_write(&mut self, index: usize) -> Option<Op> {
         let world = &mut self.world;
         if !world.settings.has_keys || index >= world.settings.clients || world.random.below(3) > 0
@@ -130,7 +139,7 @@ impl Cluster {
             }
             // The same user reuses the key by mistake, or another user happens to choose it.
             (0..5, Some((_, key, _))) => key,
-            // This key expires during the run, so nobody repeats it.
+            // This key expires during the run, so it is not recorded for repeats.
             (5..7, _) => {
                 let retention = Duration::from_millis(1 + world.random.below(world.settings.t));
                 return Some(Op::KeyedWrite(new_key(retention), self.next_message()));
@@ -152,18 +161,18 @@ impl Cluster {
             (0..random.below(3)).map(|_| random_condition(random, number, revision)).collect();
         let mut ops = |least: u64| -> Vec<store::Op> {
             let count = least + random.below(3);
-            (0..count).map(|place| random_op(random, number, place < least)).collect()
+            (0..count).map(|position| random_op(random, number, position < least)).collect()
         };
         let txn = Txn { compares, success: ops(1), failure: ops(0) };
         Command::from(txn).encode()
     }
 
-    /// Returns a read of several keys, at the newest revision or an older one.
+    /// Returns a range read at the current revision or an older one.
     fn random_range_read(&mut self) -> Op {
         let (newest, random) = (self.world.checkers.map_revision(), &mut self.world.random);
         let range = Range {
             keys: random_keys(random),
-            // Sometimes a revision that does not exist yet.
+            // 0 means the current revision. The result is sometimes a future revision.
             revision: pick(random, [0, 1, 1]) * (newest + 2).saturating_sub(random.below(30)),
             limit: pick(random, [0, 0, 2]),
             only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
@@ -172,6 +181,8 @@ impl Cluster {
         read(&Query::Range(range), consistency)
     }
 
+    /// Makes a client poll its watch. If it has none, it starts one on random keys at a recent
+    /// revision.
     fn watch_keys(&mut self, index: usize) {
         let (newest, t) = (self.world.checkers.map_revision(), self.world.settings.t);
         let random = &mut self.world.random;
@@ -180,14 +191,14 @@ impl Cluster {
         self.clients[index].watch(&mut self.world, keys, after, within);
     }
 
-    /// Submits many reads at once for the greedy client, and again after all of them have ended.
+    /// Submits a burst of reads for the greedy client, once its previous burst has finished.
     fn submit_many_reads(&mut self, index: usize) {
         if self.resting || self.world.faults_ended {
             return;
         }
         let delay = self.world.random.below(self.world.settings.t);
-        self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
-        drop(self.clients[index].take_ended());
+        self.world.clock.schedule_after(delay, ScheduledEvent::NextOperation { client: index });
+        self.clients[index].take_ended();
         if self.clients[index].pending() == 0 {
             self.world.checkers.probe(Probe::Greedy);
             for _ in 0..GREEDY_READS {
@@ -210,14 +221,15 @@ impl Cluster {
         }
         let pause = match (admin, self.world.faults_ended) {
             (true, _) => every,
-            // Slow enough for all members to have the same state at some moment.
+            // Pause long enough for all members to reach the same state between writes.
             (false, true) if self.world.settings.reach == Reach::Wide => 2 * self.world.settings.t,
             (false, true) => 400,
             (false, false) => self.world.settings.think_every,
         };
         let delay = self.world.random.below(2 * pause);
-        self.world.clock.schedule_after(delay, ScheduledEvent::Think { client: index });
-        drop(self.clients[index].take_ended());
+        self.world.clock.schedule_after(delay, ScheduledEvent::NextOperation { client: index });
+        self.clients[index].take_ended();
+
         let pending = self.clients[index].pending();
         let command = self.random_admin_command(index).filter(|_| pending <= 4);
         let op = if let Some(command) = command {
@@ -249,7 +261,7 @@ impl Cluster {
                 15..21 => Op::Write(self.random_transaction()),
                 21..24 => self.random_range_read(),
                 24..27 => return self.watch_keys(index),
-                // Files need many changes of the map.
+                // A store with files needs many writes to the key-value store to exercise them.
                 27..36 if self.world.settings.has_files => Op::Write(self.random_transaction()),
                 _ => Op::Write(self.next_message()),
             }
@@ -257,8 +269,8 @@ impl Cluster {
         self.submit(index, op);
     }
 
-    /// Returns a change of the rights of the user with limited ones, now and then. It is drawn from random
-    /// numbers of its own, so that the other runs stay as they are.
+    /// Occasionally returns an admin command that changes the permissions of the limited user. It
+    /// uses a separate random stream, so that runs without users are unaffected.
     fn random_admin_command(&self, index: usize) -> Option<AdminCommand> {
         let is_root = index < self.world.settings.clients && !self.world.is_limited(index);
         if !self.world.settings.has_users || !is_root {
@@ -268,7 +280,9 @@ impl Cluster {
         let random = &mut random_stream(self.world.plan.seed, "administration", number);
         let (role, user) = (String::from(USER), format!("{CERTIFICATE_PREFIX}{USER}"));
         let roles = BTreeSet::from([role.clone()]);
-        // A user without any right is only refused, so that is soon mended.
+        // A user without permissions only ever gets rejections, which tests little. In that case,
+        // draw from the commands that set a role or a user, so that the user soon has permissions
+        // again.
         let choices = if self.world.checkers.user_has_rights() { 60 } else { 7 };
         Some(match random.below(choices) {
             0..3 => AdminCommand::SetRole { name: role, permissions: random_permissions(random) },
@@ -286,8 +300,8 @@ impl Cluster {
         })
     }
 
-    /// Returns a command for a lease, now and then. It is drawn from random numbers of its own, so that the
-    /// other runs stay as they are.
+    /// Occasionally returns a command that grants, renews, revokes or uses a lease. It uses a
+    /// separate random stream, so that runs without leases are unaffected.
     fn random_lease_command(&mut self, index: usize) -> Option<Command> {
         let is_client = index < self.world.settings.clients;
         if !self.world.settings.has_leases || !is_client || self.world.faults_ended {
@@ -297,7 +311,7 @@ impl Cluster {
         let random = &mut random_stream(self.world.plan.seed, "leases", now * 64 + index as u64);
         let newest = self.leases;
         let lease = newest.saturating_sub(random.below(3)).max(1);
-        // Each command is different, so that the checkers can tell them apart.
+        // `unique` makes each command distinct, so that the checkers can tell commands apart.
         self.messages += 1;
         let unique = (1 << 40) + self.messages;
         let leader = self.current_leader().and_then(|host| self.hosts[host].member());
@@ -305,7 +319,8 @@ impl Cluster {
             && let Some((ends_next, _)) = self.world.checkers.next_lease_end()
             && random.below(2) == 0
         {
-            // The lease may end while this renewal waits.
+            // Provoke a race: the lease may expire while this renewal waits for the busy state
+            // machine.
             return Some(Command::RenewLeases(vec![ends_next, unique]));
         }
         Some(match random.below(16) {
@@ -315,7 +330,7 @@ impl Cluster {
             }
             1 | 2 if newest > 0 => Command::RenewLeases(vec![lease, unique]),
             3 if newest > 0 && random.below(4) == 0 => {
-                // No lease is revoked twice.
+                // Skip an ID, so that the same lease is never revoked twice.
                 self.leases += 1;
                 Command::RevokeLease(newest)
             }
@@ -328,17 +343,17 @@ impl Cluster {
         })
     }
 
-    /// Returns a compaction of the history, now and then. It is drawn from random numbers of its own, so that
-    /// the other runs stay as they are.
+    /// Occasionally returns a history compaction. It uses a separate random stream, so that runs
+    /// without compactions are unaffected.
     fn random_compaction(&mut self, index: usize) -> Option<Command> {
         if !self.world.settings.has_compactions || index >= self.world.settings.clients {
             return None;
         }
         let number = self.world.time().0 * 64 + index as u64;
         let random = &mut random_stream(self.world.plan.seed, "compaction", number);
-        // Sometimes a revision that does not exist yet.
+        // This is sometimes a future revision.
         let revision = (self.world.checkers.map_revision() + 1).saturating_sub(random.below(5));
-        // Each command is different, so that the checkers can tell them apart.
+        // Revisions must increase, so that the checkers can tell the commands apart.
         if random.below(6) > 0 || revision <= self.compacted {
             return None;
         }
@@ -352,8 +367,9 @@ impl Cluster {
         self.clients[index].submit(&mut self.world, op);
     }
 
-    /// Returns a change of membership or leadership. With [`Schedule::ChurnWhileTransferring`], one
-    /// of the clients only transfers leadership.
+    /// Returns a random operation for an admin client, usually a membership change or a leadership
+    /// transfer. With [`Schedule::ChurnWhileTransferring`], the second admin client transfers
+    /// leadership instead of changing the membership.
     fn random_change(&mut self, index: usize) -> Op {
         if self.world.settings.mixed_versions && self.world.random.below(4) == 0 {
             return Op::Send(Request::FinishUpgrade);
@@ -361,7 +377,8 @@ impl Cluster {
         let initial_members = self.world.settings.initial_members as u64;
         let hosts = initial_members + self.world.settings.joiners as u64;
         if self.world.settings.verify_interval.is_some() && self.world.random.below(4) == 0 {
-            // The member has not stopped, but may lag behind. Then it installs the snapshot.
+            // The member need not have stopped serving. If it merely lags behind, it installs the
+            // snapshot.
             let member = address(self.world.random.below(hosts) as usize);
             let resyncs = self.world.random.below(2) == 0;
             return Op::Send(if resyncs { Request::Resync { member } } else { Request::Verify });
@@ -376,7 +393,7 @@ impl Cluster {
         let may_remove_host = self.world.damage_plan.may_remove_host(at as usize);
         Op::Change(match what {
             2 | 3 if self.world.settings.has_invitations => {
-                // Mostly a server that waits to be added.
+                // Prefer high indexes, which belong to servers that are waiting to be added.
                 let address = address(at.max(random.below(hosts)) as usize);
                 match random.below(3) {
                     0 => MemberChange::AddLearner(address),
@@ -397,7 +414,7 @@ impl Cluster {
                 MemberChange::Replace { old: named(), new: address(at as usize) }
             }
             9 => {
-                // Back to the first address, if the member has the second.
+                // Move the member to its alternative address, or back to its usual one.
                 let (one, other) = (address(at as usize), alternative_address(at as usize));
                 let (from, to) = pick(&mut self.world.random, [(&one, &other), (&other, &one)]);
                 let member = MemberName::Address(from.clone());
@@ -409,12 +426,14 @@ impl Cluster {
         })
     }
 
-    /// Replaces a machine whose disk may be damaged by another one with an empty disk, at the same
-    /// address. Returns `true` if this host is lost, now or since an earlier call.
+    /// Simulates the permanent loss of a machine, and starts a replacement with an empty disk at
+    /// the same address. Only a host in the damage plan can be lost. Returns `true` if `host` is
+    /// lost, whether by this call or an earlier one.
     fn replace_host(&mut self, host: usize) -> bool {
         let initial_members = self.world.settings.initial_members;
         let is_member = |host: usize| self.hosts[host].member().is_some();
-        // With `Storage::Exceeded`, the disks of all other members may be damaged, too.
+        // With `Storage::Exceeded`, the disks of all other members may be corrupt too, so this
+        // host's copy of the data may be needed.
         let is_spare = self.world.settings.storage == Storage::Tolerated
             && self.world.damage_plan.hosts().contains(&host);
         let may_be_lost = is_spare && (0..initial_members).all(is_member) && is_member(host);
@@ -422,7 +441,8 @@ impl Cluster {
             self.stop_server(host, true);
             let replacement = self.hosts.len();
             let disk = random_stream(self.world.plan.seed, "disk", replacement as u64).next_u64();
-            // The settings of a first server name no other one.
+            // Half of the replacements are configured like the first server of a new cluster, with
+            // only their own address in the list.
             let is_alone = disk.is_multiple_of(2);
             let own = || vec![address(host).parse().expect("an address")];
             let list = if is_alone { own() } else { initial_addresses(initial_members) };
@@ -447,24 +467,26 @@ impl Cluster {
             })
     }
 
-    /// Returns an error while a client waits for a membership change.
+    /// Returns an error if an admin client still has an operation in progress.
     pub(crate) fn check_no_pending_change(&self) -> Result<(), String> {
         let settings = &self.world.settings;
         let mut admins = self.clients.iter().skip(settings.clients).take(settings.admins);
-        match admins.any(|admin| admin.pending() > 0) {
-            true => Err("a change of members does not end".into()),
-            false => Ok(()),
+        if admins.any(|admin| admin.pending() > 0) {
+            return Err("a membership change has not finished".into());
         }
+        Ok(())
     }
 
     /// Stops all clients from submitting operations, and waits for those in progress.
     pub(crate) fn stop_clients(&mut self) {
         self.resting = true;
-        // A write may time out, and then the request for its outcome.
+        // Allow time for a write to time out, and then for the lookup of its outcome to time out as
+        // well.
         let give_up = self.world.time() + 20 * self.world.settings.t;
         while self.clients.iter().any(|client| client.pending() > 0) {
             if self.world.time() >= give_up {
-                self.world.checkers.fail("liveness", "a client's operation does not end".into());
+                let what = "a client operation is still pending after 20 election timeouts";
+                self.world.checkers.fail("liveness", what.into());
             }
             if !self.run_briefly() {
                 return;
@@ -472,7 +494,8 @@ impl Cluster {
         }
     }
 
-    /// Ends a simulated client with all its operations, and creates another one in its place.
+    /// Terminates a client, abandons its pending operations, and creates a new client with the same
+    /// index.
     pub(crate) fn replace_client(&mut self, index: usize) {
         self.world.set_current_actor(Participant::Client(index));
         self.cancel_local_calls(index);
@@ -490,34 +513,35 @@ pub(crate) fn read_of_key(key: &'static [u8]) -> Op {
     read(&Query::Range(Range::of(Keys::One(key.into()))), Linearizable)
 }
 
-/// Returns permissions for some of the keys. Their ranges overlap, touch each other, or leave gaps.
+/// Returns random permissions on some of the keys. Their ranges may overlap, be adjacent, or leave
+/// gaps.
 fn random_permissions(random: &mut Random) -> Vec<Permission> {
     let between =
-        |first: usize, end: usize| Scope::Keys(YARD[first].into(), Some(YARD[end].into()));
-    // Each scope is in so many of eight roles.
+        |first: usize, end: usize| Scope::Keys(TXN_KEYS[first].into(), Some(TXN_KEYS[end].into()));
+    // Each scope is paired with its probability of being included, in eighths.
     let scopes = [
         (Scope::Log, 6),
         (Scope::all_keys(), 1),
         (Scope::key(pick(random, KEYS)), 6),
-        (Scope::key(pick(random, YARD)), 4),
+        (Scope::key(pick(random, TXN_KEYS)), 4),
         (between(0, 2), 4),
         (between(1, 3), 4),
-        (Scope::Keys(YARD[3].into(), None), 4),
+        (Scope::Keys(TXN_KEYS[3].into(), None), 4),
     ];
-    let draw = |(scope, often)| {
+    let draw = |(scope, eighths)| {
         let (read, write) =
             pick(random, [(true, true), (true, true), (true, false), (false, true)]);
-        (random.below(8) < often).then_some(Permission { scope, read, write })
+        (random.below(8) < eighths).then_some(Permission { scope, read, write })
     };
     scopes.into_iter().filter_map(draw).collect()
 }
 
-/// Returns a random one of the keys that transactions change.
+/// Returns a random one of the [`TXN_KEYS`] keys.
 fn random_key(random: &mut Random) -> Bytes {
-    Bytes::from_static(pick(random, YARD))
+    Bytes::from_static(pick(random, TXN_KEYS))
 }
 
-/// Returns a random selection of the keys that transactions change.
+/// Returns a random key, range or prefix among the [`TXN_KEYS`] keys.
 pub(crate) fn random_keys(random: &mut Random) -> Keys {
     match random.below(4) {
         0 => Keys::One(random_key(random)),
@@ -527,9 +551,9 @@ pub(crate) fn random_keys(random: &mut Random) -> Keys {
     }
 }
 
-/// Returns a random condition for a transaction that may hold. It compares with values near
-/// `number`, which the current transaction writes, and with revisions near `revision`, the newest
-/// one.
+/// Returns a random condition for a transaction. To give the condition a fair chance of holding, it
+/// compares against values just below `number` (the value that this transaction writes) or
+/// revisions just below `revision` (the current revision).
 fn random_condition(random: &mut Random, number: u64, revision: u64) -> Compare {
     let is = pick(random, [Is::Equal, Is::NotEqual, Is::Less, Is::Greater]);
     let recent = |newest: u64, random: &mut Random| newest.saturating_sub(random.below(9));
@@ -543,8 +567,8 @@ fn random_condition(random: &mut Random, number: u64, revision: u64) -> Compare 
     Compare { key: random_key(random), test }
 }
 
-/// Returns a random operation of a transaction. Some transactions change a key twice, which is
-/// refused.
+/// Returns a random operation for a transaction. If `puts` is set, the operation is always a put.
+/// Some transactions end up changing a key twice, which the store rejects.
 fn random_op(random: &mut Random, number: u64, puts: bool) -> store::Op {
     match random.below(6) {
         0 if !puts => store::Op::Get(Range::of(random_keys(random))),

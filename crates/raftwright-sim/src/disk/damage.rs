@@ -1,14 +1,23 @@
-//! Damage: the disk contains other data than was written.
+//! Injects corruption into a simulated disk, so that it returns data other than what was written.
 //!
-//! It goes as far as the log promises to detect, and one step further where that is harmless:
+//! The simulator injects only corruption that the WAL promises to detect, or that is harmless.
+//! Otherwise a failed run would not point to a bug. What is allowed depends on whether a WAL block
+//! is *proven*, meaning that a later block records that it was durable:
 //!
-//! - A block that a later one proves durable may be damaged in any way, and so may `NODE`, `SHOWN`,
-//!   unused space, and a segment's header. Both copies of a header may have flipped bits. A
-//!   *silent* damage (an older version, a lost write) hits at most one of them, because two older
-//!   copies look like an older segment.
-//! - The newest commit, which nothing proves yet, may have a flipped bit. An older version of one of
-//!   its pages looks exactly like a torn write: such a disk forgets what it confirmed, which the
-//!   guarantees exclude. So that happens only if this copy is not needed.
+//! ```text
+//! | header | header | block 1 | block 2 | block 3       | unused space |
+//! | copy 1 | copy 2 | proven  | proven  | newest commit |              |
+//! ```
+//!
+//! - Proven blocks, segment headers, unused space, and the files `NODE` and `SHOWN` may be
+//!   corrupted in any way.
+//! - Both copies of a segment header may have flipped bits. *Silent* corruption (a stale page or a
+//!   lost write) affects at most one copy, because two stale copies look like a valid older
+//!   segment.
+//! - The newest group commit is not proven yet. It may have a flipped bit. A stale page in it,
+//!   however, looks exactly like a torn write, so the member would lose acknowledged entries
+//!   without noticing. The guarantees exclude that case. The simulator injects it only if the
+//!   cluster does not need this member's copy of the entries.
 
 use std::fmt;
 use std::ops::Range;
@@ -27,63 +36,64 @@ const BLOCK_HEADER_BYTES: u64 = 128;
 const PAGE: u64 = PAGE_BYTES as u64;
 const SEGMENT_MAGIC: &[u8] = b"RAFTSLOT";
 
-/// A kind of damage to the data on a simulated disk.
+/// A kind of corruption on a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DamageKind {
     /// A bit flips.
     Rot,
-    /// A page is replaced by an older version of itself.
+    /// A page reverts to an older version of itself.
     Stale,
-    /// A write goes to a wrong place, and the right one keeps its old contents.
+    /// A write lands in the wrong place, and the intended place keeps its old contents.
     Misdirected,
-    /// A file is missing: see [`SimulatedDisk::remove_random_segment`].
+    /// A file is missing. See [`SimulatedDisk::remove_random_segment`].
     Gone,
-    /// A file is replaced by another one, or by one of another server: see
+    /// A file is replaced by a different file, possibly from another server. See
     /// [`SimulatedDisk::replace_random_segment`].
     Replaced,
 }
 
-/// Part of a data directory that the simulator damaged.
+/// The part of a data directory that the simulator corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DamagedPart {
-    /// Body of a proven block.
+    /// The body of a WAL block that a later block proves to be durable.
     BlockBody,
-    /// Header of a proven block.
+    /// The header of a WAL block that a later block proves to be durable.
     BlockHeader,
-    /// One of the two copies of a segment's header, or both.
+    /// One or both copies of a WAL segment's header.
     SegmentHeader,
-    /// Space that no block uses at present.
+    /// Space in a WAL segment that no block currently uses.
     Unused,
-    /// A block of the newest commit, which no later one proves.
+    /// A block of the newest group commit, which no later block proves to be durable.
     NewestCommit,
-    /// File with the identity of the directory.
+    /// The file `NODE`, which holds the identity of the data directory.
     Node,
-    /// The shown mark.
+    /// The file `SHOWN`, which holds the log index up to which output was printed.
     Shown,
-    /// A segment file as a whole.
+    /// A whole WAL segment file.
     WholeSegment,
-    /// A snapshot, or a part of one.
+    /// One of the files of a snapshot.
     Snapshot,
 }
 
-/// Record of damage that the simulator did to a disk.
+/// Describes one instance of corruption that the simulator injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamageRecord {
-    /// Kind of damage.
+    /// The kind of corruption.
     pub kind: DamageKind,
-    /// Damaged part.
+    /// The part of the data directory that was corrupted.
     pub part: DamagedPart,
-    /// Damaged file.
+    /// Path of the corrupted file, relative to the data directory.
     pub file: String,
-    /// Byte offset of the damage.
+    /// Byte offset of the corruption in the file.
     pub offset: u64,
-    /// File and offset for which a misdirected write was intended.
+    /// For a misdirected write, the file and offset that it was intended for.
     pub missed: Option<(String, u64)>,
-    /// First index of the entries that may be forgotten, as long as nothing is written after them.
+    /// Set if the newest commit was corrupted. The member may lose its entries from this index on,
+    /// as long as it has written nothing after them.
     pub forgets: Option<Index>,
 }
 
-/// A place on a simulated disk that can be damaged.
+/// A byte range of a file that may be corrupted.
 #[derive(Clone, Debug)]
 struct DamageSite {
     part: DamagedPart,
@@ -91,21 +101,22 @@ struct DamageSite {
     range: Range<u64>,
 }
 
-/// All places on a simulated disk that can be damaged, and the limits for damage to the newest
-/// commit.
+/// All places on a disk that may be corrupted, and a description of the newest commit, which
+/// determines whether that commit may be corrupted too.
 #[derive(Default)]
 struct DamageSites {
     places: Vec<DamageSite>,
-    /// First and last entry of the newest commit.
+    /// Indexes of the first and last entry in the newest commit.
     newest: Option<(Index, Index)>,
-    /// What the newest commit has besides entries.
+    /// `true` if the newest commit stores a term and vote.
     has_hard_state: bool,
+    /// The index from which the newest commit truncates the log, if it does.
     truncates_from: Option<Index>,
     last_index: Index,
 }
 
-/// Returns `true` if a quorum of other servers has the entries from the first to the last index on
-/// disk.
+/// Takes the first and last index of a range of entries, and returns `true` if a quorum of other
+/// servers has those entries on disk.
 pub(super) type IsStoredElsewhere<'a> = &'a dyn Fn(Index, Index) -> bool;
 
 impl fmt::Display for DamageRecord {
@@ -119,27 +130,31 @@ impl fmt::Display for DamageRecord {
 }
 
 impl SimulatedDisk {
-    /// Damages a random place on the simulated disk, if there is one that may be damaged. The
-    /// newest commit is included only with a `gap`, which tells if its entries are elsewhere. A
-    /// misdirected write happens only with a later write: see
-    /// [`SimulatedDisk::take_misdirected_write`].
+    /// Corrupts a random place on the disk. Returns `None` if there is no suitable place.
+    ///
+    /// The newest commit is a candidate only if `stored_elsewhere` is given. That function reports
+    /// whether a quorum of other servers has the entries from a first to a last index.
+    ///
+    /// For [`DamageKind::Misdirected`], this only arms the fault and returns `None`. A later write
+    /// triggers it. See [`SimulatedDisk::take_misdirected_write`].
     pub fn damage_random_place(
         &self,
         kind: DamageKind,
-        gap: Option<IsStoredElsewhere<'_>>,
+        stored_elsewhere: Option<IsStoredElsewhere<'_>>,
         random: &mut Random,
     ) -> Option<DamageRecord> {
         if kind == DamageKind::Misdirected {
-            lock(&self.0).astray = Some(Random::new(random.next_u64()));
+            lock(&self.0).pending_misdirection = Some(Random::new(random.next_u64()));
             return None;
         }
         let mut state = lock(&self.0);
-        let sites = find_damage_sites(state.durable_copy(), gap, kind)?;
+        let sites = find_damage_sites(state.durable_copy(), stored_elsewhere, kind)?;
         let site = state.choose_damage_site(&sites, kind, random)?;
         state.apply_damage(kind, &site, &sites, random)
     }
 
-    /// Flips a random bit of a file that snapshots share, and whose name has this ending, if there is one.
+    /// Flips a random bit in a snapshot file whose name ends with `ending`. Returns `None` if there
+    /// is no such file.
     pub(crate) fn flip_bit_in_snapshots(
         &self,
         ending: &str,
@@ -151,13 +166,14 @@ impl SimulatedDisk {
         let (file, length) = choose(random, &shared)?.clone();
         let site = DamageSite { part: DamagedPart::Snapshot, file, range: 0..length };
         let record = state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)?;
-        // The next read meets the damage.
+        // Evict the page from the cache, so that the next read encounters the corruption.
         let id = *state.durable_names.get(&record.file)?;
         state.files.get_mut(&id)?.evict_page((record.offset / PAGE) as usize);
         Some(record)
     }
 
-    /// Flips a random bit of the newest commit in the log, which the next start then lacks.
+    /// Flips a random bit in the newest commit of the WAL, so that the next startup loses that
+    /// commit.
     pub(crate) fn flip_bit_in_newest_commit(&self, random: &mut Random) -> Option<DamageRecord> {
         let mut state = lock(&self.0);
         let mut sites =
@@ -172,16 +188,16 @@ impl SimulatedDisk {
         lock(&self.0).misdirected.take()
     }
 
-    /// Cancels the fault that would misdirect the next write to the simulated disk.
+    /// Cancels a pending misdirected write.
     pub fn stop_misdirecting_writes(&self) {
-        lock(&self.0).astray = None;
+        lock(&self.0).pending_misdirection = None;
     }
 }
 
-/// Returns all places on a disk that may be damaged; `None` if the disk is already unusable.
+/// Returns all places on a disk that may be corrupted, or `None` if the WAL is already corrupt.
 fn find_damage_sites(
     copy: DiskState,
-    gap: Option<IsStoredElsewhere<'_>>,
+    stored_elsewhere: Option<IsStoredElsewhere<'_>>,
     kind: DamageKind,
 ) -> Option<DamageSites> {
     let mut sites = DamageSites::default();
@@ -197,40 +213,43 @@ fn find_damage_sites(
         return None;
     }
     sites.add_log_sites(&found);
-    let forgettable = sites
-        .newest
-        .is_none_or(|(first, last)| gap.is_some_and(|elsewhere| elsewhere(first, last)));
+    // Silent corruption of the newest commit loses it without a trace. That is acceptable only if
+    // the commit holds nothing but entries that other servers also have.
+    let forgettable = match (sites.newest, stored_elsewhere) {
+        (None, _) => true,
+        (Some((first, last)), Some(is_stored_elsewhere)) => is_stored_elsewhere(first, last),
+        (Some(_), None) => false,
+    };
     let silent = kind != DamageKind::Rot;
     let is_needed = !forgettable || sites.truncates_from.is_some() || sites.has_hard_state;
-    if silent && is_needed || gap.is_none() {
+    if (silent && is_needed) || stored_elsewhere.is_none() {
         sites.places.retain(|site| site.part != DamagedPart::NewestCommit);
     }
-    if gap.is_none() {
-        // The newest commit may be damaged already, and look like unused space.
+    if stored_elsewhere.is_none() {
+        // The newest commit may already be corrupt, in which case it looks like unused space.
         sites.places.retain(|site| site.part != DamagedPart::Unused);
     }
     Some(sites)
 }
 
-/// Returns the files of finished snapshots, and their lengths in bytes.
+/// Returns the name and the length in bytes of each file that belongs to a finished snapshot.
 fn snapshot_files(state: &DiskState) -> Vec<(String, u64)> {
-    let counts = |name: &&String| {
+    let is_finished = |name: &&String| {
         name.starts_with("snap/") && !name.ends_with(".tmp") && !name.ends_with(".recv")
     };
-    let names = state.names.keys().filter(counts);
+    let names = state.names.keys().filter(is_finished);
     names.map(|name| (name.clone(), state.file_length(name))).collect()
 }
 
 impl DamageSites {
-    /// Adds a place that may be damaged, unless it is empty.
+    /// Adds a place that may be corrupted, unless its range is empty.
     fn add_site(&mut self, part: DamagedPart, file: &str, range: Range<u64>) {
         if !range.is_empty() {
             self.places.push(DamageSite { part, file: file.to_owned(), range });
         }
     }
 
-    /// Adds all parts of the log that may be damaged: headers, blocks and unused space of its
-    /// segments.
+    /// Adds the headers, blocks and unused space of all WAL segments, including spare segments.
     fn add_log_sites(&mut self, found: &Inspection) {
         self.last_index = found.log.last_index;
         let name = |path: &std::path::Path| {
@@ -281,8 +300,8 @@ impl DiskState {
         self.names.iter().find(|(_, of)| **of == file).map(|(name, _)| name)
     }
 
-    /// Chooses a random place to damage: first the part of the data directory, then a place in it,
-    /// because most places are blocks.
+    /// Chooses a random place to corrupt. It first chooses a part of the data directory and then a
+    /// place within that part, because a uniform choice would almost always hit a WAL block.
     fn choose_damage_site(
         &self,
         sites: &DamageSites,
@@ -291,7 +310,7 @@ impl DiskState {
     ) -> Option<DamageSite> {
         let is_allowed = |site: &&DamageSite| match site.part {
             DamagedPart::SegmentHeader => !self.damaged_headers.contains(&site.file),
-            // NODE never had another version than its first one.
+            // `NODE` has no older version to revert to.
             DamagedPart::Node => kind != DamageKind::Stale,
             _ => true,
         };
@@ -299,22 +318,25 @@ impl DiskState {
         let mut parts: Vec<DamagedPart> = allowed.iter().map(|site| site.part).collect();
         parts.sort();
         parts.dedup();
-        // The newest commit can be damaged only for a moment, so it gets half of the chances.
-        let gap = sites.newest.is_some()
+        // A commit is the newest one only briefly, so choose it half of the time when it is
+        // available.
+        let hits_newest = sites.newest.is_some()
             && parts.contains(&DamagedPart::NewestCommit)
             && random.below(2) == 0;
         let mut draw = || choose(random, &parts).copied();
         let mut part = draw()?;
         if matches!(part, DamagedPart::Node | DamagedPart::Shown) {
-            // Damage to the log is more interesting.
+            // Corruption of the WAL is more interesting, so draw a second time.
             part = draw()?;
         }
-        part = if gap { DamagedPart::NewestCommit } else { part };
+        if hits_newest {
+            part = DamagedPart::NewestCommit;
+        }
         allowed.retain(|site| site.part == part);
         choose(random, &allowed).map(|site| (*site).clone())
     }
 
-    /// Damages one place on the simulated disk, and returns a record of the damage.
+    /// Corrupts one place on the disk, and returns a description of the corruption.
     fn apply_damage(
         &mut self,
         kind: DamageKind,
@@ -323,7 +345,7 @@ impl DiskState {
         random: &mut Random,
     ) -> Option<DamageRecord> {
         let id = *self.durable_names.get(&site.file)?;
-        // Blocks end in zeros that are never read, so half of the damage is near the beginning.
+        // Blocks end in padding that is never read, so half of the time aim at the first 256 bytes.
         let span = [256, u64::MAX][random.below(2) as usize];
         let span = span.min(site.range.end - site.range.start);
         let offset = site.range.start + random.below(span);
@@ -345,8 +367,11 @@ impl DiskState {
                 file.durable.write(at, &Bytes::copy_from_slice(&byte));
             }
         }
+        // If the page stays in the cache, reads do not see the corruption yet.
         if random.below(2) == 0 {
-            damaged_pages.iter().for_each(|number| file.evict_page(*number));
+            for number in damaged_pages {
+                file.evict_page(number);
+            }
         }
         if site.part == DamagedPart::SegmentHeader {
             self.damaged_headers.insert(site.file.clone());
@@ -364,20 +389,20 @@ impl DiskState {
             && offset == 0
             && let Some(name) = self.file_name_of(id).cloned()
         {
-            // The segment is taken into use again, with two new copies of its header.
+            // The segment is being reused, which rewrites both copies of its header.
             self.damaged_headers.remove(&name);
         }
         let file = self.files.entry(id).or_default();
         file.write(offset, bytes.clone(), &mut self.random);
-        if let Some(mut random) = self.astray.take()
+        if let Some(mut random) = self.pending_misdirection.take()
             && !self.misdirect_last_write(id, offset as u64, &bytes, &mut random)
         {
-            self.astray = Some(random);
+            self.pending_misdirection = Some(random);
         }
     }
 
-    /// Moves the last write to a wrong place on the disk, if the log can detect this. Returns
-    /// `true` if it did.
+    /// Redirects the last write to a wrong place on the disk, if the WAL can detect the result.
+    /// Returns `true` if the write was redirected.
     fn misdirect_last_write(
         &mut self,
         id: u64,
@@ -388,11 +413,13 @@ impl DiskState {
         let Some(name) = self.file_name_of(id).cloned() else { return false };
         let is_header = bytes.starts_with(SEGMENT_MAGIC);
         let zeros = bytes.iter().all(|byte| *byte == 0);
-        // A database has to notice its own damage.
+        // A state machine's own database is responsible for detecting its own corruption, so its
+        // writes are left alone.
         if zeros || name.starts_with(DATABASE) || is_header && self.damaged_headers.contains(&name)
         {
             return false;
         }
+        // Choose a target that does not overlap the pages that the write was meant for.
         let sites = find_damage_sites(self.durable_copy(), None, DamageKind::Misdirected);
         let Some(mut sites) = sites else { return false };
         let meant = offset / PAGE..(offset + bytes.len() as u64).div_ceil(PAGE);
@@ -404,6 +431,8 @@ impl DiskState {
             return false;
         };
         let Some(victim) = self.durable_names.get(&site.file).copied() else { return false };
+        // Move the write. The page cache still shows the intended result, unless the affected pages
+        // are evicted.
         if let Some(file) = self.files.get_mut(&id) {
             file.drop_last_write();
         }
@@ -419,8 +448,9 @@ impl DiskState {
         if let Some(file) = self.files.get_mut(&victim) {
             file.write_to_disk(at as usize, &bytes.slice(..length));
             if evicted {
-                (page..(at + length as u64).div_ceil(PAGE))
-                    .for_each(|n| file.evict_page(n as usize));
+                for number in page..(at + length as u64).div_ceil(PAGE) {
+                    file.evict_page(number as usize);
+                }
             }
         }
         if site.part == DamagedPart::SegmentHeader {
@@ -428,7 +458,9 @@ impl DiskState {
         }
         if evicted && let Some(file) = self.files.get_mut(&id) {
             file.durable.extend_to(file.cache.length());
-            meant.for_each(|number| file.evict_page(number as usize));
+            for number in meant {
+                file.evict_page(number as usize);
+            }
         }
         self.misdirected = Some(DamageRecord {
             kind: DamageKind::Misdirected,

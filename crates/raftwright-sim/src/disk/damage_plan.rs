@@ -1,11 +1,17 @@
-//! Selects the hosts whose disks may be damaged so that the cluster must survive it: all
-//! acknowledged data stays intact on a quorum of the other hosts, in every configuration that the
-//! cluster may have. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage",
-//! FAST'18, describe the problem. TigerBeetle's simulator has a similar plan.
+//! Selects the hosts whose disks the simulator may corrupt.
 //!
-//! Initial members outside the damage plan are never removed, and outnumber it: even if all of its
-//! hosts vote, also in one half of a joint configuration, these initial members are still a
-//! majority.
+//! A cluster is only required to survive corruption if all acknowledged data stays intact on a
+//! quorum of the other hosts, in every configuration that the cluster may have. Alagappan et al.,
+//! "Protocol-Aware Recovery for Consensus-Based Storage", FAST'18, describe the problem.
+//! TigerBeetle's simulator has a similar plan.
+//!
+//! To guarantee this, the initial members outside the plan are never removed from the cluster, and
+//! they outnumber the hosts in the plan. They remain a majority even if every host in the plan is a
+//! voter, including in either half of a joint configuration.
+//!
+//! For example, with five initial members the plan may contain two of them, because the other three
+//! outnumber those two. It may not contain a joining server as well, because that would make three
+//! against three.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +19,8 @@ use raftwright_core::Random;
 
 use crate::plan::Storage;
 
-/// Selection of the hosts whose disks the simulator may damage, so that enough intact copies of all
-/// data remain.
+/// The set of hosts whose disks the simulator may corrupt, chosen so that enough intact copies of
+/// all data remain.
 #[derive(Clone, Debug, Default)]
 pub struct DamagePlan {
     hosts: BTreeSet<usize>,
@@ -23,8 +29,8 @@ pub struct DamagePlan {
 }
 
 impl DamagePlan {
-    /// Draws the hosts whose disks may be damaged. Half of the runs with tolerable damage have
-    /// none.
+    /// Draws the hosts whose disks may be corrupted. With [`Storage::Exceeded`], that is every
+    /// host. Otherwise, half of the runs have no such hosts.
     #[must_use]
     pub fn draw(
         storage: Storage,
@@ -48,7 +54,7 @@ impl DamagePlan {
         damage_plan
     }
 
-    /// Returns the hosts whose disks may be damaged.
+    /// Returns the hosts whose disks may be corrupted.
     #[must_use]
     pub const fn hosts(&self) -> &BTreeSet<usize> {
         &self.hosts
@@ -58,12 +64,11 @@ impl DamagePlan {
     /// too few members with intact disks.
     #[must_use]
     pub fn may_remove_host(&self, host: usize) -> bool {
-        let any = self.hosts.is_empty() || self.storage == Storage::Exceeded;
-        any || host >= self.initial_members || self.hosts.contains(&host)
+        let is_unrestricted = self.hosts.is_empty() || self.storage == Storage::Exceeded;
+        is_unrestricted || host >= self.initial_members || self.hosts.contains(&host)
     }
 
-    /// Returns `true` if the initial members with intact disks outnumber the hosts whose disks may
-    /// be damaged.
+    /// Returns `true` if the initial members outside the plan outnumber the hosts in the plan.
     fn leaves_intact_majority(&self) -> bool {
         let damaged = self.hosts.iter().filter(|host| **host < self.initial_members).count();
         self.initial_members - damaged > self.hosts.len()

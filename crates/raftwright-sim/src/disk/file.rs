@@ -1,4 +1,5 @@
-//! A simulated file: its contents as read, its contents on the disk, and unsynced writes.
+//! A file on a simulated disk. It tracks what reads see, what is durable, and the unsynced writes
+//! that make up the difference.
 
 use std::collections::VecDeque;
 
@@ -8,13 +9,15 @@ use raftwright_core::Random;
 use super::pages::{FilePages, PAGE_BYTES, Page};
 use crate::world::random::choose;
 
-/// Unit that a disk writes as a whole or not at all, in bytes, unless the power fails just then.
+/// Size of a sector in bytes. A disk writes a sector atomically, unless the power fails during that
+/// write.
 pub const SECTOR_BYTES: usize = 512;
 
-/// Highest number of writes that wait for a sync; beyond it the machine writes some back by itself.
+/// The maximum number of unsynced writes per file. Beyond this, the simulated kernel writes some
+/// back without waiting for an fsync.
 const UNSYNCED_MAX: usize = 64;
 
-/// Highest number of earlier page versions that are kept.
+/// The maximum number of old page versions that a file keeps for stale-page faults.
 const OLDER_MAX: usize = 64;
 
 /// A file of a simulated disk: cached contents, durable contents, and unsynced writes.
@@ -24,14 +27,15 @@ pub(super) struct File {
     pub(super) cache: FilePages,
     /// Contents on the disk, which survive a power cut.
     pub(super) durable: FilePages,
+    /// Writes since the last fsync, as `(offset, bytes)`, oldest first.
     unsynced: Vec<(usize, Bytes)>,
     /// Earlier versions of pages, with their page numbers, oldest first.
     older: VecDeque<(usize, Page)>,
 }
 
 impl File {
-    /// Returns a copy of the simulated file with only the contents that are on the disk. The copy
-    /// never suffers a power cut, so only its cache is filled.
+    /// Returns a copy of the file that contains only its durable contents. The copy never
+    /// experiences a power cut, so only its cache is filled.
     pub(super) fn durable_copy(&self) -> Self {
         Self::with_contents(self.durable.clone())
     }
@@ -41,8 +45,8 @@ impl File {
         Self { cache, ..Self::default() }
     }
 
-    /// Writes bytes to the cache of a simulated file. If too many writes are unsynced, one reaches
-    /// the disk.
+    /// Writes bytes to the cache. If there are too many unsynced writes, makes a random one
+    /// durable.
     pub(super) fn write(&mut self, offset: usize, bytes: Bytes, random: &mut Random) {
         self.cache.write(offset, &bytes);
         self.unsynced.push((offset, bytes));
@@ -67,18 +71,20 @@ impl File {
         self.durable.extend_to(self.cache.length());
     }
 
-    /// Writes a random part of the unsynced data to the disk, in any order; the rest is lost.
+    /// Makes a random subset of the unsynced sectors or pages durable, and discards the other
+    /// unsynced data.
     pub(super) fn write_back_random_part(&mut self, random: &mut Random) {
-        let (mode, sectors) = (random.below(4), if random.below(2) == 0 { 8 } else { 1 });
+        let mode = random.below(4);
+        let sectors = if random.below(2) == 0 { 8 } else { 1 };
         for (offset, bytes) in std::mem::take(&mut self.unsynced) {
-            // The file may grow without the data written there: it then has zeros in its place.
+            // The file's new length may become durable without its data, which then reads as zeros.
             if random.below(2) == 0 {
                 self.durable.extend_to(offset + bytes.len());
             }
             self.keep_older_versions(offset, bytes.len());
             let mut at = 0;
             while at < bytes.len() {
-                // Up to the next boundary on the disk.
+                // Decide separately for each sector or page that the write covers.
                 let unit = sectors * SECTOR_BYTES;
                 let next = ((offset + at) / unit + 1) * unit - offset;
                 let end = next.min(bytes.len());
@@ -95,24 +101,28 @@ impl File {
         }
     }
 
-    /// Applies a power cut to a file: a random part of the unsynced data survives, and the sector
-    /// that was being written may contain garbage. Returns `true` if it does.
+    /// Applies a power cut to the file. A random part of the unsynced data survives, and one sector
+    /// that was being written may contain garbage. Returns `true` if there is such a sector.
     pub(super) fn apply_power_cut(&mut self, random: &mut Random) -> bool {
         let torn = self.choose_torn_sector(random);
         let has_garbage = torn.is_some();
         self.write_back_random_part(random);
         if let Some((offset, garbage)) = torn {
-            // The intended data was never on the disk, so it is no older version either.
+            // Bypass `write_to_disk`: the intended data was never durable, so it must not be kept
+            // as an older version.
             self.durable.write(offset, &garbage.into());
         }
         self.drop_cache();
         has_garbage
     }
 
-    /// Chooses the sector that is torn by a power cut, and the garbage that it contains afterwards.
+    /// Decides whether a power cut tears a sector. If so, returns the offset and the garbage to
+    /// write there.
     fn choose_torn_sector(&self, random: &mut Random) -> Option<(usize, Vec<u8>)> {
-        let torn = !self.unsynced.is_empty() && random.below(2) == 0;
-        let (offset, bytes) = torn.then(|| choose(random, &self.unsynced))??;
+        if self.unsynced.is_empty() || random.below(2) != 0 {
+            return None;
+        }
+        let (offset, bytes) = choose(random, &self.unsynced)?;
         let end = offset + bytes.len();
         let sectors = offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
         let sector = sectors.start + random.below(sectors.len() as u64) as usize;
@@ -141,7 +151,8 @@ impl File {
         }
     }
 
-    /// Returns a random earlier version of a page, if the page ever had other contents.
+    /// Returns a random earlier version of a page that differs from its current contents, if one
+    /// was kept.
     pub(super) fn random_older_version(&self, number: usize, random: &mut Random) -> Option<Page> {
         let now = self.durable.page(number)?;
         let versions = self.older.iter().filter(|(of, page)| *of == number && page != now);
@@ -155,8 +166,8 @@ impl File {
         self.durable.write(offset, bytes);
     }
 
-    /// Keeps the present contents of the pages in this range, so that a fault can bring them back
-    /// later.
+    /// Saves the current contents of the pages in this range, so that a stale-page fault can
+    /// restore them later.
     fn keep_older_versions(&mut self, offset: usize, length: usize) {
         for number in offset / PAGE_BYTES..(offset + length).div_ceil(PAGE_BYTES) {
             if let Some(page) = self.durable.page(number) {
@@ -168,8 +179,8 @@ impl File {
         }
     }
 
-    /// Returns the position of the unsynced write that must reach the disk first if the one at `at`
-    /// is to reach it: overlapping writes stay in order. It is `at` if no earlier write overlaps.
+    /// Returns the position of an unsynced write that can be made durable without reordering
+    /// overlapping writes. That is `at` itself, unless an earlier write overlaps it.
     fn first_overlapping_write(&self, mut at: usize) -> usize {
         let overlap =
             |a: &(usize, Bytes), b: &(usize, Bytes)| a.0 < b.0 + b.1.len() && b.0 < a.0 + a.1.len();

@@ -1,20 +1,32 @@
-//! A simulated disk for the production log, with every fault that a disk has.
+//! A simulated disk and file system, on which the production storage code runs with injected
+//! faults.
 //!
-//! - Contents: after a power cut, any of the sectors written since the last sync survive, in any
-//!   file and any combination. One sector of each file may be garbage, and a file may have grown
-//!   without the new data. A sync makes the data durable. After a *failed* sync the cache still
-//!   shows the bytes, but they are not written again: a later sync succeeds without them, as on
-//!   ext4, XFS and Btrfs (Rebello et al., "Can Applications Recover from fsync Failures?", ATC'20).
-//! - Names: creating, renaming and removing a file is durable only after a sync of its directory.
-//!   Until then a power cut may undo any of these changes.
-//! - A *kill* loses nothing that was written: the cache belongs to the machine.
-//! - A *crash point* lets a number of operations pass. The next one is done in part, and nothing
-//!   after it, because the process or the machine stopped there. Or only that operation fails, and
-//!   the disk continues.
-//! - Space: other users fill the disk, and free it again.
-//! - Time: the disk is slow for a while, or hangs.
-//! - Damage, on the hosts in the [`DamagePlan`]: bits flip, pages return older versions of
-//!   themselves, writes go to wrong places, files are missing or replaced ([`DamageKind`]).
+//! The disk keeps two versions of everything: the page cache, which reads see, and the durable
+//! state, which survives a power cut. For example:
+//!
+//! 1. A server writes three sectors A, B and C to a file. Reads return all three.
+//! 2. The process is killed. Nothing is lost, because the page cache belongs to the machine.
+//! 3. The power fails before any fsync. The file may now contain A and C, with the old data in
+//!    place of B.
+//!
+//! The following faults are simulated:
+//!
+//! - **Torn writes.** After a power cut, any subset of the sectors written since the last fsync
+//!   survives, in any file. One sector of each file may contain garbage, and a file may have grown
+//!   without receiving the new data.
+//! - **Failed fsync.** After a failed fsync, reads still return the new bytes, but those bytes are
+//!   never written again. A later fsync succeeds without them, as on ext4, XFS and Btrfs (Rebello
+//!   et al., "Can Applications Recover from fsync Failures?", ATC'20).
+//! - **Lost directory changes.** Creating, renaming or removing a file is durable only after an
+//!   fsync of its directory. Until then, a power cut may undo any of these changes.
+//! - **Crash points.** A crash point lets a given number of operations succeed, and interrupts the
+//!   next one partway. Either the process stops there and all later operations fail, or only that
+//!   one operation fails.
+//! - **Full disk.** Other data fills the disk, and is later removed.
+//! - **Slow disk.** The disk is slow for a while, or hangs.
+//! - **Corruption**, only on the hosts in the [`DamagePlan`]. Bits flip, pages revert to older
+//!   versions, writes land in the wrong place, and files disappear or are replaced. See
+//!   [`DamageKind`].
 
 mod damage;
 mod damage_plan;
@@ -45,18 +57,18 @@ pub use pages::PAGE_BYTES;
 /// Capacity of the disk in bytes.
 const CAPACITY_BYTES: u64 = 1 << 30;
 
-/// Limit to which a slow disk raises the duration of an operation, in milliseconds.
+/// A slow disk stretches an operation to at most this many milliseconds.
 const SLOW_MAX: u64 = 500;
 
-/// Ending of the names of the store's files.
+/// File name suffix of the key-value store's SSTables and value-log files.
 pub(crate) const STATE_FILE: &str = ".data";
 
-/// Numbers of some operations on a disk so far.
+/// Counts of selected operations on a disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskCounters {
     pub(crate) reads: u64,
     pub(crate) created_files: u64,
-    /// Writes for which the disk had no room.
+    /// Writes that failed because the disk was full.
     pub(crate) refused_writes: u64,
 }
 
@@ -68,42 +80,50 @@ pub struct SimulatedDisk(Arc<Mutex<DiskState>>, DiskRecorder);
 #[derive(Debug)]
 struct DiskState {
     random: Random,
+    /// Generation number of the process that may use the disk. Handles from other generations fail.
     start: u64,
+    /// File contents by file number, which acts as an inode number.
     files: BTreeMap<u64, File>,
-    /// Names as processes see them now. Directories are included, as file 0.
+    /// Maps each path to its file number, as processes currently see it. Directories map to 0.
     names: BTreeMap<String, u64>,
+    /// The paths that are certain to survive a power cut.
     durable_names: BTreeMap<String, u64>,
+    /// Directory changes that have not been synced yet, oldest first.
     name_changes: Vec<NameChange>,
+    /// Numbers of the files that the current process has locked.
     locked: BTreeSet<u64>,
     next_file: u64,
     crash_point: Option<CrashPoint>,
     /// Number of reads that succeed before one fails.
     reads_until_error: Option<u64>,
-    /// The next read of a snapshot's own file fails.
+    /// `true` if the next read of a snapshot's main file will fail.
     snapshot_fails: bool,
+    /// `true` if a crash point has stopped the current process.
     dead: bool,
-    /// A crash may have left a sector of the log that is neither the old nor the new one.
+    /// `true` if a crash may have left a WAL sector that has neither its old nor its new contents.
     has_partial_sector: bool,
-    /// Bytes that other users occupy on the disk.
+    /// Bytes occupied by other data, to simulate a full disk.
     taken: u64,
     slow_until: Time,
-    /// Random numbers for the next misdirected write; `None` if none is to come.
-    astray: Option<Random>,
-    /// Record of the last misdirected write, until it is taken.
+    /// If set, an upcoming write will be misdirected, using this random stream.
+    pending_misdirection: Option<Random>,
+    /// The last misdirected write, until [`SimulatedDisk::take_misdirected_write`] collects it.
     misdirected: Option<DamageRecord>,
-    /// Segments whose header was damaged in its present use: it has two copies, not three.
+    /// WAL segments whose header has been corrupted since it was last written. A header has only
+    /// two copies, so it must not be corrupted a second time.
     damaged_headers: BTreeSet<String>,
     counters: DiskCounters,
-    /// Files whose names were not durable when a snapshot last got its name.
+    /// Files whose directory entries were not yet durable when a snapshot was last renamed into
+    /// place.
     unsynced_at_snapshot: Vec<String>,
 }
 
-/// Contents of some files of a simulated disk, as a power cut would leave them or as processes read
-/// them. Directories have no pages.
+/// A copy of selected files of a simulated disk, taken from either the durable state or the page
+/// cache. A directory is stored as `None`.
 #[derive(Debug, Default)]
 pub struct FileContents(BTreeMap<String, Option<FilePages>>);
 
-/// Creation, renaming or removal of a file, which is durable only after a sync of its directory.
+/// The creation, renaming or removal of a file. It is durable only after an fsync of the directory.
 #[derive(Debug)]
 enum NameChange {
     Made(String, u64),
@@ -120,8 +140,8 @@ pub enum FailureMode {
     Error,
 }
 
-/// A crash point: the number of disk operations that still succeed, and what happens at the next
-/// one.
+/// A planned failure. `left` more disk operations succeed, and the next one fails as `failure_mode`
+/// describes.
 #[derive(Clone, Copy, Debug)]
 struct CrashPoint {
     left: u64,
@@ -146,12 +166,14 @@ impl SimulatedDisk {
         lock(&self.0).counters
     }
 
-    /// Returns the files that a power cut could have lost while it kept the name of the last snapshot.
+    /// Returns the files whose directory entries were not yet durable when the last snapshot was
+    /// renamed into place. A power cut could have kept the snapshot and lost these files.
     pub(crate) fn unsynced_at_snapshot(&self) -> Vec<String> {
         lock(&self.0).unsynced_at_snapshot.clone()
     }
 
-    /// Opens the simulated disk for a new process.
+    /// Opens the disk for a new process. This invalidates the handles of earlier processes and
+    /// releases their file locks.
     #[must_use]
     pub fn mount(&self) -> Arc<dyn Disk> {
         let mut state = lock(&self.0);
@@ -161,27 +183,31 @@ impl SimulatedDisk {
         self.1.watch(Arc::new(MountedDisk { state: Arc::clone(&self.0), start: state.start }))
     }
 
-    /// Ends the process that uses the simulated disk. Its writes stay in the machine's cache.
+    /// Simulates the exit of the process that uses the disk. Its unsynced writes remain in the page
+    /// cache.
     pub fn end_process(&self) {
         let mut state = lock(&self.0);
         state.start += 1;
-        (state.crash_point, state.reads_until_error, state.snapshot_fails) = (None, None, false);
+        state.crash_point = None;
+        state.reads_until_error = None;
+        state.snapshot_fails = false;
     }
 
-    /// Cuts the power of the simulated disk. Any part of the unsynced data survives.
+    /// Simulates a power cut. A random part of the unsynced data survives.
     pub fn cut_power(&self) {
         self.end_process();
         lock(&self.0).apply_power_cut();
     }
 
-    /// Sets a crash point: after this number of disk operations the process stops, or one operation
-    /// fails.
+    /// Sets a crash point. After `operations` more disk operations, the process stops or one
+    /// operation fails, depending on `failure_mode`. Only operations that modify or sync the disk
+    /// are counted.
     pub fn set_crash_point(&self, operations: u64, failure_mode: FailureMode) {
         lock(&self.0).crash_point = Some(CrashPoint { left: operations, failure_mode });
     }
 
-    /// Calls `work` with a crash point that stops the process after this number of disk operations. If that is not
-    /// reached, the earlier one is in force again.
+    /// Runs `work` with a temporary crash point that stops the process after `operations` disk
+    /// operations. Restores the previous crash point afterward.
     pub fn with_crash_point<T>(&self, operations: u64, work: impl FnOnce() -> T) -> T {
         let stop = CrashPoint { left: operations, failure_mode: FailureMode::Stop };
         let earlier = lock(&self.0).crash_point.replace(stop);
@@ -195,8 +221,8 @@ impl SimulatedDisk {
         lock(&self.0).reads_until_error = Some(reads);
     }
 
-    /// Makes the next read of a snapshot's own file fail; files that snapshots share are not
-    /// affected.
+    /// Makes the next read of a snapshot's main file fail. The data files that snapshots share are
+    /// not affected.
     pub fn fail_next_snapshot_read(&self) {
         lock(&self.0).snapshot_fails = true;
     }
@@ -204,7 +230,8 @@ impl SimulatedDisk {
     /// Cancels pending read errors of the simulated disk.
     pub fn clear_read_errors(&self) {
         let mut state = lock(&self.0);
-        (state.reads_until_error, state.snapshot_fails) = (None, false);
+        state.reads_until_error = None;
+        state.snapshot_fails = false;
     }
 
     /// Cancels the crash point of the simulated disk.
@@ -212,15 +239,18 @@ impl SimulatedDisk {
         lock(&self.0).crash_point = None;
     }
 
-    /// Ends all faults of the simulated disk that can be repaired; damage to its data stays.
+    /// Ends all temporary faults of the disk. Corrupted data stays corrupted.
     pub fn end_temporary_faults(&self) {
         let mut state = lock(&self.0);
-        (state.crash_point, state.reads_until_error, state.taken, state.astray) =
-            (None, None, 0, None);
-        (state.slow_until, state.snapshot_fails) = (Time(0), false);
+        state.crash_point = None;
+        state.reads_until_error = None;
+        state.snapshot_fails = false;
+        state.taken = 0;
+        state.pending_misdirection = None;
+        state.slow_until = Time(0);
     }
 
-    /// Fills the simulated disk with other data, up to `left` free bytes.
+    /// Fills the disk with other data, so that at most `left` bytes remain free.
     pub fn fill_with_other_data(&self, left: u64) {
         let mut state = lock(&self.0);
         state.taken = 0;
@@ -237,49 +267,51 @@ impl SimulatedDisk {
         lock(&self.0).slow_until = until;
     }
 
-    /// Returns the duration of a disk operation in milliseconds. It usually takes `usual`, and
-    /// longer while the disk is slow.
+    /// Returns the duration in milliseconds of a disk operation that normally takes `usual`
+    /// milliseconds. It takes up to 20 times as long while the disk is slow.
     #[must_use]
     pub fn operation_time(&self, now: Time, usual: u64) -> u64 {
         let state = lock(&self.0);
-        // An operation that takes longer than the limit anyway is not slowed down.
+        // An operation that already takes longer than the limit is not slowed down further.
         let slow = (20 * usual).min(SLOW_MAX).max(usual);
         if now < state.slow_until { slow } else { usual }
     }
 
-    /// Returns the first page of the log segment that was taken into use last, which contains its
-    /// header.
+    /// Returns the header page of the newest WAL segment.
     #[must_use]
     pub fn newest_segment_header(&self) -> Option<[u8; PAGE_BYTES]> {
         let state = lock(&self.0);
         let segments = state.names.iter().filter(|(name, _)| name.ends_with(".seg"));
         let pages = segments.filter_map(|(_, file)| state.files.get(file)?.cache.page(0));
-        pages.map(Page::to_full_page).max_by_key(|page| read_u64_at(page, ORDER_AT))
+        pages.map(Page::to_full_page).max_by_key(|page| read_u64_at(page, SEGMENT_SEQ_AT))
     }
 
-    /// Returns `true` if the bytes certainly tell a torn write of the log from damage: all sectors are whole, and the
-    /// newest segment had zeros before. The log's own tests tear writes in reused segments.
+    /// Returns `true` if recovery is guaranteed to be able to distinguish a torn WAL write from
+    /// corruption.
+    ///
+    /// That is the case if no sector was partly written and the newest segment is not recycled, so
+    /// that it contained only zeros before. Torn writes in recycled segments are covered by the
+    /// tests of `raftwright-log`.
     #[must_use]
     pub fn can_tell_torn_writes(&self) -> bool {
-        let is_reused = self.newest_segment_header().is_some_and(|header| header[92] == 1);
+        let is_reused = self.newest_segment_header().is_some_and(|header| header[RECYCLED_AT] == 1);
         !is_reused && !lock(&self.0).has_partial_sector
     }
 
-    /// Returns `true` if a crash point has stopped the simulated disk.
+    /// Returns `true` if a crash point has stopped the process that uses this disk.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
         lock(&self.0).dead
     }
 
-    /// Returns a separate disk with exactly the contents that would certainly survive a power cut
-    /// now. Operations on it are not recorded.
+    /// Returns a separate disk that contains only the data that is certain to survive a power cut
+    /// now. Operations on the copy are not recorded.
     #[must_use]
     pub fn durable_copy(&self) -> Arc<dyn Disk> {
         lock(&self.0).durable_copy().into_disk()
     }
 
-    /// Returns the contents of the `wanted` files that would certainly survive a power cut now, for
-    /// comparison.
+    /// Returns the durable contents of the files that `wanted` selects.
     #[must_use]
     pub fn durable_files(&self, wanted: impl Fn(&str) -> bool) -> FileContents {
         let state = lock(&self.0);
@@ -288,8 +320,8 @@ impl SimulatedDisk {
         FileContents(named.map(|(name, file)| (name.clone(), pages(file))).collect())
     }
 
-    /// Returns the contents of the `wanted` files as a process reads them, which may not show
-    /// damage to the disk yet.
+    /// Returns the contents of the files that `wanted` selects, as a process would read them. The
+    /// page cache may still hide corruption of the durable data.
     #[must_use]
     pub fn cached_files(&self, wanted: impl Fn(&str) -> bool) -> FileContents {
         let state = lock(&self.0);
@@ -300,14 +332,15 @@ impl SimulatedDisk {
 }
 
 impl FileContents {
-    /// Returns `true` if both have the same files, with no change to them in between.
+    /// Returns `true` if both copies contain the same files, and no file was written between the
+    /// two copies.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len() && self.has_same_files(other, |_| true)
     }
 
-    /// Returns `true` if all files selected by `named` are the same in `other`, and nothing was
-    /// written to them in between.
+    /// Returns `true` if every file that `named` selects is also in `other`, and was not written
+    /// between the two copies.
     #[must_use]
     pub fn has_same_files(&self, other: &Self, named: impl Fn(&str) -> bool) -> bool {
         let same = |(name, pages): (&String, &Option<FilePages>)| match (pages, other.0.get(name)) {
@@ -329,13 +362,13 @@ impl FileContents {
         self.0.keys().map(String::as_str)
     }
 
-    /// Returns a simulated disk with these files, for one process.
+    /// Returns a new disk that contains these files, already opened for a single process.
     #[must_use]
     pub fn to_disk(&self) -> Arc<dyn Disk> {
         self.to_disk_state().into_disk()
     }
 
-    /// Returns a simulated disk with these files, for several processes in turn.
+    /// Returns a new simulated disk that contains these files. Successive processes can mount it.
     #[must_use]
     pub fn to_simulated_disk(&self) -> SimulatedDisk {
         SimulatedDisk(Arc::new(Mutex::new(self.to_disk_state())), DiskRecorder::default())
@@ -345,7 +378,7 @@ impl FileContents {
     fn to_disk_state(&self) -> DiskState {
         let mut state = DiskState::new(Random::new(0));
         for (name, pages) in &self.0 {
-            let file = pages.as_ref().map_or(0, |_| state.next_file);
+            let file = if pages.is_some() { state.next_file } else { 0 };
             state.names.insert(name.clone(), file);
             if let Some(cache) = pages.clone() {
                 let mut copy = File::with_contents(cache);
@@ -359,17 +392,21 @@ impl FileContents {
     }
 }
 
-/// Offset of the order number in a segment's header.
-const ORDER_AT: usize = 64;
+/// Byte offset of the sequence number in a WAL segment header.
+const SEGMENT_SEQ_AT: usize = 64;
 
-/// Reads the little-endian number at an offset in a page.
+/// Byte offset of the flag in a WAL segment header that marks the segment as recycled.
+const RECYCLED_AT: usize = 92;
+
+/// Reads the little-endian `u64` at `offset` in a page. Returns 0 if it is out of range.
 #[must_use]
 pub fn read_u64_at(page: &[u8; PAGE_BYTES], offset: usize) -> u64 {
     let bytes = page.get(offset..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Returns `true` for a snapshot's own file: neither a temporary file nor a state file.
+/// Returns `true` for the main file of a snapshot, as opposed to a temporary file or a shared data
+/// file.
 fn is_snapshot(name: &str) -> bool {
     name.starts_with("snap/") && !name.contains('.')
 }
@@ -387,15 +424,20 @@ impl NameChange {
 
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
-            Self::Made(name, file) => drop(names.insert(name.clone(), *file)),
+            Self::Made(name, file) => {
+                names.insert(name.clone(), *file);
+            }
             Self::Moved(from, to, file) => {
-                // If the old name belongs to another file now, that file keeps it.
+                // Skip the rename if the old name does not refer to this file, for example because
+                // a power cut undid the file's creation.
                 if names.get(from) == Some(file) {
                     names.remove(from);
                     names.insert(to.clone(), *file);
                 }
             }
-            Self::Removed(name) => drop(names.remove(name)),
+            Self::Removed(name) => {
+                names.remove(name);
+            }
         }
     }
 }
@@ -418,7 +460,7 @@ impl DiskState {
             has_partial_sector: false,
             taken: 0,
             slow_until: Time(0),
-            astray: None,
+            pending_misdirection: None,
             misdirected: None,
             damaged_headers: BTreeSet::new(),
             counters: DiskCounters::default(),
@@ -444,19 +486,22 @@ impl DiskState {
         Arc::new(MountedDisk { state: Arc::new(Mutex::new(self)), start })
     }
 
-    /// Applies a power cut.
+    /// Simulates a power cut: keeps a random part of the unsynced directory changes and writes, and
+    /// drops the page cache.
     fn apply_power_cut(&mut self) {
-        // Either all changes up to some point survive, or each one survives by chance.
+        // Either a prefix of the directory changes survives, or each change survives independently.
         let ordered = self.random.below(2) == 0;
-        let mut going = true;
+        let mut prefix_survives = true;
         for change in std::mem::take(&mut self.name_changes) {
             let survives = self.random.below(3) > 0;
-            going &= survives;
-            if if ordered { going } else { survives } {
-                // A renamed file is durable only if its creation was.
+            prefix_survives &= survives;
+            let is_kept = if ordered { prefix_survives } else { survives };
+            if is_kept {
+                // A rename takes effect only if the file's creation survived too.
                 change.apply(&mut self.durable_names);
             }
         }
+        // If the creation of the WAL directory was lost, so are the files in it.
         let durable = &mut self.durable_names;
         if !durable.contains_key("wal") {
             durable.retain(|name, _| !name.starts_with("wal/"));
@@ -471,8 +516,8 @@ impl DiskState {
         }
     }
 
-    /// Counts an operation of the simulated disk. Returns an error if the crash point is reached,
-    /// or if the process has ended.
+    /// Counts an operation toward the crash point. Returns an error if the crash point is reached,
+    /// or if the process `start` has exited.
     fn count_operation(&mut self, start: u64) -> io::Result<()> {
         self.check_process_runs(start)?;
         let Some(crash_point) = &mut self.crash_point else { return Ok(()) };
@@ -485,7 +530,7 @@ impl DiskState {
         Err(io::Error::other("the simulated disk failed"))
     }
 
-    /// Returns an error if a read from the simulated disk is to fail now.
+    /// Counts a read, and returns an error if an injected fault makes it fail.
     fn check_read_succeeds(&mut self, start: u64, file: u64) -> io::Result<()> {
         self.check_process_runs(start)?;
         self.counters.reads += 1;
@@ -498,7 +543,7 @@ impl DiskState {
         if fails { Err(io::Error::other("the simulated disk cannot be read")) } else { Ok(()) }
     }
 
-    /// Returns an error if the process that opened the simulated disk has ended.
+    /// Returns an error if the process `start`, which opened the disk, has exited.
     fn check_process_runs(&self, start: u64) -> io::Result<()> {
         if self.dead || self.start != start {
             return Err(io::Error::other("the simulated process is gone"));

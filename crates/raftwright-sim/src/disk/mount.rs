@@ -1,4 +1,5 @@
-//! The disk as one process sees it. It is unusable once that process has ended.
+//! Implements the `Disk` and `DiskFile` traits for one process on a simulated disk. Once that
+//! process has exited, all operations on its handles fail.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,13 +12,14 @@ use super::file::{File, SECTOR_BYTES};
 use super::pages::zeros;
 use super::{DiskState, NameChange, directory, lock};
 
-/// Path of the disk in messages.
+/// The root path of the disk, as it appears in error messages.
 pub(super) const ROOT: &str = "/simulated";
 
 /// A simulated disk that one process has opened.
 #[derive(Clone, Debug)]
 pub(super) struct MountedDisk {
     pub(super) state: Arc<Mutex<DiskState>>,
+    /// The generation number of the process that opened the disk.
     pub(super) start: u64,
 }
 
@@ -34,10 +36,11 @@ fn not_found(name: &str) -> io::Error {
 }
 
 impl MountedDisk {
-    /// Returns the state of the disk, unless the process has ended.
+    /// Locks the state of the disk. Returns an error if the process has exited.
     fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let state = lock(&self.state);
-        state.check_process_runs(self.start).map(|()| state)
+        state.check_process_runs(self.start)?;
+        Ok(state)
     }
 
     /// Returns the open file with this number.
@@ -129,13 +132,13 @@ impl MountedFile {
         let mut state = self.mount.state()?;
         let passed = state.count_operation(self.mount.start);
         let DiskState { files, random, dead, .. } = &mut *state;
-        // A removed file exists as long as it is open.
+        // A removed file continues to exist while it is open.
         let file = files.entry(self.file).or_default();
         match passed {
             Ok(()) => file.sync(),
-            // The process ended before the sync did anything.
+            // The process crashed before the fsync had any effect.
             Err(_) if *dead => {}
-            // The cache keeps data that never reached the disk.
+            // The fsync failed. The cache now keeps data that may never reach the disk.
             Err(_) => file.write_back_random_part(random),
         }
         passed
@@ -146,6 +149,7 @@ impl MountedFile {
         let mut state = self.mount.state()?;
         let mut passed = state.count_operation(self.mount.start);
         if passed.is_err() {
+            // The write hit a crash point, so only a random prefix of it is written.
             let written = state.random.below(bytes.len() as u64 + 1) as usize;
             let unit = if state.random.below(4) == 0 { 1 } else { SECTOR_BYTES };
             bytes.truncate(written - written % unit);
@@ -155,7 +159,7 @@ impl MountedFile {
         let growth = (offset + bytes.len()).saturating_sub(length) as u64;
         let short = if growth > 0 { growth.saturating_sub(state.free_bytes()) } else { 0 };
         if short > 0 {
-            // Only as much as fits is written.
+            // The disk is full, so write only the part that fits.
             bytes.truncate(bytes.len().saturating_sub(short as usize));
             passed = Err(io::ErrorKind::StorageFull.into());
             state.counters.refused_writes += 1;

@@ -1,5 +1,7 @@
-//! Contents of a file, in pages that copies share. A page is stored without the zeros at its end,
-//! because a block fills little of its own, and a new segment consists of zeros.
+//! The contents of a simulated file, stored as copy-on-write pages so that copying a disk is cheap.
+//!
+//! Pages are stored without their trailing zeros to save memory. A WAL block usually fills only a
+//! small part of its page, and a new segment contains only zeros.
 
 use std::sync::Arc;
 
@@ -8,31 +10,31 @@ use bytes::Bytes;
 /// Size of a page in bytes: the unit of caching and of stale reads.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Source of zeros. Its size is the limit for one write of zeros.
+/// A shared buffer of zeros. Its length limits the size of a single write of zeros.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
-/// Step in which zeros at the end of a page are removed, in bytes.
+/// Trailing zeros are trimmed from a page in multiples of this many bytes.
 const STEP: usize = 512;
 
-/// One page of a simulated file, without the zeros at its end.
+/// One page of a simulated file, without its trailing zeros.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Page(Bytes);
 
-/// Contents of a simulated file as pages, which copies share.
+/// The contents of a simulated file. Clones share their pages until one of them is written.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FilePages {
     length: usize,
     pages: Arc<Vec<Page>>,
 }
 
-/// Returns `wanted` zeros, or as many as the source has.
+/// Returns `wanted` zero bytes, up to a maximum of 1 MiB.
 pub(super) fn zeros(wanted: u64) -> Bytes {
     let count = usize::try_from(wanted).unwrap_or(usize::MAX);
     Bytes::from_static(&ZEROS[..count.min(ZEROS.len())])
 }
 
 impl Page {
-    /// Creates a page from its bytes, without the zeros at its end.
+    /// Creates a page from `bytes`, and trims its trailing zeros.
     fn new(mut bytes: Bytes) -> Self {
         if ZEROS.as_ptr_range().contains(&bytes.as_ptr()) {
             return Self::default();
@@ -54,7 +56,7 @@ impl Page {
         Self::new(bytes.into())
     }
 
-    /// Returns all bytes of the page, including the zeros at its end.
+    /// Returns all bytes of the page, including its trailing zeros.
     pub(super) fn to_full_page(&self) -> [u8; PAGE_BYTES] {
         let mut whole = [0; PAGE_BYTES];
         whole[..self.0.len()].copy_from_slice(&self.0);
@@ -77,7 +79,7 @@ impl FilePages {
         self.length
     }
 
-    /// Returns `true` if both are copies of the same file contents, and neither was written to
+    /// Returns `true` if both values are clones of the same contents, and neither has been written
     /// since.
     pub(super) fn shares_pages_with(&self, other: &Self) -> bool {
         self.length == other.length && Arc::ptr_eq(&self.pages, &other.pages)
@@ -97,13 +99,15 @@ impl FilePages {
         self.pages.get(number)
     }
 
-    /// Replaces a whole page of a simulated file; does nothing behind the end of the file.
+    /// Replaces a whole page. Does nothing if the page is past the end of the file.
     pub(super) fn replace_page(&mut self, number: usize, page: Page) {
         if let Some(held) = Arc::make_mut(&mut self.pages).get_mut(number) {
             *held = page;
         }
     }
 
+    /// Reads into `buffer` from `offset`. Returns the number of bytes read, which is smaller than
+    /// the buffer at the end of the file.
     pub(super) fn read(&self, buffer: &mut [u8], offset: usize) -> usize {
         let count = buffer.len().min(self.length.saturating_sub(offset));
         let mut done = 0;
@@ -117,7 +121,8 @@ impl FilePages {
         done
     }
 
-    /// Writes bytes. A page that is written as a whole shares the memory of `bytes`.
+    /// Writes `bytes` at `offset`, and extends the file if necessary. A page that is overwritten
+    /// completely shares its memory with `bytes`.
     pub(super) fn write(&mut self, offset: usize, bytes: &Bytes) {
         self.extend_to(offset + bytes.len());
         let pages = Arc::make_mut(&mut self.pages);

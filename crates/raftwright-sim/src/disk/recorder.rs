@@ -1,4 +1,7 @@
-//! A disk that keeps a hash of all requests to it, and of all its answers.
+//! A disk wrapper that hashes every operation and its result.
+//!
+//! The hash becomes part of a run's trace hash, so nondeterministic disk access is detected. The
+//! operation names in this file are hashed too. Changing one changes every trace hash.
 
 use std::fmt::{self, Debug};
 use std::io;
@@ -12,19 +15,19 @@ use crate::trace::hash::TraceHash;
 
 type OpenedFile = io::Result<Arc<dyn DiskFile>>;
 
-/// Hash of all requests to one simulated disk and of their results, through all starts of its
-/// server.
+/// The hash of all operations on one disk and of their results. It accumulates across restarts of
+/// the server.
 #[derive(Clone, Debug, Default)]
 pub struct DiskRecorder(Arc<Mutex<TraceHash>>);
 
-/// Disk that adds all requests and their results to a hash.
+/// A disk that adds all operations and their results to a hash.
 #[derive(Debug)]
 struct RecordedDisk {
     disk: Arc<dyn Disk>,
     recorder: DiskRecorder,
 }
 
-/// File that adds all requests and their results to its disk's hash.
+/// A file that adds all operations and their results to its disk's hash.
 #[derive(Debug)]
 struct RecordedFile {
     file: Arc<dyn DiskFile>,
@@ -33,13 +36,13 @@ struct RecordedFile {
 }
 
 impl DiskRecorder {
-    /// Returns the same disk with a recorder.
+    /// Wraps `disk`, so that this recorder hashes all operations on it.
     #[must_use]
     pub fn watch(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(RecordedDisk { disk, recorder: self.clone() })
     }
 
-    /// Returns the hash of everything so far.
+    /// Returns the hash of all operations so far.
     #[must_use]
     pub fn digest(&self) -> u128 {
         lock(&self.0).digest()
@@ -54,6 +57,8 @@ impl DiskRecorder {
 }
 
 impl RecordedDisk {
+    /// Records the result of opening or creating a file, and wraps the file so that its operations
+    /// are recorded too.
     fn file(&self, how: &str, name: &str, file: OpenedFile) -> OpenedFile {
         let answer = file.as_ref().map(drop).map_err(io::Error::kind);
         lock(&self.recorder.0).text(format_args!("{how} {name} {answer:?}"));
@@ -129,7 +134,9 @@ impl RecordedFile {
     }
 
     fn record_write(&self, parts: &[&[u8]], offset: u64, result: io::Result<()>) -> io::Result<()> {
-        parts.iter().for_each(|part| lock(&self.recorder.0).bytes(part));
+        for part in parts {
+            lock(&self.recorder.0).bytes(part);
+        }
         self.record(format_args!("write {offset}"), result)
     }
 }

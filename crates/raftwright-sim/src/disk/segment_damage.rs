@@ -1,7 +1,9 @@
-//! Damage to whole files, as caused by a file system repair or an operator's mistake while the
-//! server is stopped. The log promises to detect each case as long as nothing else is damaged:
-//! every segment is named by another one or counted in `NODE`, and contains the identity of its
-//! owner.
+//! Removes or replaces whole WAL segment files, as a file system repair or an operator's mistake
+//! might do while the server is stopped.
+//!
+//! The WAL promises to detect each such case, as long as nothing else is corrupt. It can do so
+//! because every segment is referenced by another segment or counted in the file `NODE`, and
+//! contains the identity of its data directory.
 
 use raftwright_core::Random;
 
@@ -10,7 +12,7 @@ use super::{DamageKind, DamageRecord, DamagedPart, DiskState, SimulatedDisk, loc
 use crate::world::random::choose;
 
 impl SimulatedDisk {
-    /// Removes a random segment file of the log from the simulated disk.
+    /// Removes a random WAL segment file. Returns `None` if no segment has been used yet.
     pub fn remove_random_segment(&self, random: &mut Random) -> Option<DamageRecord> {
         let mut state = lock(&self.0);
         let file = state.choose_used_segment(random)?;
@@ -19,7 +21,8 @@ impl SimulatedDisk {
         Some(whole_segment_damage(DamageKind::Gone, file))
     }
 
-    /// Replaces a random segment file of the log by one from the disk `other`.
+    /// Replaces a random WAL segment file with one from the disk `other`. Returns `None` if either
+    /// disk has no used segment, or if the WAL could not detect the replacement.
     pub fn replace_random_segment(
         &self,
         other: &Self,
@@ -30,7 +33,8 @@ impl SimulatedDisk {
         let mut state = lock(&self.0);
         let name = state.choose_used_segment(random)?;
         let present = state.durable_names.get(&name).and_then(|number| state.files.get(number))?;
-        // With an earlier use of its newest segment, a log looks as it did before that segment began.
+        // Do not replace the newest segment with an earlier use of the same recycled file. The WAL
+        // would look exactly as it did before that segment was started.
         let is_newest = |file| newest.as_ref().is_some_and(|header| is_file_of(file, &header[..]));
         if is_same_segment_use(present, &of_other) || is_newest(present) && is_newest(&of_other) {
             return None;
@@ -45,9 +49,10 @@ impl SimulatedDisk {
 }
 
 impl DiskState {
-    /// Returns the name of a random log segment that is or was in use. Excludes a segment whose
-    /// first use ended before both copies of its header were written, because no file records its
-    /// owner or its existence.
+    /// Returns the name of a random WAL segment that is or was in use.
+    ///
+    /// A segment is skipped if its first use was interrupted before both copies of its header were
+    /// written, because no file records its owner or its existence.
     fn choose_used_segment(&self, random: &mut Random) -> Option<String> {
         let is_used = |file: &u64| {
             let second = self.files.get(file).and_then(|file| file.durable.page(1));
@@ -71,16 +76,19 @@ impl DiskState {
     }
 }
 
-/// Returns `true` if both files are the same log segment in the same use, according to one copy of
-/// the header. Another disk may return a segment that it got from this one: an older version of the
-/// newest segment looks complete.
+/// Returns `true` if either copy of the header is identical in both files, which means that they
+/// are the same segment in the same use.
+///
+/// This can happen because the other disk may hold a segment that was copied from this one earlier.
+/// Swapping it back would be undetectable, because an older version of the newest segment looks
+/// complete.
 fn is_same_segment_use(one: &File, other: &File) -> bool {
     let header = |file: &File, copy| file.durable.page(copy).map(|page| page.to_full_page());
     (0..2).any(|copy| header(one, copy) == header(other, copy))
 }
 
-/// Returns `true` if a segment has the data directory and the file number that this header names. The
-/// offsets are those in the description of the format.
+/// Returns `true` if `file` has the same data directory incarnation (bytes 48..64) and file number
+/// (bytes 88..92) as the segment header `header`.
 fn is_file_of(file: &File, header: &[u8]) -> bool {
     let own = file.durable.page(0).map(|page| page.to_full_page());
     own.is_some_and(|own| own[48..64] == header[48..64] && own[88..92] == header[88..92])

@@ -1,4 +1,8 @@
-//! Injects faults into the disks of the simulated servers, except those that power cuts cause.
+//! Injects disk faults into the simulated servers: read errors, slow, hung or full disks, and
+//! corruption. The effects of power cuts are implemented by the simulated disk itself.
+//!
+//! Corruption is limited to the hosts in the run's *damage plan*. In most runs, the plan contains
+//! only hosts that the cluster can do without.
 
 use raftwright_core::{Index, Random};
 use raftwright_log::Space;
@@ -17,8 +21,9 @@ use crate::world::clock::ScheduledEvent;
 use crate::world::random::pick;
 
 impl Cluster {
-    /// Injects a disk fault into this host, or into one whose disk may be damaged. Returns a
-    /// description, or `None` if nothing was done.
+    /// Injects a disk fault. Corruption affects a random host from the damage plan, and other
+    /// single-disk faults affect `host`. Returns a description for the trace, or `None` if the
+    /// fault could not be injected.
     pub(crate) fn cause_disk_fault(
         &mut self,
         fault: FaultKind,
@@ -48,19 +53,21 @@ impl Cluster {
                 Some(format!("{name} for {time} ms"))
             }
             FaultKind::DiskFull => {
-                // No space at all, or too little for a segment or a reserve.
+                // Leave either no space at all, or too little for a log segment or the reserved
+                // space.
                 let left = pick(random, [0, 2048, 40 * 1024, 300 * 1024]);
                 let time = random.below(3 * t);
                 sim_disk.fill_with_other_data(left);
                 self.world.checkers.probe(Probe::DiskFilled);
                 self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
-                Some(format!("{name} up to {left} bytes, for {time} ms"))
+                Some(format!("{name} with {left} bytes free, for {time} ms"))
             }
             FaultKind::AllDisksFull => {
                 let time = t + random.below(4 * t);
                 for host in 0..self.hosts.len() {
                     self.hosts[host].sim_disk.fill_with_other_data(0);
-                    // A server looks at its disk whenever a monitor asks for its status.
+                    // Report the full disk at once, because a real server checks its free space
+                    // whenever a monitor requests its status.
                     self.deliver_input(host, Incoming::DiskSeen(Space::Bytes(0)));
                     self.world.clock.schedule_after(time, ScheduledEvent::RoomAgain { host });
                 }
@@ -68,9 +75,10 @@ impl Cluster {
             }
             FaultKind::MostDisksHang => {
                 let time = t + random.below(4 * t);
-                let others = (0..self.hosts.len()).filter(|other| *other != host);
-                others.for_each(|other| self.world.hang_disk(other, time));
-                Some(format!("all but that of {name}, for {time} ms"))
+                for other in (0..self.hosts.len()).filter(|other| *other != host) {
+                    self.world.hang_disk(other, time);
+                }
+                Some(format!("all except {name}, for {time} ms"))
             }
             FaultKind::Rot => self.damage_random_disk(DamageKind::Rot, random),
             FaultKind::Stale => self.damage_random_disk(DamageKind::Stale, random),
@@ -92,7 +100,7 @@ impl Cluster {
         }
     }
 
-    /// Damages data on a random disk that may be damaged.
+    /// Corrupts data on the disk of a random host from the damage plan.
     fn damage_random_disk(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
         let (hosts, checkers) = (self.world.damage_plan.hosts(), &self.world.checkers);
@@ -103,34 +111,42 @@ impl Cluster {
         };
         let elsewhere =
             |first, last| stable && checkers.are_on_quorum_without(first, last, &without);
-        // The newest commit is not damaged twice. The second damage could destroy a vote in it, or
-        // hit the commit before, which is the newest once the first one is forgotten.
+        // Do not corrupt the newest group commit twice. A second fault could destroy a vote stored
+        // in it, or corrupt the preceding commit, which becomes the newest once the server has
+        // discarded the corrupt one.
         let gap = (!checkers.may_forget_newest_commit(host)).then_some(&elsewhere as _);
         let record = self.hosts[host].sim_disk.damage_random_place(kind, gap, random);
         if kind == DamageKind::Misdirected {
-            return Some(format!("{}, the next that can", address(host)));
+            return Some(format!("{}, at the next eligible write", address(host)));
         }
         let record = record?;
         let newest = record.part == DamagedPart::NewestCommit;
         let text = self.world.checkers.disk_damaged(host, record);
         self.check_whole_log(host);
         if newest && random.below(2) == 0 {
-            // The damage may go unnoticed only until something else is written.
+            // Cut the power now, because corruption of the newest commit can go undetected only
+            // until the next write.
             self.stop_server(host, true);
         }
         Some(text)
     }
 
-    /// Makes a member lose its power and the end of its log. It restarts soon: with the same leader, or
-    /// after a power cut of all, together with the members that were down and so lack those entries.
+    /// Corrupts the newest group commit in a member's log and cuts its power, so that the member
+    /// loses the end of its log. The member restarts soon afterwards.
+    ///
+    /// If all other servers are running, the member returns to the same leader. If some are down,
+    /// the whole cluster loses power, and the member restarts first, together with the servers that
+    /// were down and therefore lack the lost entries. To set up the second case, the fault often
+    /// just kills the server `other` when no server is down.
     fn damage_newest_commit(&mut self, other: usize, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
         let mut first: Vec<usize> =
             self.hosts.iter().filter(|it| it.process.is_none()).map(|it| it.index).collect();
         if first.is_empty() && other != host && random.below(3) > 0 {
             self.stop_server(other, false);
-            return Some(format!("{} falls behind first", address(other)));
+            return Some(format!("{} is killed first, so that it falls behind", address(other)));
         }
+
         if self.world.checkers.may_forget_newest_commit(host) {
             return None;
         }
@@ -148,8 +164,10 @@ impl Cluster {
         Some(text)
     }
 
-    /// Acts as the operator of a cluster without a leader, who runs `raft member accept-loss`, but only for torn writes
-    /// that looked like damage. After real damage the cluster must do without an operator.
+    /// Simulates an operator who runs `raft member accept-loss` when the cluster has no leader.
+    ///
+    /// The operator does this only on members that mistook a torn write for corruption. After real
+    /// corruption, the cluster must recover without an operator.
     pub(crate) fn accept_harmless_losses(&mut self) {
         for host in 0..self.hosts.len() {
             let waits = self.hosts[host]
@@ -166,20 +184,22 @@ impl Cluster {
         }
     }
 
-    /// Draws a host from the damage plan. Returns `None` if its disk may not be damaged now.
+    /// Picks a random host from the damage plan. Returns `None` if its disk must not be corrupted
+    /// at this point.
     fn pick_disk_to_damage(&self, random: &mut Random) -> Option<usize> {
         let hosts = self.world.damage_plan.hosts();
         let at = random.below(hosts.len() as u64) as usize;
         let host = hosts.iter().nth(at).copied()?;
-        // Bootstrap needs the disks of all initial members. Until an entry is committed, a single
-        // server may have the only record of the bootstrap.
+        // The bootstrap needs the disks of all initial members. Until an entry is committed, a
+        // single server may hold the only record of the bootstrap.
         let checkers = &self.world.checkers;
         let bootstrapped = checkers.was_member(host) && checkers.committed_count() > 0;
         let is_lost = checkers.is_down(host) || checkers.has_damaged_segment(host);
         (bootstrapped && !is_lost).then_some(host)
     }
 
-    /// Cuts the power of a machine, and damages a state file that its snapshots share.
+    /// Corrupts a state machine file that several of a host's snapshots share, and cuts the host's
+    /// power.
     fn damage_shared_snapshot_file(&mut self, random: &mut Random) -> Option<String> {
         let host = self.pick_disk_to_damage(random)?;
         let record = self.hosts[host].sim_disk.flip_bit_in_snapshots(STATE_FILE, random)?;
@@ -188,12 +208,13 @@ impl Cluster {
         Some(text)
     }
 
-    /// Cuts the power of a machine, and removes a segment file of its log, or replaces it by
-    /// another one.
+    /// Cuts a host's power, then deletes one of its log segments or replaces it with another
+    /// segment file.
     fn damage_whole_segment(&mut self, kind: DamageKind, random: &mut Random) -> Option<String> {
-        let host = self
-            .pick_disk_to_damage(random)
-            .filter(|host| !self.world.checkers.may_hide_damage(*host))?;
+        let host = self.pick_disk_to_damage(random)?;
+        if self.world.checkers.may_hide_damage(host) {
+            return None;
+        }
         let other = random.below(self.hosts.len() as u64) as usize;
         self.hosts[host].sim_disk.stop_misdirecting_writes();
         self.stop_server(host, true);
@@ -207,7 +228,7 @@ impl Cluster {
         Some(self.world.checkers.disk_damaged(host, record))
     }
 
-    /// Reads the whole log of a server. Each entry must be correct, or known to be damaged.
+    /// Reads a server's whole log. Each entry must either be read correctly or fail to be read.
     fn check_whole_log(&mut self, host: usize) {
         let Some(raft) = self.hosts[host].raft() else { return };
         let (first, last) = (raft.log_start().index.next(), raft.last_log_id().index);
@@ -225,8 +246,8 @@ impl Cluster {
     }
 }
 
-/// Records the misdirected write to this simulated disk, if there was one since the last call.
-/// Returns `true` if so.
+/// Reports a misdirected write on this disk to the checkers, if one has happened since the last
+/// call. Returns `true` if so.
 pub(crate) fn record_misdirected_write(
     world: &mut World,
     host: usize,
@@ -238,8 +259,8 @@ pub(crate) fn record_misdirected_write(
     true
 }
 
-/// Counts the probes that the header of the newest log segment reveals, such as a recycled segment.
-/// The offsets are those in the description of the format.
+/// Counts the probes that can be detected from the header of the newest log segment, such as a
+/// recycled segment. The byte offsets come from the description of the segment format.
 pub(crate) fn probe_newest_segment(world: &mut World, sim_disk: &SimulatedDisk) {
     let Some(header) = sim_disk.newest_segment_header() else { return };
     let [order, base, synced, previous] = [64, 96, 112, 120].map(|at| read_u64_at(&header, at));

@@ -1,4 +1,5 @@
-//! Limits of the simulated servers.
+//! Derives the configuration and the limits of the simulated servers from a run's settings. Many
+//! runs use very small limits, so that a short run reaches them.
 
 use raftwright_core::{Config, NodeId, Random};
 use raftwright_log::Options;
@@ -51,14 +52,18 @@ impl RunSettings {
         }
     }
 
-    /// Returns the settings of the servers' logs, with small segments, so that runs have many.
+    /// Returns the options for the servers' logs. Segments are small, so that a run uses many of
+    /// them.
     pub(crate) const fn log_options(&self, seed: u64) -> Options {
         let (bytes, max) = (SEGMENT_BYTES_MIN, self.segment_bytes_max);
         Options { segment_bytes_start: bytes, segment_bytes_max: max, spares: 2, seed: Some(seed) }
     }
 
-    /// Draws the sizes of the store's files for one start of a server, if the run has files. A few commands fill a page,
-    /// a memtable or a segment, and some maps outgrow their memory during the run.
+    /// Draws the store's size options for one startup of a server, or returns `None` if this run's
+    /// stores use no files.
+    ///
+    /// The sizes are so small that a few commands fill a page, a memtable or a value-log file. Some
+    /// stores start in memory and outgrow it during the run.
     pub(crate) fn draw_storage(&self, random: &mut Random) -> Option<StorageOptions> {
         self.has_files.then(|| StorageOptions {
             cache_bytes: pick(random, [0, 0, 2000, 1 << 20]),
@@ -69,7 +74,7 @@ impl RunSettings {
         })
     }
 
-    /// Returns an empty table of client sessions, whose limits are the same on every replica.
+    /// Returns an empty table of client sessions. All replicas use the same limits.
     pub(crate) fn empty_session_table(&self) -> Sessions {
         if !self.few_sessions {
             return Sessions::default();

@@ -1,5 +1,12 @@
-//! Kinds and frequency of the faults in a run. They are drawn from the seed, so that some runs have
-//! one kind of fault only, and others have all of them together.
+//! The kinds of faults that the simulator can inject ([`FaultKind`]), and the random settings of a
+//! run ([`RunSettings`]).
+//!
+//! Each run draws from its seed which kinds of faults it uses and how often. Some runs therefore
+//! concentrate on a single kind, while others combine many.
+//!
+//! Unrelated settings are drawn from separate, named random streams. Adding a setting with a new
+//! stream does not change the other settings of existing seeds, but renaming a stream or reordering
+//! the draws from it does.
 
 pub(crate) mod disk;
 mod limits;
@@ -18,17 +25,17 @@ use crate::world::random::{pick, random_stream};
 /// Election timeout T on a local network, in milliseconds.
 pub(crate) const T: u64 = 1000;
 
-/// Election timeouts on a wide-area network, in milliseconds.
+/// The election timeouts that a run on a wide-area network chooses from, in milliseconds.
 const WIDE: [u64; 3] = [2000, 3000, 5000];
 
-/// One run in this many has a wide-area network, unless the plan chooses the network.
+/// One run in this many uses a wide-area network, unless the plan specifies the network.
 const WIDE_ONE_IN: u64 = 8;
 
 /// Smallest size of a log segment, in bytes.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 32 * 1024;
 
-/// One run in this many of [`Schedule::Random`] has more damage than a cluster survives, unless the
-/// plan chooses the damage.
+/// With [`Schedule::Random`], one run in this many has more disk corruption than a cluster can
+/// survive, unless the plan specifies the amount of corruption.
 const EXCEEDED_ONE_IN: u64 = 16;
 
 /// One run in this many has writes with idempotency keys.
@@ -37,10 +44,10 @@ const KEYS_ONE_IN: u64 = 5;
 /// One run in this many has leases.
 const LEASES_ONE_IN: u64 = 4;
 
-/// One run in this many has clients that compact the history.
+/// One run in this many has clients that compact the MVCC history.
 const COMPACTIONS_ONE_IN: u64 = 8;
 
-/// One run in this many has a user with limited rights.
+/// One run in this many has a user with limited permissions.
 const USERS_ONE_IN: u64 = 6;
 
 /// A kind of fault that the simulator can inject.
@@ -48,19 +55,19 @@ const USERS_ONE_IN: u64 = 6;
 pub(crate) enum FaultKind {
     /// A process is killed, and started again later.
     Kill,
-    /// A process is asked to stop. It transfers leadership first, if it can.
+    /// A process is shut down gracefully. It transfers leadership first, if it can.
     Retire,
     /// A machine loses power.
     PowerCut,
     /// All machines lose power at once.
     Blackout,
-    /// A process or its machine stops in the middle of a disk operation.
+    /// A process or its machine crashes in the middle of a disk operation.
     TornWrite,
-    /// A server is killed, and stops again during its next start or soon after.
+    /// A server crashes, restarts, and crashes again during startup or soon after.
     CrashLoop,
     /// A disk operation fails.
     DiskError,
-    /// A disk hangs: its syncs do not end for a while.
+    /// A disk hangs: its fsyncs do not complete for a while.
     DiskHang,
     /// One read from a disk fails.
     ReadError,
@@ -74,72 +81,75 @@ pub(crate) enum FaultKind {
     AllDisksFull,
     /// The disks of all servers but one hang for a while.
     MostDisksHang,
-    /// A bit flips on a disk that may be damaged.
+    /// A bit flips on a disk (bit rot).
     Rot,
-    /// A page of such a disk returns an older version of itself.
+    /// A disk page reverts to older contents.
     Stale,
-    /// A write to such a disk goes to a wrong place.
+    /// A write is stored at the wrong location on a disk.
     Misdirected,
-    /// A machine loses power, and a bit flips in a state file that its snapshots share.
+    /// A machine loses power, and a bit flips in a state machine file that its snapshots share.
     SharedRot,
-    /// A bit flips in a file of the store.
+    /// A bit flips in a file of the key-value store.
     StateRot,
-    /// A machine loses power, and a segment file of its log is missing afterwards.
+    /// A machine loses power, and one of its log segments is missing afterwards.
     SegmentGone,
-    /// A machine loses power, and a segment file of its log is replaced by another one.
+    /// A machine loses power, and one of its log segments is replaced with another segment file.
     SegmentReplaced,
-    /// A process is suspended for a while, without notice.
+    /// A process is suspended for a while without being notified.
     Pause,
     /// A machine's clock jumps ahead, as after a suspend.
     ClockJump,
     /// Some servers or clients cannot reach others.
     Partition(PartitionShape),
-    /// A partition that is cut and restored in quick succession.
+    /// A network partition repeatedly appears and heals in quick succession.
     Flap(PartitionShape),
-    /// A partition in which no connection is closed.
+    /// A network partition silently drops all data, and the connections stay open.
     HalfOpen(PartitionShape),
-    /// Some connections are slow.
+    /// Some links have very low bandwidth.
     SlowLink(PartitionShape),
-    /// A server cannot be dialled for a while, and restarts.
+    /// A server restarts, and the other servers cannot connect to it for a while, as if its DNS
+    /// name were wrong.
     WrongName,
-    /// Single consensus messages are lost, duplicated or reordered.
-    Loose,
-    /// A bit flips in a frame on its way.
+    /// Individual consensus messages are lost, duplicated or reordered.
+    UnreliableMessages,
+    /// A bit flips in a frame in transit.
     Corrupt,
     /// A connection breaks.
-    Snap,
-    /// A socket is full for a while.
+    BrokenConnection,
+    /// A socket's send buffer is full for a while.
     Stall,
-    /// A client ends, and another one takes its place.
+    /// A client exits and is replaced by a new client.
     ClientEnds,
-    /// A server that does not belong to the cluster dials a member.
+    /// A server that does not belong to the cluster connects to a member.
     UnknownPeer,
-    /// A server that is being added dies for good.
+    /// A server fails permanently while it is being added to the cluster.
     NewcomerDies,
     /// A member that is being removed becomes the leader.
     LeaverLeads,
-    /// A follower receives a snapshot that ends within its log.
+    /// A follower receives a snapshot whose last entry is already in its log.
     Overlap,
-    /// One read of a snapshot fails, mostly while other snapshots are removed.
+    /// One read of a snapshot fails, usually while other snapshots are being removed.
     SnapshotUnread,
     /// A follower loses the end of its log, and restarts under the same leader.
     CommitForgotten,
-    /// A follower is offered a newer snapshot while it still works on the one before.
+    /// A follower is offered a newer snapshot while it is still processing the previous one.
     NewerSnapshot,
-    /// A leader hands leadership over, is cut off before it learns of its successor, and receives
-    /// reads.
+    /// A leader transfers leadership, is partitioned before it learns of its successor, and then
+    /// receives reads.
     OldLeaderRead,
-    /// The state of a member changes without a log entry.
+    /// A member's state machine changes without a log entry, so that it differs from the other
+    /// members.
     WrongState,
 }
 
-/// Kinds of damage to disks that may be damaged.
+/// The kinds of corruption within a file.
 const DAMAGE_KINDS: [FaultKind; 3] = [FaultKind::Rot, FaultKind::Stale, FaultKind::Misdirected];
 
-/// Kinds of damage that make a disk useless. Only runs with [`Storage::Exceeded`] have them.
+/// The kinds of corruption that affect a whole log segment and make the disk unusable. Only runs
+/// with [`Storage::Exceeded`] use them.
 const SEGMENT_DAMAGE_KINDS: [FaultKind; 2] = [FaultKind::SegmentGone, FaultKind::SegmentReplaced];
 
-/// Faults from which [`Schedule::Random`] draws. One that is listed twice is more frequent.
+/// The faults that [`Schedule::Random`] draws from. Listing a fault twice makes it more frequent.
 const FAULTS: [FaultKind; 35] = [
     FaultKind::Kill,
     FaultKind::Retire,
@@ -171,9 +181,9 @@ const FAULTS: [FaultKind; 35] = [
     FaultKind::HalfOpen(PartitionShape::Alone),
     FaultKind::SlowLink(PartitionShape::Alone),
     FaultKind::WrongName,
-    FaultKind::Loose,
+    FaultKind::UnreliableMessages,
     FaultKind::Corrupt,
-    FaultKind::Snap,
+    FaultKind::BrokenConnection,
     FaultKind::Stall,
     FaultKind::ClientEnds,
 ];
@@ -218,9 +228,9 @@ impl FaultKind {
             Self::HalfOpen(_) => "half-open",
             Self::SlowLink(_) => "slow link",
             Self::WrongName => "wrong name",
-            Self::Loose => "loose messages",
+            Self::UnreliableMessages => "loose messages",
             Self::Corrupt => "corruption",
-            Self::Snap => "connection breaks",
+            Self::BrokenConnection => "connection breaks",
             Self::Stall => "socket full",
             Self::ClientEnds => "client ends",
             Self::UnknownPeer => "unknown peer",
@@ -236,7 +246,8 @@ impl FaultKind {
     }
 }
 
-/// Random settings of a simulation run: its network, times, faults and number of servers.
+/// The settings of a simulation run, such as its network, timing, faults and number of servers.
+/// They are drawn from the seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RunSettings {
     /// Kind of network.
@@ -245,110 +256,118 @@ pub(crate) struct RunSettings {
     pub t: u64,
     /// Fault schedule.
     pub schedule: Schedule,
-    /// Worst disk damage.
+    /// Amount of disk corruption.
     pub storage: Storage,
-    /// Number of servers that create the cluster.
+    /// Number of servers that bootstrap the cluster.
     pub initial_members: usize,
-    /// Number of servers that may be added.
+    /// Number of additional servers that can be added to the cluster.
     pub joiners: usize,
     /// Number of clients that write.
     pub clients: usize,
-    /// Average milliseconds between two operations of a client.
+    /// Average time between two operations of a client, in milliseconds.
     pub think_every: u64,
     /// Number of clients that change the membership, or transfer leadership.
     pub admins: usize,
-    /// Milliseconds within which all servers are started.
+    /// Each server starts at a random time within this many milliseconds.
     pub starts_within: u64,
-    /// `true` if an initial member dies during the bootstrap.
+    /// Whether an initial member crashes during the bootstrap.
     pub initial_member_dies: bool,
-    /// Time with faults, in milliseconds.
+    /// Length of the fault phase, in milliseconds.
     pub fault_phase: u64,
-    /// Minimum number of events in the fault phase, which lasts longer if necessary.
+    /// The fault phase is extended until the run has had this many events.
     pub events_min: u64,
-    /// Average milliseconds between two faults.
+    /// Average time between two faults, in milliseconds.
     pub fault_every: u64,
-    /// Faults to draw from. One that is listed several times is more frequent.
+    /// The faults to draw from. Listing a fault several times makes it more frequent.
     pub faults: Vec<FaultKind>,
-    /// One fault in this many is replaced by a rare one; none if zero.
+    /// One fault in this many is replaced by a rare fault. 0 disables rare faults.
     pub rare_one_in: u64,
-    /// One fault in this many is replaced by [`FaultKind::Overlap`]; none if zero.
+    /// One fault in this many is replaced by [`FaultKind::Overlap`]. 0 means never.
     pub overlap_one_in: u64,
-    /// One fault in this many is replaced by [`FaultKind::SharedRot`]; none if zero.
+    /// One fault in this many is replaced by [`FaultKind::SharedRot`]. 0 means never.
     pub shared_rot_one_in: u64,
-    /// Servers that the faults hit.
+    /// Which servers the faults target.
     pub victims: Victims,
-    /// Average milliseconds between two changes of membership or leadership; none if zero.
+    /// Average time between two membership changes or leadership transfers, in milliseconds. 0
+    /// disables them.
     pub change_every: u64,
     /// Network delays.
     pub delays: Delays,
-    /// Time after which a dial without an answer fails, in milliseconds.
+    /// Timeout of a connection attempt, in milliseconds.
     pub dial_timeout: u64,
-    /// Longest duration of a usual sync, in milliseconds.
+    /// Maximum duration of a normal fsync, in milliseconds.
     pub sync: u64,
-    /// Milliseconds that every sync takes in addition.
+    /// Fixed delay that is added to every fsync, in milliseconds.
     pub sync_min: u64,
-    /// Milliseconds that each name lookup of a server takes.
+    /// Duration of each DNS lookup by a server, in milliseconds.
     pub lookup_time: u64,
-    /// One sync in this many takes up to three election timeouts; none if zero.
+    /// One fsync in this many takes up to three election timeouts. 0 means never.
     pub sync_hangs_one_in: u64,
     /// Heartbeat interval, in milliseconds.
     pub heartbeat: u64,
-    /// `true` if many limits are small, such as `window`.
+    /// Whether the servers use very small limits, including those in `window`.
     pub tight: bool,
-    /// Limits if `tight` is set: bytes of an append, bytes in memory, and appends in flight.
+    /// The replication limits if `tight` is set: bytes per `AppendEntries`, bytes of entries in
+    /// memory, and number of `AppendEntries` in flight.
     pub window: (u64, u64, usize),
     /// Largest size of a log segment, in bytes.
     pub segment_bytes_max: u64,
-    /// `true` if servers keep so few sessions that they evict some.
+    /// Whether the session table is so small that sessions get evicted.
     pub few_sessions: bool,
-    /// Size limit of the text log on most members, in bytes, if it is lower than usual.
+    /// A lowered size limit for the message log on most members, in bytes.
     pub text_bytes_max: Option<u64>,
-    /// Limits for snapshots. If `None`, the defaults apply, which no run reaches.
+    /// The thresholds for taking snapshots. If `None`, the defaults apply, which no run reaches.
     pub snapshots: Option<SnapshotLimits>,
-    /// Milliseconds between two commits, if the store runs as a state machine on disk.
+    /// If set, the store runs as an on-disk state machine (a *database*) that commits at this
+    /// interval, in milliseconds.
     pub commit_interval: Option<u64>,
-    /// `true` if the stores keep their maps in files, once the format of the cluster allows that.
+    /// Whether the key-value stores keep their data in files, once the cluster's format version
+    /// allows it.
     pub has_files: bool,
-    /// `true` if the file systems report no size, as ramfs does. Servers then learn of a full disk only from a failed write.
+    /// Whether the file systems report no size, like ramfs. Servers then detect a full disk only
+    /// when a write fails.
     pub hides_disk_size: bool,
-    /// Size of the pieces in which snapshots are sent, in bytes.
+    /// Size of the chunks in which snapshots are sent, in bytes.
     pub chunk_bytes: usize,
-    /// `true` if a snapshot may take longer to restore than a leader waits for progress.
+    /// Whether restoring a snapshot may take longer than a leader waits for progress.
     pub slow_restore: bool,
-    /// Longest time that the state machine takes for some of its work, in milliseconds.
+    /// Maximum duration of a slow state machine job, in milliseconds.
     pub machine_delay_max: u64,
-    /// Longest delay before a server handles its inputs, all together, in milliseconds.
+    /// Maximum delay before a server processes its pending inputs as one batch, in milliseconds.
+    /// This simulates a slow event loop.
     pub input_delay_max: u64,
-    /// Largest deviation of a clock, in thousandths.
+    /// Maximum clock drift, in thousandths.
     pub skew: u64,
-    /// Index of a host whose member sends false messages now and then.
+    /// Index of a host whose member occasionally sends false messages.
     pub byzantine: Option<usize>,
-    /// `true` if only a majority comes back after the fault phase.
+    /// Whether a minority of the servers stays down after the fault phase.
     pub minority_stays_dead: bool,
-    /// `true` if all power is cut once more after the cluster has recovered.
+    /// Whether all servers lose power once more after the cluster has recovered.
     pub last_blackout: bool,
-    /// `true` if some servers start with an older program, until the upgrade is finished.
+    /// Whether some servers run an older version until the upgrade is finished.
     pub mixed_versions: bool,
-    /// `true` if one client belongs to a user with limited rights, which administrators change.
+    /// Whether one client acts as a user with limited permissions, which administrators change
+    /// during the run.
     pub has_users: bool,
-    /// `true` if clients give writes idempotency keys, and repeat the writes of other clients.
+    /// Whether clients add idempotency keys to writes, and repeat the writes of other clients.
     pub has_keys: bool,
-    /// `true` if clients use leases.
+    /// Whether clients use leases.
     pub has_leases: bool,
-    /// `true` if clients compact the history of the map.
+    /// Whether clients compact the MVCC history.
     pub has_compactions: bool,
-    /// `true` if administrators also add learners, and invite servers.
+    /// Whether administrators also add learners and invite servers.
     pub has_invitations: bool,
-    /// Milliseconds between two comparisons of the members' states, if there are any.
+    /// Interval at which the members' state hashes are compared, in milliseconds. `None` disables
+    /// periodic comparisons.
     pub verify_interval: Option<u64>,
-    /// `true` if some faults are replaced by [`FaultKind::WrongState`].
+    /// Whether some faults are replaced by [`FaultKind::WrongState`].
     pub has_wrong_states: bool,
 }
 
-/// Servers that the injected faults hit.
+/// Which servers the injected faults target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Victims {
-    /// Any server; the leader more often.
+    /// Any server, with a bias towards the leader.
     #[default]
     Any,
     /// The leader.
@@ -358,10 +377,11 @@ pub(crate) enum Victims {
 }
 
 impl RunSettings {
-    /// Draws the settings of a simulation run from its seed, except those that the plan fixes.
+    /// Draws the settings of a run from its seed. Values that the plan specifies take precedence.
     pub(crate) fn draw(plan: &Plan) -> Self {
         let mut random = random_stream(plan.seed, "schedule", 0);
-        // Half of the runs, and some of the others, use `Schedule::Random`, which is the first one.
+        // Half of the runs use `Schedule::Random` (index 0). The other half choose among all
+        // schedules, including `Random`.
         let any = if random.below(2) == 0 { 0 } else { random.below(Schedule::ALL.len() as u64) };
         let schedule = plan.schedule.unwrap_or(Schedule::ALL[any as usize]);
         let far = &mut random_stream(plan.seed, "network", 0);
@@ -369,6 +389,8 @@ impl RunSettings {
         let drawn = if is_wide { Reach::Wide } else { Reach::Local };
         let reach = plan.network.unwrap_or(drawn);
         let t = if reach == Reach::Wide { pick(far, WIDE) } else { T };
+
+        // Draw the general settings, then let the schedule adjust them.
         let random = &mut random_stream(plan.seed, "settings", 0);
         let mut settings = Self::random_settings(random, schedule, reach, t);
         settings.mixed_versions = random_stream(plan.seed, "versions", 0).below(5) == 0;
@@ -377,17 +399,22 @@ impl RunSettings {
             settings.shorten_fault_phase();
         }
         settings.fault_phase += settings.first_fault_time();
+
+        // Draw the settings for snapshots, storage and the state machine.
         settings.draw_snapshot_limits(&mut random_stream(plan.seed, "snapshots", 0));
         settings.slow_restore = random_stream(plan.seed, "restore", 0).below(8) == 0;
         let random = &mut random_stream(plan.seed, "text", 0);
-        let little = random.below(6) == 0;
-        settings.text_bytes_max = little.then(|| pick(random, [300, 3000, 20_000]));
+        if random.below(6) == 0 {
+            settings.text_bytes_max = Some(pick(random, [300, 3000, 20_000]));
+        }
         if reach == Reach::Wide {
             settings.adapt_to_wide_network(&mut random_stream(plan.seed, "wide", 0));
         }
         let rots = random_stream(plan.seed, "shared rot", 0).below(4) == 0;
-        let snapshots = settings.snapshots.as_mut();
-        if let Some(snapshots) = snapshots.filter(|_| schedule == Schedule::Random && rots) {
+        if rots
+            && schedule == Schedule::Random
+            && let Some(snapshots) = &mut settings.snapshots
+        {
             snapshots.entries = snapshots.entries.min(20);
             settings.shared_rot_one_in = 3;
         }
@@ -397,15 +424,21 @@ impl RunSettings {
         settings.draw_machine_delay(plan.seed);
         settings.limit_to_rare_combination(plan.seed);
         settings.limit_to_file_faults(plan.seed);
+
+        // Apply the values that the plan specifies.
         settings.initial_members = plan.members.unwrap_or(settings.initial_members);
         settings.fault_phase = plan.length.unwrap_or(settings.fault_phase);
         settings.storage = plan.storage.unwrap_or_else(|| settings.draw_worst_damage(plan.seed));
-        let allowed = settings.initial_members > 2 && settings.storage == Storage::Tolerated;
-        settings.byzantine = settings.byzantine.filter(|_| allowed);
+        if settings.initial_members <= 2 || settings.storage != Storage::Tolerated {
+            settings.byzantine = None;
+        }
+
+        // Draw the features that the clients and the leader use.
         let has_users = random_stream(plan.seed, "users", 0).below(USERS_ONE_IN) == 0;
         settings.has_users = has_users && settings.clients > 1;
         settings.has_keys = random_stream(plan.seed, "keys", 0).below(KEYS_ONE_IN) == 0;
-        // Leases and compactions need version 1 of the commands. Until the upgrade, they are refused.
+        // Leases and compactions need version 1 of the commands, so they are rejected until the
+        // upgrade.
         settings.has_leases = random_stream(plan.seed, "leases", 0).below(LEASES_ONE_IN) == 0;
         settings.slow_down_machine_for_leases(plan.seed);
         let compacts = random_stream(plan.seed, "compactions", 0).below(COMPACTIONS_ONE_IN) == 0;
@@ -414,9 +447,11 @@ impl RunSettings {
         let random = &mut random_stream(plan.seed, "verify", 0);
         settings.verify_interval = pick(random, [None, None, None, None, Some(t / 4), Some(2 * t)]);
         settings.draw_wrong_states(plan.seed);
+
         if settings.storage == Storage::Exceeded {
-            // Every other fault is damage. A missing or replaced file is certain to be noticed only on a
-            // disk without other damage.
+            // Make about half of the faults corruption. A run corrupts either whole segments or
+            // data within files, because a server is guaranteed to detect a missing or replaced
+            // segment only if its disk has no other corruption.
             let whole = random_stream(plan.seed, "storage", 1).below(3) == 0;
             let damage_kinds: &[FaultKind] =
                 if whole { &SEGMENT_DAMAGE_KINDS } else { &DAMAGE_KINDS };
@@ -426,23 +461,24 @@ impl RunSettings {
         settings
     }
 
-    /// Draws the worst disk damage of a simulation run. It exceeds what a cluster survives only
-    /// with [`Schedule::Random`], because the other schedules test something else.
+    /// Draws the amount of disk corruption. Only runs with [`Schedule::Random`] can exceed what a
+    /// cluster survives, because the other schedules test something else.
     fn draw_worst_damage(&self, seed: u64) -> Storage {
         let exceeds = self.schedule == Schedule::Random
             && random_stream(seed, "storage", 0).below(EXCEEDED_ONE_IN) == 0;
         if exceeds { Storage::Exceeded } else { Storage::Tolerated }
     }
 
-    /// Draws settings that suit every fault schedule. Some schedules then change some of them.
+    /// Draws the general settings of a run, which the fault schedule may then adjust.
     fn random_settings(random: &mut Random, schedule: Schedule, reach: Reach, t: u64) -> Self {
+        // Give each fault a random weight. On average, half of the faults get weight 0.
         let faults: Vec<FaultKind> = FAULTS
             .into_iter()
             .flat_map(|fault| std::iter::repeat_n(fault, pick(random, [0, 0, 1, 3])))
             .collect();
         let initial_members = pick(random, [1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
         let byzantine = random.below(initial_members as u64) as usize;
-        // Times that grow with the election timeout.
+        // Scales a duration in proportion to the election timeout.
         let scaled = |time: u64| time * t / T;
         Self {
             reach,
@@ -453,7 +489,7 @@ impl RunSettings {
             clients: pick(random, [1, 2, 3, 4]),
             think_every: scaled(pick(random, [30, 80, 200, 500])),
             admins: 1,
-            // Mostly soon; sometimes in the fault phase.
+            // Servers usually start almost at once, but sometimes only after the faults have begun.
             starts_within: pick(random, [t / 10, t / 10, t / 10, 2 * t]),
             initial_member_dies: random.below(2) == 0,
             fault_phase: 3 * t + pick(random, [0, 3 * t, 12 * t]) * random.below(100) / 100,
@@ -482,27 +518,32 @@ impl RunSettings {
         }
     }
 
-    /// Shortens the fault phase. It still lasts long enough for the faults of the schedule.
+    /// Shortens the fault phase for a short run. Schedules with hung disks keep a longer phase,
+    /// because their faults need more time.
     fn shorten_fault_phase(&mut self) {
         let hangs = matches!(self.schedule, Schedule::SlowLeaderDisk | Schedule::FullWindow);
         self.fault_phase = if hangs { 4 * self.t } else { self.t };
         self.events_min = EVENTS_MIN;
     }
 
-    /// Draws if the store is a state machine on disk. Such runs keep little log, and their faults last longer, so
-    /// that some hit a member that installs a snapshot.
+    /// Decides whether the store runs as an on-disk state machine. Such runs retain little log and
+    /// have a longer fault phase, so that some faults hit a member while it installs a snapshot.
     fn draw_database(&mut self, plan: &Plan) {
         let random = &mut random_stream(plan.seed, "database", 0);
-        // Servers with a database are killed while they fill it, whatever the schedule says.
+        // `SlowNotDown` cannot use a database, because a server with a database may be killed while
+        // it installs a snapshot, regardless of the schedule.
         if random.below(5) > 0 || self.schedule == Schedule::SlowNotDown {
             return;
         }
         self.commit_interval = Some(pick(random, [30, 200, 1000]));
-        self.snapshots.iter_mut().for_each(|snapshots| snapshots.keep_bytes = 0);
+        if let Some(snapshots) = &mut self.snapshots {
+            snapshots.keep_bytes = 0;
+        }
         self.fault_phase += if plan.short { 0 } else { 6 * self.t };
     }
 
-    /// Draws if the stores use files. Such a store asks for snapshots, so it needs a run that has some.
+    /// Decides whether the key-value stores use files. A store with files requests snapshots, so
+    /// this requires a run with snapshots.
     fn draw_files(&mut self, seed: u64) {
         let is_possible = self.snapshots.is_some() && self.commit_interval.is_none();
         self.has_files = is_possible && random_stream(seed, "files", 0).below(5) < 3;
@@ -511,9 +552,10 @@ impl RunSettings {
         }
     }
 
-    /// Draws the limits that decide when servers take snapshots, which some runs never do.
+    /// Draws the thresholds at which servers take snapshots. Some runs take no snapshots at all.
     fn draw_snapshot_limits(&mut self, random: &mut Random) {
-        // Entries that are written while a snapshot is on its way must fit into the log.
+        // The log must have room for the entries that are written during a snapshot transfer, so
+        // the smallest log is only combined with fast transfers.
         let slow = (pick(random, [4096, 16 * 1024, 64 * 1024]), pick(random, [200_000, 1_000_000]));
         let fast = (512 * 1024, 1 << 30);
         let (segments, (chunk_bytes, rate)) =
@@ -526,7 +568,8 @@ impl RunSettings {
             rate,
         });
         self.chunk_bytes = chunk_bytes;
-        // Without snapshots no segment is reused, so the checker knows which writes are torn.
+        // Without snapshots, no segment is recycled, so the checker can tell which writes are torn.
+        // `CrashAll` tears many writes and therefore runs without snapshots more often.
         let none_one_in = if self.schedule == Schedule::CrashAll { 2 } else { 5 };
         self.snapshots = (random.below(none_one_in) > 0).then_some(limits);
     }

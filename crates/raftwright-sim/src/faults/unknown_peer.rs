@@ -1,10 +1,20 @@
-//! Unknown peers: servers outside of the simulation that dial a member. Some have a directory that does
-//! not belong there, and must be refused. Others claim that the member was removed, or that a
-//! server was added to a cluster that is not its own. These claims must have no effect.
+//! Simulates *unknown peers*: servers from outside the cluster that connect to a member.
 //!
-//! For a copy of a member's directory, real servers are started on the copy, and the last of them
-//! dials. As a member, such a server would do harm, because it forgot votes and exists twice. The
-//! refusal prevents this.
+//! Some unknown peers have a data directory that does not belong in the cluster, and the member
+//! must reject them. Others claim that the member was removed, or that a joining server was added
+//! to a foreign cluster. These claims must have no effect.
+//!
+//! Members tell their peers apart by two values. The *incarnation* identifies a data directory, and
+//! the *boot epoch* counts the startups of that directory.
+//!
+//! The hardest case is a server that runs on an old copy of a member's data directory. It would be
+//! unsafe to accept, because it has forgotten votes and duplicates an existing member. For example:
+//!
+//! 1. The data directory of n2 is copied after its startup with boot epoch 3.
+//! 2. n2 restarts, and n1 sees it with boot epoch 4.
+//! 3. The simulator opens the copy between one and four times, so its boot epoch can catch up with
+//!    the real n2 or overtake it. The last time, it starts a real server on the copy.
+//! 4. That server connects to n1, which must reject it.
 
 use bytes::Bytes;
 use raftwright_core::{Index, NodeId, Random, Time};
@@ -28,36 +38,39 @@ use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 use crate::world::random::{choose, new_incarnation, pick};
 
-/// Format versions that an unknown peer offers: those of the newest program.
+/// The format versions that an unknown peer offers, which are those of the newest server version.
 const PROTOCOLS: Protocols = Protocols { max: NEWEST_FORMAT, ..Protocols::OURS };
 
-/// Id of a cluster to which no server of a run belongs.
+/// ID of a foreign cluster, to which no server in the run belongs.
 const FOREIGN: u128 = 99;
 
-/// False claim of an unknown peer.
+/// The false claim that an unknown peer makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
-    /// It belongs to another cluster, whose leader wants to add the dialled server.
+    /// The peer is the leader of another cluster, and wants to add the server that it connects to.
     OtherCluster,
-    /// It has the id of a member, but another incarnation, as if its directory was created again.
+    /// The peer has a member's ID but a different incarnation, as if that member's data directory
+    /// had been recreated.
     OtherIncarnation,
-    /// It claims to be an earlier start of a member.
+    /// The peer claims to be a member, with an earlier boot epoch.
     OlderStart,
-    /// It claims to be the current start of a member.
+    /// The peer claims to be a member, with the current boot epoch but a different nonce.
     CurrentStart,
-    /// It names the current start of a member exactly, but does not have that member's key.
+    /// The peer presents a member's current identity exactly, but does not have that member's key.
     OtherKey,
-    /// It runs on a copy of a member's directory, which is older than the member's last start.
+    /// The peer runs on a copy of a member's data directory that was made before the member's
+    /// latest startup.
     Copy,
-    /// It claims that the dialled member was removed.
+    /// The peer claims that the member it connects to was removed.
     Removal,
-    /// It claims that a server that waits for its cluster was added to another one.
+    /// The peer claims that a server that is waiting to join its own cluster was added to a
+    /// different cluster.
     Admission,
 }
 
 impl Cluster {
-    /// Connects a server from outside of the cluster to a member, with a false claim. Returns a
-    /// description of the claim.
+    /// Connects an unknown peer with a random false claim to a server, usually the one on `host`.
+    /// Returns a description for the trace, or `None` if the claim is not possible at this point.
     pub(crate) fn connect_unknown_peer(
         &mut self,
         number: u32,
@@ -76,6 +89,7 @@ impl Cluster {
             Claim::Admission,
         ];
         let claim = pick(random, claims);
+        // A false admission needs a server that is waiting to join a cluster.
         let (host, waiting) = match claim {
             Claim::Admission => {
                 let waits =
@@ -87,8 +101,10 @@ impl Cluster {
             _ => (host, 0),
         };
         let peers = self.world.checkers.peer_starts_known_to(host);
-        // Most of them have the key for their claim, as the owner of a copied directory has.
-        let (says, incarnation) = match claim {
+
+        // Build the frames to send. Except for `OtherKey`, the peer holds the key of the
+        // incarnation that it claims, as the owner of a copied data directory would.
+        let (frames, incarnation) = match claim {
             Claim::Copy => {
                 let (hello, incarnation) = self.hello_of_a_copy(host, &peers, random)?;
                 (vec![hello], incarnation)
@@ -104,6 +120,7 @@ impl Cluster {
                 (vec![Frame::Hello(hello).encode()], incarnation)
             }
         };
+
         let unknown_peer = Participant::UnknownPeer(number);
         self.world.network.credentials.insert(unknown_peer, credential_of(incarnation));
         let wire = self.world.network.connect(unknown_peer, Participant::Host(host));
@@ -111,21 +128,24 @@ impl Cluster {
             self.claims.insert(wire);
         }
         self.deliver_input(host, Incoming::Accepted(wire));
-        says.into_iter().for_each(|frame| self.world.send((wire, WireEnd::Dialler), frame));
+        for frame in frames {
+            self.world.send((wire, WireEnd::Dialler), frame);
+        }
         let time_limit = 2 * self.world.settings.t;
         self.world.clock.schedule_after(time_limit, ScheduledEvent::Snap(wire));
         Some(format!("{claim:?} at {}", address(host)))
     }
 
-    /// Checks the answer of a member to a server from outside of the cluster. It must be a refusal,
-    /// unless the connection is in `claims`.
+    /// Checks a member's response to an unknown peer. The response must be a rejection, unless the
+    /// connection is in `claims`. Those connections may be accepted, because only the claim sent on
+    /// them is false.
     pub(crate) fn check_answer_to_unknown_peer(&mut self, wire: WireId, bytes: &Bytes) {
         match self.world.receive(wire, WireEnd::Dialler, bytes) {
             Ok(_) if self.claims.contains(&wire) => {}
             Ok(frames) => {
                 for frame in frames {
                     if !matches!(frame, Frame::Refused(_)) {
-                        let what = format!("an unknown peer is not refused, but told {frame:?}");
+                        let what = format!("an unknown peer received {frame:?}, not a rejection");
                         self.world.checkers.fail("unknown peers", what);
                     }
                 }
@@ -137,9 +157,11 @@ impl Cluster {
         }
     }
 
-    /// Returns the first frame of a server that runs on an old copy of another server's directory, and
-    /// the incarnation of that directory.
-    /// Returns `None` if the dialled member has not seen a later start of that server.
+    /// Starts a server on an old copy of a member's data directory. Returns the first frame that
+    /// this server sends to the host `to`, and the incarnation of the directory.
+    ///
+    /// Returns `None` if the member on `to` has not seen a later startup of the original, because
+    /// it then cannot recognize the copy.
     fn hello_of_a_copy(
         &self,
         to: usize,
@@ -147,19 +169,24 @@ impl Cluster {
         random: &mut Random,
     ) -> Option<(EncodedFrame, u128)> {
         let any = random.below(self.hosts.len() as u64) as usize;
-        // A server that is off is preferred, because it cannot contradict its copy.
+        // Prefer to copy a server that is down, because the original then cannot expose the copy.
         let is_off = |host: &&Host| host.process.is_none() && host.copies[1].is_some();
         let host = self.hosts.iter().find(is_off).unwrap_or(&self.hosts[any]);
-        let other = Some(host.index).filter(|other| *other != to)?;
+        if host.index == to {
+            return None;
+        }
         let members = &self.hosts[to].raft()?.membership().members;
-        // If the server is off, only the older copy is from before its last start.
+        // Copies are made when a process exits. If the server is down, only the older of its two
+        // copies predates its latest startup.
         let disk = host.copies[usize::from(host.process.is_none())].as_ref()?.to_simulated_disk();
+
         let holder = || LockHolder { pid: 1, address: String::new() };
         let starts = 1 + random.below(4);
         for start in 1..=starts {
             let mut dir = DataDir::open(disk.mount(), holder()).ok()?;
             let NodeState::Member(me) = dir.identity().clone() else { return None };
-            // The copy runs in memory, so it needs a snapshot or the whole log.
+            // The copy runs with an in-memory state machine, so it needs a snapshot or the whole
+            // log.
             dir.set_has_database(false);
             let log = dir.open_log(self.world.settings.log_options(random.next_u64())).ok()?;
             let seen =
@@ -167,10 +194,12 @@ impl Cluster {
             if start == 1 && log.recovered.boot.epoch > seen.epoch {
                 return None;
             }
+            // Each startup increments the boot epoch. Only the last one creates a server.
             if start < starts {
                 continue;
             }
-            let (store, _) = ObservedStore::hosted(self.world.store_limits(other));
+
+            let (store, _) = ObservedStore::hosted(self.world.store_limits(host.index));
             let mut machine =
                 Machine::new(Box::new(store), Index(u64::MAX), initial_membership(&me))
                     .with_sessions(self.world.settings.empty_session_table());
@@ -204,7 +233,7 @@ impl Cluster {
         None
     }
 
-    /// Returns the first frame that a member sends after it has connected to this host.
+    /// Returns the first frame that `member` sends after it has connected to the host `to`.
     fn first_frame_after_dial(&self, mut member: Server, to: usize) -> Option<EncodedFrame> {
         let mut actions = Vec::new();
         member.take_actions(&mut actions);
@@ -227,8 +256,8 @@ fn new_hello(role: Role, from: PeerIdentity) -> Hello {
     Hello { protocol: PROTOCOLS, role, from, to: ExpectedIdentity::default(), starts: Vec::new() }
 }
 
-/// Returns the frames of an unknown peer that asks to add this member, and then claims that it was
-/// removed.
+/// Returns the frames of an unknown peer that opens an admission connection to `member`, and then
+/// claims that `member` was removed from the cluster.
 fn false_removal(member: &Member) -> [EncodedFrame; 2] {
     let me = member.identity();
     let (cluster, id, incarnation) = (Some(me.cluster), Some(me.id), me.incarnation);
@@ -240,7 +269,7 @@ fn false_removal(member: &Member) -> [EncodedFrame; 2] {
     [Frame::Hello(hello).encode(), Frame::Refused(Box::new(refused)).encode()]
 }
 
-/// Returns the frames of a leader of another cluster that claims to have added the server with this
+/// Returns the frames of a foreign cluster's leader that claims to have added the server with this
 /// incarnation.
 fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
     let initial_member = InitialMember { address: ":9000".into(), incarnation: FOREIGN };
@@ -264,9 +293,10 @@ fn false_admission(incarnation: u128) -> [EncodedFrame; 2] {
     [Frame::Hello(hello).encode(), Frame::Admit(admit).encode()]
 }
 
-/// Returns the first frame of an unknown peer with this claim. Returns `None` if the dialled member
-/// cannot detect that the claim is false: a copy of a server that it never saw is as good as that
-/// server.
+/// Returns the first frame of an unknown peer that makes `claim` to the member `to`.
+///
+/// Returns `None` if the member could not detect that the claim is false. For example, a member
+/// cannot recognize the impersonation of a server that it has never seen.
 fn false_hello(
     claim: Claim,
     to: &Member,
@@ -298,7 +328,7 @@ fn false_hello(
     let role = if claim == Claim::OtherCluster { Role::Admission } else { Role::Peer };
     let nonce = if claim == Claim::OtherKey { peer?.nonce } else { random.next_u64() };
     let from = PeerIdentity { nonce, address: ":9000".into(), ..from };
-    // The unknown peer's knowledge of the dialled member does not matter here.
+    // What the unknown peer expects of the member's identity is irrelevant to these claims.
     let to = ExpectedIdentity { address: me.address.clone(), ..ExpectedIdentity::default() };
     Some(Hello { to, ..new_hello(role, from) })
 }

@@ -1,6 +1,10 @@
-//! Wrong states: the state of any member changes without a log entry. It stays wrong in the member's snapshots, and at
-//! the members that install them. After the faults, an operator follows the guide: `raft verify`, and `raft member
-//! resync` for each member that has stopped.
+//! Simulates a *wrong state*: a member's state machine changes without a log entry, so that it
+//! differs from the other members.
+//!
+//! The simulator marks such a state with a [`Flaw`]. The flaw is preserved in the member's
+//! snapshots, and spreads to members that install them. After the faults have ended, a simulated
+//! operator follows the troubleshooting guide: run `raft verify`, then run `raft member resync` for
+//! each member that has stopped serving.
 
 use std::collections::BTreeSet;
 
@@ -13,26 +17,31 @@ use crate::cluster::Cluster;
 use crate::host::observed_store::Flaw;
 use crate::probes::Probe;
 
-/// Election timeouts within which all states must be right again.
-const MEND_TIMEOUTS_MAX: u64 = 60;
+/// Time limit for restoring the correct state on all members, in election timeouts.
+const RECOVERY_TIMEOUTS_MAX: u64 = 60;
 
 impl Cluster {
-    /// Makes the state of a serving member differ from all others. Returns its address.
+    /// Makes the state of the member on `victim` differ from all other members. Returns the
+    /// member's address, or `None` if it has no readable store.
     pub(crate) fn make_state_wrong(&self, number: u32, victim: usize) -> Option<String> {
         let host = &self.hosts[victim];
         host.store_observer().filter(|store| store.is_readable())?.set_flaw(Flaw(number + 1));
         Some(host.address.clone())
     }
 
-    /// Returns `true` if a state was made wrong in this run.
+    /// Returns `true` if a wrong state was injected in this run.
     pub(crate) fn had_wrong_state(&self) -> bool {
         self.world.injected_faults.kinds.contains_key(FaultKind::WrongState.name())
     }
 
-    /// Compares and resyncs until all members have the right state. Returns `false` if that is not promised,
-    /// because no majority has it.
-    pub(crate) fn mend_wrong_states(&mut self) -> bool {
-        let give_up = self.world.time() + MEND_TIMEOUTS_MAX * self.world.settings.t;
+    /// Acts as the operator: verifies the state hashes and resyncs members until all members have
+    /// the correct state.
+    ///
+    /// Returns `false` after a violation, and in the cases in which recovery is not guaranteed: a
+    /// majority has the same wrong state, no state has a majority, or the members that stopped
+    /// serving are needed to elect a leader.
+    pub(crate) fn resync_wrong_states(&mut self) -> bool {
+        let give_up = self.world.time() + RECOVERY_TIMEOUTS_MAX * self.world.settings.t;
         let mut is_undecided = false;
         while self.run_briefly() {
             let flaws = self.flaws_of_members();
@@ -45,7 +54,7 @@ impl Cluster {
                 _ if self.world.time() < give_up => None,
                 _ if self.needs_stopped_member() => Some(Probe::OutvotedNeeded),
                 _ => {
-                    let what = format!("healed, but the states are not all right: {flaws:?}");
+                    let what = format!("wrong states remain after the faults ended: {flaws:?}");
                     self.world.checkers.fail("resync mends", what);
                     None
                 }
@@ -54,6 +63,7 @@ impl Cluster {
                 self.world.checkers.probe(limit);
                 break;
             }
+
             for member in self.stopped_members() {
                 self.ask_leader(Request::Resync { member });
             }
@@ -66,10 +76,11 @@ impl Cluster {
         false
     }
 
-    /// Returns the different flaws of the members, once all serve and have applied the same entries.
+    /// Returns the distinct flaws of all members. Returns an error with the reason unless all
+    /// members are serving and have applied the same entries.
     fn flaws_of_members(&self) -> Result<Vec<Flaw>, String> {
         if let Some(address) = self.stopped_members().first() {
-            return Err(format!("{address} does not serve"));
+            return Err(format!("{address} has stopped serving"));
         }
         self.check_no_pending_change()?;
         let members = self.find_agreeing_members()?;
@@ -77,7 +88,8 @@ impl Cluster {
         Ok(Vec::from_iter(BTreeSet::from_iter(stores.map(|store| store.flaw()))))
     }
 
-    /// Returns the addresses under which the leader knows the members that have stopped serving.
+    /// Returns the addresses, from the leader's configuration, of the members that have stopped
+    /// serving.
     fn stopped_members(&self) -> Vec<String> {
         let leader = self.current_leader().and_then(|host| self.hosts[host].raft());
         let stopped = self.hosts.iter().filter(|host| host.has_stopped_serving());
@@ -85,20 +97,23 @@ impl Cluster {
         known.map(|member| member.address.clone()).collect()
     }
 
-    /// Returns `true` if the members that still serve are too few to elect the leader that a resync needs.
+    /// Returns `true` if too few members are still serving to elect a leader, which a resync
+    /// requires.
     fn needs_stopped_member(&self) -> bool {
         self.current_leader().is_none()
             && self.hosts.iter().any(|host| host.has_stopped_serving())
             && !self.has_running_majority()
     }
 
+    /// Returns `true` if every member's status reports a state hash mismatch.
     fn all_report_a_difference(&self) -> bool {
         let members = self.find_agreeing_members().unwrap_or_default();
         let mut members = members.iter().filter_map(|(host, _)| self.hosts[*host].member());
         members.all(|member| member.replica().status().state_differs_at.is_some())
     }
 
-    /// Sends a request of the operator to the leader, and waits for its answer. Pauses after an error.
+    /// Sends an operator's request to the leader and waits for the response. After an error, lets
+    /// one election timeout pass and returns `None`.
     fn ask_leader(&mut self, request: Request) -> Option<Answer> {
         let client = self.add_client_of_host(self.current_leader()?);
         self.submit(client, Op::Send(request));
@@ -111,6 +126,8 @@ impl Cluster {
     }
 }
 
+/// Returns `true` if the verification found different state hashes, but no majority for any of
+/// them.
 fn has_no_majority(result: &Verification) -> bool {
     result.members.iter().any(|member| member.verdict == Verdict::Differs)
 }

@@ -1,4 +1,5 @@
-//! Carries out the actions of a server, and shows them to the checkers.
+//! Executes the actions that a `Server` requests, such as sending a frame or writing to the log,
+//! using the simulated network and disk. Also passes each step of the replica to the checkers.
 
 use raftwright_core::{Index, RoleKind, Time};
 use raftwright_log::{NodeState, Space};
@@ -67,18 +68,20 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         for (peer, what) in &ready.alarms {
             world.checkers.probe(Probe::Alarm);
             if world.settings.byzantine.is_none() {
-                world.checkers.fail("alarm", format!("{address} says that {peer} {what}"));
+                let what = format!("false alarm: {address} reports that {peer} {what}");
+                world.checkers.fail("alarm", what);
             }
         }
         world.checkers.check_verification(index, replica, ready, store_observer);
         world.checkers.check_file_damage(index, replica, ready);
         match &ready.halt {
-            // An older program stops at an upgrade: see `Process::start_again`.
+            // An older binary is expected to halt at a format upgrade. See `Process::start_again`.
             Some(Halt::TooNew(_)) if world.settings.mixed_versions => {}
-            Some(why) if is_disk_fault(why) => match world.settings.has_files {
-                true => world.checkers.probe(Probe::ApplyFails),
-                false => world.checkers.probe(Probe::DatabaseFails),
-            },
+            Some(why) if is_disk_fault(why) => {
+                let has_files = world.settings.has_files;
+                let probe = if has_files { Probe::ApplyFails } else { Probe::DatabaseFails };
+                world.checkers.probe(probe);
+            }
             Some(why) => world.checkers.fail("halt", why.to_string()),
             None => {}
         }
@@ -86,7 +89,7 @@ impl ReplicaHooks for ReplicaObserver<'_> {
 }
 
 impl Process {
-    /// Runs one step of the simulated server, and carries out all its actions.
+    /// Runs one step of the server, and executes the resulting actions.
     pub(super) fn run_server_step(&mut self, world: &mut World) {
         let was_due = self.is_replica_due(world);
         if was_due {
@@ -94,7 +97,8 @@ impl Process {
         }
         self.observe_server(world, |server, now, observer| server.step(now, observer));
         if was_due && self.is_replica_due(world) {
-            world.checkers.fail("timers", format!("{} wants its timer at once", self.address));
+            let what = format!("the timer of {} is still due after it fired", self.address);
+            world.checkers.fail("timers", what);
         }
         self.start_machine_job(world);
         if let Some(member) = self.server.member() {
@@ -102,8 +106,8 @@ impl Process {
         }
     }
 
-    /// Calls a function of the simulated server, lets the checkers see what its replica does, and
-    /// carries out all actions.
+    /// Runs `call` on the server while the checkers observe its replica, then executes the
+    /// resulting actions.
     pub(super) fn observe_server(
         &mut self,
         world: &mut World,
@@ -113,15 +117,15 @@ impl Process {
         let (index, address, store_observer) =
             (self.index, self.address.as_str(), &self.resources.store_observer);
         let mut observer = ReplicaObserver { world, index, address, store_observer };
-        let handed = self.is_handing_over();
+        let was_handing_over = self.is_handing_over();
         call(&mut self.server, now, &mut observer);
-        if !handed && self.is_handing_over() && self.is_disk_nearly_full(world) {
+        if !was_handing_over && self.is_handing_over() && self.is_disk_nearly_full(world) {
             world.checkers.probe(Probe::FullLeaderYields);
         }
         self.carry_out_actions(world);
     }
 
-    /// Returns `true` if it is time for the timer of the server's replica.
+    /// Returns `true` if the replica's timer is due.
     fn is_replica_due(&self, world: &World) -> bool {
         let deadline = self.server.member().and_then(|member| member.replica().next_deadline());
         deadline.is_some_and(|deadline| deadline <= world.now())
@@ -140,7 +144,8 @@ impl Process {
         spare.saturating_add(on_disk) < world.settings.replica_limits().reserved_log_bytes
     }
 
-    /// Carries out all pending actions of the simulated server, until its process ends.
+    /// Executes the server's pending actions. If one of them makes the process exit, the rest are
+    /// dropped.
     pub(super) fn carry_out_actions(&mut self, world: &mut World) {
         let mut actions = std::mem::take(&mut self.actions);
         self.server.take_actions(&mut actions);
@@ -154,8 +159,7 @@ impl Process {
         self.finish_local_calls(world);
     }
 
-    /// Carries out one action of the simulated server, such as sending a frame or writing to the
-    /// log.
+    /// Executes one action of the server.
     fn execute_action(&mut self, world: &mut World, action: Action) {
         match action {
             Action::Push { to, frame, entries } => {
@@ -208,13 +212,14 @@ impl Process {
             Action::Snapshot(job) => self.queue_snapshot(world, job),
             Action::Compact(compaction) => self.queue_compaction(world, compaction),
             Action::Fence => unreachable!("no simulated server has the cluster state `new`"),
-            // These have no effect here: the result of a cancelled dial is ignored, and wires have no
-            // socket options.
+            // These actions need no simulation. Simulated connections have no socket options, and
+            // the result of a canceled connection attempt is ignored.
             Action::AllowLargeFrames(_) | Action::SetUserTimeout(_) | Action::CancelDial(_) => {}
         }
     }
 
-    /// Adds a notice to the trace. The clients inside the process learn of a new leader from it.
+    /// Adds a notice to the trace. If the notice announces a new leader, also informs the
+    /// in-process clients.
     fn log_notice(&mut self, world: &mut World, notice: &Notice) {
         if matches!(notice, Notice::Leads { .. }) {
             self.local.clients.handle_new_leader(world.now());
@@ -222,8 +227,8 @@ impl Process {
         world.trace(format_args!("{}: {notice}", self.address));
     }
 
-    /// Handles a message that no correct server sends. It is a violation, unless a member is
-    /// byzantine, a frame was corrupted on its way, or a foreign server is connected.
+    /// Handles a message that no correct server would send. This is a violation, unless the run has
+    /// a Byzantine member, a frame was corrupted in transit, or an unknown peer is connected.
     fn handle_protocol_error(&self, world: &mut World, what: &str) {
         let what = format!("{}: {what}", self.address);
         if world.settings.byzantine.is_none() && !self.sockets.may_deliver_invalid_frames(world) {
@@ -233,7 +238,7 @@ impl Process {
         world.trace(format_args!("{what}"));
     }
 
-    /// Queues an input for the server that comes from its own process, such as the result of a log
+    /// Queues an input that originates in the server's own process, such as the result of a log
     /// write.
     pub(super) fn queue_own_input(&mut self, world: &World, incoming: Incoming) {
         if self.inbox.is_empty() {
@@ -253,24 +258,26 @@ impl Process {
         }
     }
 
-    /// Writes the output of the state machine. Its position is stored first: after a crash at most
-    /// these lines are missing, and none repeats.
+    /// Prints the state machine's output up to `index`. The index is stored before the lines are
+    /// printed, so a crash may lose these lines but never prints a line twice.
     fn show_lines(&mut self, world: &mut World, index: Index, lines: &[Show]) {
         if let Some(mark) = &mut self.resources.mark
             && mark.advance(index).is_err()
         {
-            self.ends = Some("the shown mark cannot be written".into());
+            self.ends = Some("cannot write the file SHOWN".into());
             return;
         }
         if lines.is_empty() {
-            // The lines up to this index came in a snapshot.
+            // The entries up to this index arrived in a snapshot, so there is nothing to print.
             return;
         }
         let mut text = Vec::new();
         for line in lines {
             match line {
                 Show::Text(line) => text.extend_from_slice(line),
-                Show::View(view) => drop(view.render(&mut text)),
+                Show::View(view) => {
+                    let _ = view.render(&mut text);
+                }
             }
             text.push(b'\n');
         }

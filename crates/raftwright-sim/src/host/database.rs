@@ -1,5 +1,13 @@
-//! The database of a store that runs as a state machine on disk: one file on the simulated disk, with the commit record
-//! and a snapshot of the store. Each commit replaces it, and a process may end at any step of that.
+//! A minimal database, with which the simulator tests state machines that keep their own state on
+//! disk (`DiskStateMachine`).
+//!
+//! The database is a single file on the simulated disk:
+//!
+//! ```text
+//! | record length (u64, little-endian) | commit record | snapshot of the store |
+//! ```
+//!
+//! Each commit atomically replaces the file. The process may crash at any step of the replacement.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -12,11 +20,12 @@ use raftwright_server::{DiskStateMachine, StateMachine};
 
 use super::observed_store::ObservedStore;
 
-/// Name of the file. That of the next commit begins with it.
+/// Name of the database file. The name of the temporary file starts with it too.
 pub(crate) const DATABASE: &str = "DATABASE";
+/// Name of the temporary file that a commit writes and then renames.
 const NEXT: &str = "DATABASE.next";
 
-/// The disk with the database of a store, and the commit record in it.
+/// An open database: its disk, and the commit record that it currently contains.
 #[derive(Debug)]
 pub(super) struct Database {
     disk: Arc<dyn Disk>,
@@ -24,7 +33,7 @@ pub(super) struct Database {
 }
 
 impl ObservedStore {
-    /// Continues with the database on this disk, if there is one.
+    /// Opens the database on `disk`. If the database file exists, restores the store from it.
     pub(super) fn open_database(&mut self, disk: Arc<dyn Disk>) -> io::Result<()> {
         let found = read_database(&*disk)?;
         if let Some((_, state)) = &found {
@@ -53,10 +62,12 @@ impl DiskStateMachine for ObservedStore {
     }
 }
 
+/// Atomically replaces the database file with `bytes`.
 fn replace_file(disk: &dyn Disk, bytes: &[u8]) -> io::Result<()> {
-    match disk.remove(NEXT) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Err(error) = disk.remove(NEXT)
+        && error.kind() != ErrorKind::NotFound
+    {
+        return Err(error);
     }
     let file = disk.create(NEXT)?;
     file.write_at(&[bytes], 0)?;
@@ -65,7 +76,8 @@ fn replace_file(disk: &dyn Disk, bytes: &[u8]) -> io::Result<()> {
     disk.sync_dir(".")
 }
 
-/// Returns the commit record and the state in the database on a disk.
+/// Reads the commit record and the snapshot from the database. Returns `None` if the file does not
+/// exist.
 fn read_database(disk: &dyn Disk) -> io::Result<Option<(Bytes, Bytes)>> {
     let file = match disk.open(DATABASE) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -73,19 +85,23 @@ fn read_database(disk: &dyn Disk) -> io::Result<Option<(Bytes, Bytes)>> {
     };
     let mut bytes = vec![0; file.bytes()? as usize];
     file.read_at(&mut bytes, 0)?;
-    let length = u64::from_le_bytes(*bytes.first_chunk().expect("a whole database"));
+    let length =
+        u64::from_le_bytes(*bytes.first_chunk().expect("the database starts with a length"));
     let mut state = Bytes::from(bytes).split_off(8);
     Ok(Some((state.split_to(length as usize), state)))
 }
 
-/// Returns the last entry in the database on a copy of a disk; `0@0` if there is none.
+/// Returns the ID of the last log entry that the database covers, or `0@0` if there is no database.
+/// `disk` must be a copy without injected faults.
 pub(crate) fn entry_in_database(disk: &dyn Disk) -> LogId {
-    let found = read_database(disk).expect("a copy has no faults");
-    let at = |(record, _)| CommitRecord::decode(record).expect("a commit record").at;
-    found.map_or_else(LogId::default, at)
+    match read_database(disk).expect("a disk copy has no injected faults") {
+        Some((record, _)) => CommitRecord::decode(record).expect("a valid commit record").at,
+        None => LogId::default(),
+    }
 }
 
-/// Returns `true` if a member stops because of a fault of its simulated disk, which the error then names.
+/// Returns `true` if an injected disk fault caused the member to halt. The error messages of
+/// injected faults contain the word "simulated".
 pub(super) fn is_disk_fault(why: &Halt) -> bool {
     matches!(why, Halt::StateMachine(what, _) | Halt::Damaged(what) if what.contains("simulated"))
 }

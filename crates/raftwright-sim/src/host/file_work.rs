@@ -1,5 +1,6 @@
-//! The thread that merges and cleans the files of the store, beside the one for snapshots. Its work takes some time, and
-//! the process may end in the middle of a step.
+//! Simulates the background thread that runs LSM compaction and value-log GC on the store's files.
+//! It is separate from the snapshot thread. Each job takes simulated time, and the process may
+//! crash in the middle of a step.
 
 use std::sync::Arc;
 
@@ -15,19 +16,21 @@ use crate::world::World;
 use crate::world::clock::Work;
 use crate::world::random::pick;
 
-/// Numbers of steps in one job. A step with tiny sizes visits a single entry, so most jobs must do many.
+/// The possible numbers of steps in one job. With the tiny sizes that the simulator uses, a step
+/// visits only one entry, so most jobs need many steps to make progress.
 const STEPS: [u64; 4] = [1, 8, 64, 64];
 
-/// One job in this many waits for up to an election timeout, while checkpoints and compactions go on.
+/// One in this many jobs is delayed by up to an election timeout, so that checkpoints and history
+/// compactions happen in the meantime.
 const SLOW_ONE_IN: u64 = 8;
 
-/// One job in this many has a crash point.
+/// One in this many jobs gets a crash point.
 const CRASH_ONE_IN: u64 = 32;
 
-/// Upper limit for the disk operations that still succeed when a job is interrupted.
+/// When a job is interrupted, fewer than this many disk operations succeed before the crash.
 const OPERATIONS_MAX: u64 = 4;
 
-/// The simulated thread for background work, and the work that it has been given.
+/// The simulated compaction thread, and its current job.
 #[derive(Debug)]
 pub(super) struct FileThread {
     worker: SnapshotWorker,
@@ -39,7 +42,8 @@ impl FileThread {
         Self { worker, work: None }
     }
 
-    /// Does up to this many steps of its work. Returns the result of the last one, if it had work.
+    /// Runs up to `steps` steps of the current job, and stops early if one fails. Returns the
+    /// result of the last step, or `None` if there was no job.
     fn run(&mut self, steps: u64) -> Result<Option<SnapshotDone>, SnapshotError> {
         let Some(work) = self.work.take() else { return Ok(None) };
         let mut step = || self.worker.run(SnapshotJob::Maintain(Arc::clone(&work)));
@@ -54,7 +58,7 @@ impl FileThread {
 }
 
 impl Host {
-    /// Returns `true` if a thread of the server works on snapshots or on the files of the store.
+    /// Returns `true` if the server has a snapshot, LSM compaction or value-log GC job in progress.
     pub(crate) fn works_on_files(&self) -> bool {
         let workers = self.process.as_ref().and_then(|process| process.workers.as_ref());
         workers.is_some_and(|it| it.files.work.is_some() || !it.snapshot_jobs.is_empty())
@@ -62,13 +66,12 @@ impl Host {
 }
 
 impl Process {
-    /// Begins background work, which ends after a random time.
+    /// Accepts a job, and schedules it to run after a random delay.
     pub(super) fn begin_file_work(&mut self, world: &mut World, work: Arc<dyn FileWork>) {
         let Some(workers) = &mut self.workers else { return };
         if workers.files.work.replace(work).is_some() {
-            world
-                .checkers
-                .fail("state files", format!("{} orders two steps at once", self.address));
+            let what = format!("{} requested two file maintenance jobs at once", self.address);
+            world.checkers.fail("state files", what);
         }
         let is_slow = !world.faults_ended && world.random.below(SLOW_ONE_IN) == 0;
         let usual = 1 + world.random.below(if is_slow { world.settings.t } else { 20 });
@@ -76,19 +79,18 @@ impl Process {
         self.schedule(world, delay, Work::Files);
     }
 
-    /// Does the background work, if there is any, and queues its result for the server.
+    /// Runs the pending job, if there is one, and queues its result for the server.
     pub(crate) fn complete_file_work(&mut self, world: &mut World) {
         let Some(workers) = self.workers.as_mut().filter(|it| it.files.work.is_some()) else {
             return;
         };
-        world.trace(format_args!("{} merges or cleans", self.address));
+        world.trace(format_args!("{} runs LSM compaction or value-log GC", self.address));
         let steps = pick(&mut world.random, STEPS);
-        let result = match may_crash(world) && world.random.below(CRASH_ONE_IN) == 0 {
-            true => {
-                let operations = world.random.below(OPERATIONS_MAX);
-                self.sim_disk.with_crash_point(operations, || workers.files.run(steps))
-            }
-            false => workers.files.run(steps),
+        let result = if may_crash(world) && world.random.below(CRASH_ONE_IN) == 0 {
+            let operations = world.random.below(OPERATIONS_MAX);
+            self.sim_disk.with_crash_point(operations, || workers.files.run(steps))
+        } else {
+            workers.files.run(steps)
         };
         record_misdirected_write(world, self.index, &self.sim_disk);
         world.checkers.probe_if(self.sim_disk.has_stopped(), Probe::FileWorkCut);
@@ -103,7 +105,7 @@ impl Process {
         }
     }
 
-    /// Ends the server's process during background work: some, all or nothing of it takes effect.
+    /// Simulates a crash during the pending job. None, some or all of the job takes effect.
     pub(super) fn interrupt_file_work(&mut self, world: &mut World) {
         let Some(workers) = self.workers.as_mut().filter(|it| it.files.work.is_some()) else {
             return;

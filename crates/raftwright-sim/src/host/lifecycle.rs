@@ -1,5 +1,18 @@
-//! The start of a simulated server, and its change between membership and waiting for a cluster. A
-//! period between two such changes counts as a start of its own.
+//! Starts a simulated server from its data directory, and replaces the server when it joins or
+//! leaves a cluster.
+//!
+//! A `Server` is either a cluster member or waiting to join a cluster. When it switches between the
+//! two, the process keeps running but creates a new `Server`. Each such lifetime is called a
+//! *start*. For example:
+//!
+//! 1. A process launches with an empty directory. In start 1, it waits to join a cluster.
+//! 2. The leader adds it. The server stores its new identity, and start 2 opens the log and runs as
+//!    a member.
+//! 3. The member finds corruption in its log. In start 3, it waits to be repaired, which means
+//!    rejoining under a new ID.
+//!
+//! This file also has the smaller background tasks of a member: preallocating WAL segments,
+//! uploading backups, measuring free space, and reading old log entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,7 +54,7 @@ use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::Work;
 
-/// Log, snapshot and segment workers of a simulated server, which only a cluster member has.
+/// The background workers of a simulated server. They exist only while it is a cluster member.
 #[derive(Debug)]
 pub(super) struct MemberWorkers {
     pub(super) wal: LogThread,
@@ -51,36 +64,37 @@ pub(super) struct MemberWorkers {
     pub(super) files: FileThread,
     pub(super) uploader: Option<Uploader>,
     spares: SpareMaker,
-    /// `true` if the last attempt to make a spare segment failed.
+    /// `true` if the last attempt to preallocate a spare segment failed.
     refused: bool,
 }
 
-/// Data directory and state machine of a simulated server, which remain when it joins or leaves a
-/// cluster.
+/// The data directory and state machine of a process. They outlive the `Server` when it joins or
+/// leaves a cluster.
 #[derive(Debug)]
 pub(super) struct ProcessResources {
     index: usize,
     settings: Settings,
     pub(super) dir: DataDir,
-    /// State machine, kept here while the server is not a member.
+    /// The state machine, which is kept here while the server is not a member.
     machine: Option<Machine>,
-    /// Damage that the last member has found in its log.
+    /// A description of the corruption that the previous start found in its log.
     damage: Option<String>,
     sim_disk: SimulatedDisk,
     pub(super) store_observer: StoreObserver,
+    /// Stores the log index up to which the state machine's output was printed.
     pub(super) mark: Option<ShownMark>,
 }
 
 impl MemberWorkers {
-    /// Returns the free space of the log for the server.
+    /// Returns the space that is still available in the WAL's segments.
     pub(super) fn free_space(&self) -> LogSpace {
         LogSpace::of(&self.spares)
     }
 }
 
 impl ProcessResources {
-    /// Creates the server that the data directory describes: a member, or a server outside of a
-    /// cluster.
+    /// Creates the server that matches the identity in the data directory: either a member with its
+    /// workers, or a server that waits to join a cluster.
     fn create_server(
         &mut self,
         world: &mut World,
@@ -98,6 +112,7 @@ impl ProcessResources {
         if let Some(what) = self.damage.take() {
             return self.await_repair(world, me, what);
         }
+
         let (log, machine) = match self.load(world, &me, seed) {
             Err(error @ OpenError::Damaged { .. }) if !world.checkers.is_down(self.index) => {
                 record_misdirected_write(world, self.index, &self.sim_disk);
@@ -106,10 +121,12 @@ impl ProcessResources {
             }
             loaded => loaded?,
         };
+        // The server may have been restarted at a new address, which it must store first.
         let base = machine.restored_snapshot();
         let address = settings.address_to_store(&me, &log.recovered, base).ok().flatten();
         if address.is_none() {
-            world.checkers.fail("recovery", format!("{} is not at {}", me.id, settings.address));
+            let what = format!("{} rejected its configured address {}", me.id, settings.address);
+            world.checkers.fail("recovery", what);
         }
         if let Some(address) = address.filter(|address| *address != me.address) {
             me.address = address;
@@ -122,6 +139,7 @@ impl ProcessResources {
         if world.checkers.check_database(self.index, &self.sim_disk) {
             world.checkers.probe(Probe::StartFills);
         }
+
         let start = Start {
             settings,
             config: world.settings.core_config(me.id),
@@ -134,7 +152,7 @@ impl ProcessResources {
             seed: world.random.next_u64(),
             now,
         };
-        // A member can read what it wrote, so this does not fail.
+        // This cannot fail, because a member can always read what it wrote itself.
         let member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
         let upload =
             |backup| Uploader::new(backup, log.reader.clone(), log.snapshots.clone(), seed);
@@ -152,7 +170,7 @@ impl ProcessResources {
         Ok((Server::Member(Box::new(member)), Some(workers)))
     }
 
-    /// Opens the log of a member, and loads its state.
+    /// Opens a member's log, and loads its state machine.
     fn load(
         &mut self,
         world: &mut World,
@@ -168,13 +186,13 @@ impl ProcessResources {
             None => self.create_state_machine(world, me, log.recovered.last_index)?,
         };
         for note in &log.recovered.notes {
-            world.trace(format_args!("{} notes: {note}", me.address));
+            world.trace(format_args!("{}: recovery: {note}", me.address));
         }
         let last = log.recovered.last_index;
         continue_after_state(&self.dir, &mut log, &mut machine).map_err(error_of_start)?;
         world.checkers.probe_if(log.recovered.last_index > last, Probe::RepairKeepsState);
         if machine.applied() == Index(0) {
-            // A state that was kept is dropped if its files are damaged.
+            // A state machine from the previous start is discarded if its files are corrupt.
             world.checkers.machine_emptied(self.index);
         }
         record_misdirected_write(world, self.index, &self.sim_disk);
@@ -198,7 +216,8 @@ impl ProcessResources {
         }
     }
 
-    /// Creates the server in which a damaged member waits for its repair.
+    /// Creates the server for a corrupt member, which waits to be repaired. `what` describes the
+    /// corruption.
     fn await_repair(
         &self,
         world: &mut World,
@@ -216,8 +235,11 @@ impl ProcessResources {
         Ok((Server::Joining(Box::new(joining)), None))
     }
 
-    /// Records how the state machine was recovered: from a snapshot, or from the first log entry. A
-    /// damaged snapshot is noticed when the log is opened, or when its contents are read.
+    /// Records whether the state machine was recovered from a snapshot or will replay the log from
+    /// the first entry.
+    ///
+    /// A corrupt snapshot can be detected at two points: when the log is opened (`at_open`), or
+    /// when the snapshot's contents are read (`damaged`).
     fn record_recovery(
         &self,
         world: &mut World,
@@ -232,11 +254,11 @@ impl ProcessResources {
             world.trace(format_args!("{notice}"));
         }
         if let Some(base) = machine.restored_snapshot() {
-            world.checkers.probe(match machine.persistence() == Persistence::Database {
-                true => Probe::FromDatabase,
-                false => Probe::FromSnapshot,
-            });
-            world.trace(format_args!("{} goes on from {}", self.settings.address, base.at));
+            let has_database = machine.persistence() == Persistence::Database;
+            let probe = if has_database { Probe::FromDatabase } else { Probe::FromSnapshot };
+            world.checkers.probe(probe);
+            world
+                .trace(format_args!("{} restored its state at {}", self.settings.address, base.at));
             world.checkers.check_restored_machine(self.index, machine);
         }
     }
@@ -257,7 +279,9 @@ impl ProcessResources {
         let mut limits = world.store_limits(self.index);
         limits.is_older_program = self.settings.newest_format < NEWEST_FORMAT;
         let options = world.settings.draw_storage(&mut world.random);
-        options.iter().for_each(|options| world.trace(format_args!("{}: {options:?}", me.address)));
+        if let Some(options) = &options {
+            world.trace(format_args!("{}: {options:?}", me.address));
+        }
         limits.storage = options.map(Storage::new);
         let (store, store_observer) = match world.settings.commit_interval {
             Some(_) => {
@@ -282,10 +306,11 @@ impl Process {
         mut dir: DataDir,
     ) -> Result<Self, OpenError> {
         dir.set_has_database(world.settings.commit_interval.is_some());
-        // Here the transfers that priorities cause meet requested ones, and changes of members.
+        // In this schedule, members get different leader priorities. The automatic leadership
+        // transfers then race with requested transfers and with membership changes.
         let has_priority = world.settings.schedule == Schedule::ChurnWhileTransferring;
         let priority = has_priority.then(|| (LEADER_PRIORITY.into(), (host.index % 3).to_string()));
-        // These members have names too, so leaders record their data during those changes.
+        // The members also get names, so that leaders record member data during those changes.
         let name = has_priority.then(|| (MEMBER_NAME.into(), host.address.clone()));
         let settings = Settings {
             address: host.address.parse().expect("an address"),
@@ -335,23 +360,24 @@ impl Process {
         Ok(process)
     }
 
-    /// Ends the process if the data that its start wrote is damaged already, as a check of the
-    /// whole log would show.
+    /// Makes the process exit if data that it wrote during startup is already corrupt, as a check
+    /// of the whole log would reveal.
     fn end_if_damaged_at_start(&mut self, world: &mut World) {
         if world.checkers.take_damaged_start(self.index) {
-            self.ends = Some("what its start wrote is damaged".into());
+            self.ends = Some("data written during startup is corrupt".into());
         }
     }
 
-    /// Replaces the server inside the same process after it joined or left a cluster.
+    /// Replaces the server inside the running process, after it joined or left a cluster. `start`
+    /// is the number of the new start. Depending on `end`, the process may exit instead.
     pub(super) fn start_again(
         &mut self,
         world: &mut World,
         end: End,
         start: u64,
     ) -> Result<(), OpenError> {
-        world.trace(format_args!("{} ends: {end:?}", self.address));
-        // Stored now, because the member no longer exists when the process ends.
+        world.trace(format_args!("{} shuts down its server: {end:?}", self.address));
+        // Remember this now, because the member will be gone by the time the process exits.
         self.met_upgrade = self.is_upgraded();
         self.sockets.close_all(world);
         self.inbox.clear();
@@ -361,15 +387,19 @@ impl Process {
         self.complete_file_work(world);
         self.start = start;
         self.workers = None;
+
         let (settings, state) = (self.resources.settings.clone(), self.resources.dir.identity());
         let empty = Server::Joining(Box::new(Joining::new(settings, state, start, world.now())));
         match std::mem::replace(&mut self.server, empty).into_next(end) {
             Next::Stop(state) => {
-                state.into_iter().for_each(|state| self.record_removal(world, *state));
-                self.ends.get_or_insert("it was asked to".into());
+                if let Some(state) = state {
+                    self.record_removal(world, *state);
+                }
+                self.ends.get_or_insert("shutdown was requested".into());
             }
             Next::Live(_) if self.is_stopping => {
-                world.checkers.fail("starts", "it was asked to stop, and runs on".into());
+                let what = format!("{} kept running after a shutdown request", self.address);
+                world.checkers.fail("starts", what);
             }
             Next::Live(Some(left)) => {
                 let (state, machine) = *left;
@@ -381,9 +411,10 @@ impl Process {
                 self.resources.machine = Some(*machine);
                 self.resources.damage = Some(what);
             }
-            // A supervisor starts it again. Its peers may have been down.
+            // No peer could repair the corrupt member. Exit and let the supervisor restart the
+            // process, because the peers may only have been down temporarily.
             Next::Damaged(what) => self.ends = Some(what),
-            // The next process runs the newest program.
+            // An older binary halted at a format upgrade. The next process runs the current binary.
             Next::Halted(why @ Halt::TooNew(_))
                 if self.resources.settings.newest_format < NEWEST_FORMAT =>
             {
@@ -397,6 +428,7 @@ impl Process {
             Next::Mismatch(why) => world.checkers.fail("starts", why),
             Next::Halted(why) => world.checkers.fail("starts", why.to_string()),
         }
+
         if self.ends.is_none() {
             (self.server, self.workers) = self.resources.create_server(world)?;
             self.local.clients.handle_new_server(world.now());
@@ -407,39 +439,46 @@ impl Process {
         Ok(())
     }
 
-    /// Moves the damaged files aside, and stores the new identity.
+    /// Completes a repair: moves the corrupt files aside, and stores the new identity `me`. The
+    /// process sometimes crashes partway through.
     pub(super) fn begin_again_as(&mut self, world: &mut World, me: MemberIdentity) {
         world.checkers.check_repair(self.index, me.id);
         let names = |dir: &DataDir, of: &str| dir.disk().list(of).unwrap_or_default();
         let dir = &mut self.resources.dir;
         let segments = names(dir, "wal");
-        let NodeState::Member(old) = dir.identity().clone() else { unreachable!("it is damaged") };
-        let result = match !world.faults_ended && world.random.below(3) == 0 {
-            true => {
-                self.sim_disk.with_crash_point(world.random.below(30), || dir.begin_again_as(me))
-            }
-            false => dir.begin_again_as(me),
+        let NodeState::Member(old) = dir.identity().clone() else {
+            unreachable!("only a member can be repaired")
         };
-        world
-            .checkers
-            .check_new_identity(self.index, result.is_ok().then(|| dir.identity().clone()));
+
+        let result = if !world.faults_ended && world.random.below(3) == 0 {
+            self.sim_disk.with_crash_point(world.random.below(30), || dir.begin_again_as(me))
+        } else {
+            dir.begin_again_as(me)
+        };
+        let identity = result.is_ok().then(|| dir.identity().clone());
+        world.checkers.check_new_identity(self.index, identity);
         if let Err(error) = result {
             world.checkers.probe(Probe::RepairInterrupted);
-            return self.ends = Some(error.to_string());
+            self.ends = Some(error.to_string());
+            return;
         }
+
+        // A repair must not delete any WAL segment.
         let kept = names(dir, &format!("damaged-{}/wal", old.id));
         if !segments.iter().all(|name| kept.contains(name)) {
-            world
-                .checkers
-                .fail("repair", format!("{} had {segments:?}, and keeps {kept:?}", old.id));
+            let what = format!("the repair of {} kept only {kept:?} of {segments:?}", old.id);
+            world.checkers.fail("repair", what);
         }
     }
 
-    /// Stores that a leader has contradicted a committed entry. If that leader lies, the operator overrules it at once.
+    /// Records on disk that a leader contradicted the committed entry `at`.
+    ///
+    /// In a run with a Byzantine member, the contradiction may be forged. The simulated operator
+    /// then overrules it and restarts the process immediately.
     pub(super) fn record_divergence(&mut self, world: &mut World, at: Index) {
         world.checkers.probe(Probe::Contradicted);
         if world.settings.byzantine.is_some() {
-            self.ends = Some("its operator restarts it after a lie".into());
+            self.ends = Some("restarted by the operator after a forged message".into());
         } else if let Err(error) = self.resources.dir.record_divergence(at) {
             self.ends = Some(error.to_string());
         }
@@ -454,39 +493,42 @@ impl Process {
         self.write_identity(world, state);
     }
 
-    /// Prepares a spare log segment, if one is needed.
+    /// Preallocates a spare WAL segment if one is needed, and queues the result for the server.
     pub(crate) fn make_spare_segment(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
-        let result = workers.spares.needed_spare_bytes().map_or(Ok(()), |bytes| {
-            let result = workers.spares.make(bytes);
-            let refused = std::mem::replace(&mut workers.refused, result.is_err());
-            world.checkers.probe(match result {
-                Ok(()) if refused => Probe::SpareAgain,
-                Ok(()) => Probe::SpareMade,
-                Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
-                Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
-            });
-            result
+        let Some(bytes) = workers.spares.needed_spare_bytes() else {
+            return self.queue_own_input(world, Incoming::SegmentMade(Ok(())));
+        };
+        let result = workers.spares.make(bytes);
+        let failed_before = std::mem::replace(&mut workers.refused, result.is_err());
+        world.checkers.probe(match result {
+            Ok(()) if failed_before => Probe::SpareAgain,
+            Ok(()) => Probe::SpareMade,
+            Err(SpareSegmentError::NoSpace { .. }) => Probe::SpareRefused,
+            Err(SpareSegmentError::Io { .. }) => Probe::SpareFailed,
         });
         self.queue_own_input(world, Incoming::SegmentMade(result));
     }
 
-    /// Lets the uploader of the backup go on, if there is one.
+    /// Runs one step of the backup uploader, if there is one, and schedules the next step.
     pub(crate) fn run_uploader(&mut self, world: &mut World) {
         let Some(uploader) = self.workers.as_mut().and_then(|it| it.uploader.as_mut()) else {
             return;
         };
         let view = self.server.member().and_then(|member| member.replica().backup_view());
-        let (needs, pause_ms) = uploader.run(world, view);
-        needs.into_iter().for_each(|it| self.queue_own_input(world, Incoming::BackupNeeds(it)));
+        let (updates, pause_ms) = uploader.run(world, view);
+        for needs in updates {
+            self.queue_own_input(world, Incoming::BackupNeeds(needs));
+        }
         self.schedule(world, pause_ms, Work::Backup);
     }
 
     /// Reports the free space of the disk to the server.
     pub(crate) fn report_free_space(&mut self, world: &World) {
-        let free = match world.settings.hides_disk_size {
-            true => Space::Unknown,
-            false => self.resources.dir.disk().free_space().unwrap_or(Space::Unknown),
+        let free = if world.settings.hides_disk_size {
+            Space::Unknown
+        } else {
+            self.resources.dir.disk().free_space().unwrap_or(Space::Unknown)
         };
         self.queue_own_input(world, Incoming::DiskSeen(free));
     }
@@ -500,7 +542,10 @@ impl Process {
                 Some(range)
             }
             Err(ReadError::Missing { .. }) => None,
-            Err(ReadError::Io { source, .. }) => return self.ends = Some(source.to_string()),
+            Err(ReadError::Io { source, .. }) => {
+                self.ends = Some(source.to_string());
+                return;
+            }
             Err(error) => {
                 world.checkers.check_read_error(self.index, &error);
                 return self.queue_own_input(world, Incoming::LogDamaged(error.to_string()));

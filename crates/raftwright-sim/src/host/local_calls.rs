@@ -1,4 +1,9 @@
-//! Clients inside the process of a simulated server. They use [`LocalClients`] as the calls of etcd's API do.
+//! The server side of in-process clients, which run inside a simulated server instead of connecting
+//! over the network. They submit operations through [`LocalClients`], as the handlers of etcd's API
+//! do.
+//!
+//! The checkers verify that a *polite* client, which has only a few requests in flight, is served
+//! promptly even while the greedy client floods the server.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -15,38 +20,41 @@ use crate::probes::Probe;
 use crate::world::World;
 use crate::world::random::random_stream;
 
-/// Failed operations up to which a polite client certainly has little under way. The server may still work on them.
+/// A client stops counting as polite after more than this many failed operations. The server may
+/// still be working on a failed operation, so the client could have many requests in flight.
 const FAILURES_MAX: u32 = 8;
 
-/// A simulated client that runs inside a server.
+/// Identifies an in-process client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LocalCaller {
-    /// Its number in the server, and its index in the simulation.
+    /// The client's ID within the server.
     pub(crate) number: u64,
+    /// The client's index in the simulation.
     pub(crate) index: usize,
     pub(crate) user: UserId,
     pub(crate) timeout: u64,
 }
 
-/// The result of an operation of such a client.
+/// The result of an in-process client's operation.
 pub(crate) type LocalResult = (LocalCaller, OpId, Result<Success, ClientError>);
 
-/// The operations of all clients inside one process.
+/// The pending operations of all in-process clients in one process.
 #[derive(Debug)]
 pub(super) struct LocalCalls {
     pub(super) clients: LocalClients<OpId>,
     last_id: u64,
     open: BTreeMap<OpId, OpenCall>,
-    /// Number of failed operations of each polite client, by its number.
+    /// The number of failed operations of each non-greedy client, by [`LocalCaller::number`].
     failures: BTreeMap<u64, u32>,
 }
 
 #[derive(Debug)]
 struct OpenCall {
     caller: LocalCaller,
-    /// The client's own id of the operation.
+    /// The client's own ID for the operation.
     id: OpId,
-    /// Query with which the client reads the state itself, once the server says that it may.
+    /// For a read, the query. The server only confirms that the read may proceed, and the client
+    /// then runs the query on the state machine itself.
     query: Option<Bytes>,
 }
 
@@ -59,7 +67,7 @@ impl LocalCalls {
 }
 
 impl Process {
-    /// Begins an operation of a client inside this process.
+    /// Submits an operation of an in-process client.
     pub(crate) fn submit_local(
         &mut self,
         world: &mut World,
@@ -71,7 +79,8 @@ impl Process {
             Op::Send(Request::Read { query, wait: None, .. }) => Some(mem::take(query)),
             _ => None,
         };
-        let (LocalCaller { number, index, user, timeout }, local) = (caller, &mut self.local);
+        let LocalCaller { number, index, user, timeout } = caller;
+        let local = &mut self.local;
         if index < world.first_greedy() {
             local.failures.entry(number).or_default();
         }
@@ -103,7 +112,7 @@ impl Process {
         self.finish_local_calls(world);
     }
 
-    /// Passes the requests of the clients inside this process to the server.
+    /// Passes the queued requests of in-process clients to the server.
     pub(super) fn send_local_requests(&mut self, world: &mut World) {
         let LocalCalls { clients, failures, .. } = &mut self.local;
         let is_polite = |number| failures.get(&number).is_some_and(|count| *count <= FAILURES_MAX);
@@ -115,25 +124,29 @@ impl Process {
         clients.send_requests(world.now(), 0, &mut self.server);
     }
 
-    /// Gives the clients inside this process the results of their operations.
+    /// Collects the results of finished operations for the in-process clients.
     pub(super) fn finish_local_calls(&mut self, world: &mut World) {
         for (key, result) in self.local.clients.take_results().collect::<Vec<_>>() {
             let Some(OpenCall { caller, id, query }) = self.local.open.remove(&key) else {
-                return world.checkers.fail("conversation", format!("local {key:?} ends twice"));
+                return world
+                    .checkers
+                    .fail("conversation", format!("local {key:?} finished twice"));
             };
             let result = match (result, query) {
                 (Ok(success), Some(query)) => self.read_state(caller.user, &query, success),
                 (result, _) => result,
             };
-            match &result {
-                Ok(_) => world.checkers.probe(Probe::LocalAnswered),
-                Err(_) => _ = self.local.failures.entry(caller.number).and_modify(|n| *n += 1),
+            if result.is_ok() {
+                world.checkers.probe(Probe::LocalAnswered);
+            } else if let Some(failures) = self.local.failures.get_mut(&caller.number) {
+                *failures += 1;
             }
             world.local_results.push((caller, id, result));
         }
     }
 
-    /// Puts the present state into the answer to a read without a query, as `Node::read_inline` does.
+    /// Runs `query` on the current state, after the server has allowed the read, and puts the
+    /// result into the response. This mirrors `Node::read_inline`.
     fn read_state(
         &self,
         user: UserId,
@@ -154,7 +167,7 @@ impl Process {
         Ok(success)
     }
 
-    /// Ends the open operations, because their callers die with this process.
+    /// Fails all pending operations with an unknown outcome, because the process is exiting.
     pub(super) fn abandon_local_calls(&mut self, world: &mut World) {
         for OpenCall { caller, id, .. } in mem::take(&mut self.local.open).into_values() {
             world.local_results.push((caller, id, Err(no_process(Outcome::Unknown))));
@@ -162,7 +175,7 @@ impl Process {
     }
 }
 
-/// Returns the error of an operation whose process does not run.
+/// Returns the error for an operation whose server process is not running.
 pub(crate) fn no_process(outcome: Outcome) -> ClientError {
-    ClientError::new(outcome, None, "the process has ended")
+    ClientError::new(outcome, None, "the server process is not running")
 }

@@ -1,5 +1,19 @@
-//! One simulated server. It does the work of `Node` with simulated sockets, threads and clocks, and
-//! runs the same production code. It only moves bytes and time, and makes no decisions.
+//! A simulated machine and the server process on it.
+//!
+//! In production, `Node` connects the deterministic `Server` to real sockets, threads and clocks.
+//! This module takes the place of `Node`. It runs the same `Server`, and leaves all protocol
+//! decisions to it. For example, a follower handles an `AppendEntries` like this:
+//!
+//! 1. The network delivers [`Incoming::Bytes`] to the inbox of the [`Process`].
+//! 2. The process wakes up, passes the decoded frames to the server, and runs one server step.
+//! 3. The server requests a log write. The simulated WAL thread schedules its completion after a
+//!    random delay. The process may crash in the meantime.
+//! 4. The write completes, and [`Incoming::Persisted`] is queued. In the next step, the server
+//!    sends its response.
+//!
+//! A *start* is one lifetime of a `Server`. A new start begins when the process launches, and
+//! whenever the server joins or leaves a cluster. Starts are numbered, so that events left over
+//! from an earlier start can be ignored.
 
 mod actions;
 pub(crate) mod database;
@@ -42,7 +56,8 @@ use sockets::ServerSockets;
 
 pub(crate) use sockets::connection_id;
 
-/// Newest format version that the newest program understands. An older one has version 0 of the commands.
+/// The newest format version that the current binary supports. In mixed-version runs, some hosts
+/// run an older binary that supports only version 0 of the commands.
 pub(crate) const NEWEST_FORMAT: u32 = newest_format(observed_store::COMMANDS_VERSION);
 
 /// A simulated machine with a disk, which runs a server most of the time.
@@ -52,31 +67,34 @@ pub(crate) struct Host {
     pub index: usize,
     /// Address on which the server listens.
     pub address: String,
-    /// Addresses of the initial members, with which the server is started. A server that joins
-    /// later may have none.
+    /// The list of initial members that the server is started with. It may be empty for a server
+    /// that joins later.
     pub(crate) cluster: Vec<Address>,
     /// `true` if the server listens on all addresses, so that other machines can reach it.
     pub(crate) is_reachable: bool,
-    /// `true` if the server has a new address, which must be in the configuration at the end of the run.
+    /// `true` if the server was given a new address, which must appear in the cluster configuration
+    /// by the end of the run.
     pub(crate) moved: bool,
-    /// Its disk.
+    /// The machine's disk.
     pub sim_disk: SimulatedDisk,
-    /// The server's process, if it runs.
+    /// The server's process, if it is running.
     pub process: Option<Process>,
     /// True time until which the process is suspended.
     pub paused_until: Time,
-    /// `true` without power: the machine does not even refuse connections.
+    /// `true` while the machine has no power. Connection attempts then time out instead of being
+    /// refused.
     pub dark: bool,
-    /// True time at which a crash point last ended the server.
+    /// The true time at which a crash point last stopped the server.
     pub(crate) crashed_at: Time,
-    /// Number of starts so far. A start begins when a process starts, and when its server enters or
-    /// leaves a cluster.
+    /// Number of starts so far. A new start begins when a process launches, and when its server
+    /// joins or leaves a cluster.
     starts: u64,
-    /// Newest format version that the server's program understands.
+    /// The newest format version that the server's binary supports.
     pub(crate) newest_format: u32,
-    /// `true` if the cluster uses the newest format: an older program cannot start here any more.
+    /// `true` once this host has seen the cluster upgrade to the newest format. An older binary can
+    /// no longer start here.
     is_upgraded: bool,
-    /// Copies of the data directory, made at the end of the last process and of the one before.
+    /// Copies of the data directory, taken at the last two process exits, newest first.
     pub(crate) copies: [Option<FileContents>; 2],
 }
 
@@ -85,29 +103,29 @@ pub(crate) struct Host {
 #[derive(Debug)]
 pub(crate) struct Process {
     index: usize,
-    /// Number of the current start.
+    /// The number of the current start. See [`Host::starts`].
     start: u64,
     address: String,
     resources: ProcessResources,
     inbox: VecDeque<Incoming>,
-    /// Time at which the inbox is processed.
+    /// The time on the host's clock at which the inbox will be processed.
     ready_at: Time,
     server: Server,
     /// Time at which the server next needs to run, even without input.
     due: Option<Time>,
-    /// Workers that only a member has.
+    /// Background workers. They exist only while the server is a cluster member.
     workers: Option<MemberWorkers>,
     sockets: ServerSockets,
     local: LocalCalls,
     actions: Vec<Action>,
-    /// Work of the state machine that takes time.
+    /// The state machine job that is in progress, if it was given a simulated duration.
     machine_job: Option<Box<MachineJob>>,
-    /// `true` if an earlier start used the newest format, or met an upgrade that its program does
-    /// not understand.
+    /// `true` if an earlier start of this process used the newest format, or encountered an upgrade
+    /// that its binary does not support.
     met_upgrade: bool,
-    /// `true` after the request to stop.
+    /// `true` once the server has been asked to shut down.
     is_stopping: bool,
-    /// Reason for which the process ends by itself, as it must after a disk error.
+    /// If set, the process is about to exit for this reason, for example after a disk error.
     ends: Option<String>,
     sim_disk: SimulatedDisk,
 }
@@ -117,37 +135,38 @@ pub(crate) struct Process {
 pub(crate) enum Incoming {
     /// The server accepted a connection.
     Accepted(WireId),
-    /// A dial succeeded or failed.
+    /// The connection attempt with this ID succeeded or failed.
     Dialled(u64, DialResult),
-    /// A connection brought bytes.
+    /// Bytes arrived on a connection.
     Bytes(ConnectionId, Bytes),
-    /// A connection ended.
+    /// A connection broke or was closed by the other end.
     Ended(ConnectionId),
     /// A paused connection may be read again.
     Readable(ConnectionId),
-    /// The socket of a connection is full (`true`), or accepts bytes again (`false`).
+    /// The send buffer of a connection is full (`true`), or accepts bytes again (`false`).
     Stalled(ConnectionId, bool),
-    /// Entries were read from the log; `None` if the log no longer has them.
+    /// The log read with this request ID finished. The chunk is `None` if the log no longer
+    /// contains the entries.
     LogRead(u64, Option<Chunk>),
-    /// A read has found this damage in the log.
+    /// A read found corruption in the log. The string describes it.
     LogDamaged(String),
-    /// All writes up to this write id are durable.
+    /// All log writes up to and including this ID are durable.
     Persisted(WriteId),
-    /// A spare segment was made, or the attempt failed.
+    /// An attempt to preallocate a spare WAL segment finished.
     SegmentMade(Result<(), SpareSegmentError>),
-    /// Number of free bytes on the disk.
+    /// The result of measuring the free disk space.
     DiskSeen(Space),
-    /// The log waits for free space.
+    /// The WAL is blocked until disk space becomes available.
     NoSpace(String),
-    /// The log was compacted, and begins after this entry now.
+    /// The log was compacted, and now begins after this entry.
     Compacted(LogId),
-    /// A snapshot job is finished.
+    /// A snapshot job finished.
     Snapshot(SnapshotDone),
-    /// The uploader of the backup has other needs.
+    /// What the backup uploader needs from the replica has changed.
     BackupNeeds(BackupNeeds),
-    /// A request of the program that embeds the server.
+    /// A request from the application that embeds the server.
     Request(Box<(Origin, Request)>),
-    /// The server is asked to stop.
+    /// The server is asked to shut down gracefully.
     HandOver,
 }
 
@@ -172,7 +191,7 @@ impl Host {
         }
     }
 
-    /// Returns the id of this host in the simulated network.
+    /// Returns the ID of this host in the simulated network.
     pub(crate) const fn participant(&self) -> Participant {
         Participant::Host(self.index)
     }
@@ -192,8 +211,8 @@ impl Host {
         self.raft().is_some_and(Raft::is_leader)
     }
 
-    /// Returns the incarnation of a server that waits outside of a cluster and refuses to join this
-    /// one.
+    /// Returns the incarnation (data directory ID) of the server, if it is not a member and refuses
+    /// to join the cluster with the ID `cluster`.
     pub(crate) fn incarnation_refusing_to_join(&self, cluster: u128) -> Option<u128> {
         let process = self.process.as_ref()?;
         let Server::Joining(joining) = &process.server else { return None };
@@ -220,7 +239,7 @@ impl Host {
         Some(self.process.as_ref()?.resources.store_observer.contents())
     }
 
-    /// Returns the server's process, unless the given start of the server has ended.
+    /// Returns the server's process, if `start` is still its current start.
     pub(crate) fn process_of_start(&mut self, start: u64) -> Option<&mut Process> {
         self.process.as_mut().filter(|process| process.start == start)
     }
@@ -243,7 +262,8 @@ impl Host {
         }
     }
 
-    /// Starts the simulated server, unless it runs already or has refused its disk.
+    /// Starts the server process. Does nothing if it is already running, or if it must stay down
+    /// because it rejected its data directory.
     pub(crate) fn start_server(&mut self, world: &mut World) {
         if self.process.is_some() || world.checkers.is_down(self.index) {
             return;
@@ -256,16 +276,16 @@ impl Host {
         let is_older = may_be_older && world.random.below(2) == 0;
         self.newest_format = if is_older { FORMAT_OLDEST } else { NEWEST_FORMAT };
         world.trace(format_args!("{} starts", self.address));
+
         let holder = LockHolder { pid: self.starts as u32, address: self.address.clone() };
         let seed = world.random.next_u64();
-        // In some runs, the directories of the initial members have no keys, as after a restore.
+        // In some runs, the data directories of the initial members have no keys, as after a
+        // restore from backup.
         let is_initial_member = self.index < world.settings.initial_members && self.starts == 1;
         let is_keyless =
             is_initial_member && random_stream(world.plan.seed, "keys", 0).below(4) == 0;
-        let incarnation = match is_keyless {
-            true => u128::from(seed),
-            false => new_incarnation(&mut Random::new(seed)),
-        };
+        let incarnation =
+            if is_keyless { u128::from(seed) } else { new_incarnation(&mut Random::new(seed)) };
         let new = NewIdentity {
             incarnation,
             private_key: None,
@@ -276,6 +296,7 @@ impl Host {
             let credential = credential_of(dir.identity().incarnation());
             world.network.credentials.insert(self.participant(), credential);
         }
+
         let process = opened.and_then(|dir| Process::start_process(world, self, dir));
         match process {
             Ok(process) => {
@@ -287,8 +308,8 @@ impl Host {
         }
     }
 
-    /// Acts as the operator who runs `raft member init` at the first server, again after each crash, until
-    /// the cluster exists.
+    /// Acts as an operator who runs `raft member init` on the first server. The request is repeated
+    /// after each crash until the cluster exists.
     fn request_first_cluster(&mut self, world: &mut World) {
         if self.index == 0
             && self.is_reachable
@@ -301,8 +322,8 @@ impl Host {
         }
     }
 
-    /// Handles a failed start of a server. The server starts again later after a disk error, or
-    /// when it waits for free space. It stays down if it refuses a damaged disk.
+    /// Handles a failed startup. After an I/O error or a full disk, the server is restarted later.
+    /// If it rejected a corrupt data directory, it stays down.
     fn handle_failed_start(&mut self, world: &mut World, error: &OpenError) {
         world.trace(format_args!("{} cannot start: {error}", self.address));
         record_misdirected_write(world, self.index, &self.sim_disk);
@@ -314,15 +335,15 @@ impl Host {
                 world.checkers.stays_down(self.index);
             }
         }
-        // If the process died during the start, the machine may have lost its power, too.
+        // If a crash point stopped the process during startup, the machine may have lost power too.
         let dark = self.sim_disk.has_stopped() && world.random.below(2) == 0;
         self.stop_server(world, dark);
     }
 
-    /// Ends the server's process at once, and cuts the power of the machine if `dark`. The server
-    /// starts again later.
+    /// Kills the server process and schedules a restart. If `dark` is set, the machine also loses
+    /// power.
     pub(crate) fn stop_server(&mut self, world: &mut World, dark: bool) {
-        let how = if dark { "loses its power" } else { "is killed" };
+        let how = if dark { "loses power" } else { "is killed" };
         world.trace(format_args!("{} {how}", self.address));
         if self.sim_disk.has_stopped() {
             self.crashed_at = world.time();
@@ -336,9 +357,10 @@ impl Host {
             record_misdirected_write(world, self.index, &self.sim_disk);
             world.checkers.process_stopped(self.index, dark);
         } else if dark {
-            // The server was about to start.
+            // No process is running, but the power cut still affects the disk.
             world.checkers.process_stopped(self.index, dark);
         }
+
         if dark {
             world.switch_off(self.index);
             self.sim_disk.cut_power();
@@ -351,8 +373,9 @@ impl Host {
         self.copies = [Some(newest), self.copies[0].take()];
         self.dark = dark;
         self.paused_until = Time(0);
+
         if !world.faults_ended && world.random.below(3) == 0 {
-            // The next process dies during its start, or soon after.
+            // Make the next process crash during startup or soon after.
             self.sim_disk.set_crash_point(world.random.below(24), FailureMode::Stop);
         }
         let delay =
@@ -368,8 +391,9 @@ impl Host {
         self.handle_process_end(world);
     }
 
-    /// Checks if the server's process or its current start has ended, and schedules a restart or
-    /// begins the next start.
+    /// Handles whatever the last step ended. If the process crashed or exited, schedules a restart.
+    /// If the server joined or left a cluster, begins the next start in the same process.
+    /// Otherwise, updates the time at which the process next runs.
     pub(crate) fn handle_process_end(&mut self, world: &mut World) {
         record_misdirected_write(world, self.index, &self.sim_disk);
         if self.sim_disk.has_stopped() {
@@ -378,7 +402,7 @@ impl Host {
         }
         let Some(process) = &mut self.process else { return };
         if let Some(why) = process.ends.take() {
-            world.trace(format_args!("{} ends: {why}", self.address));
+            world.trace(format_args!("{} exits: {why}", self.address));
             return self.stop_server(world, false);
         }
         if let Some(end) = process.server.take_end() {
@@ -393,14 +417,14 @@ impl Host {
 }
 
 impl Process {
-    /// Returns `true` if the cluster uses the newest format, so that an older program cannot start
-    /// here any more.
+    /// Returns `true` if this process has seen the cluster upgrade to the newest format.
     fn is_upgraded(&self) -> bool {
         let format = self.server.member().map(|member| member.replica().machine().format());
         self.met_upgrade || format == Some(NEWEST_FORMAT)
     }
 
-    /// Schedules work of this start of the server, after `delay` milliseconds on its clock.
+    /// Schedules background work of the current start, `delay` milliseconds from now on the host's
+    /// clock.
     fn schedule(&self, world: &mut World, delay: u64, work: Work) {
         let event = ScheduledEvent::Work { host: self.index, start: self.start, work };
         world.schedule_after(delay, event);
@@ -413,11 +437,12 @@ impl Process {
             return Some(now);
         }
         let deadline = self.server.next_deadline().into_iter().chain(clients.next_deadline()).min();
-        // A deadline may have passed, and the time of the events must not go back.
+        // A deadline may already have passed, but simulated time must not go backward.
         deadline.map(|deadline| deadline.max(now))
     }
 
-    /// Handles all inputs, runs one step, carries out all actions, and flushes each socket once.
+    /// Runs one iteration of the event loop: handles all queued inputs, runs one server step,
+    /// flushes each socket once, and executes the resulting actions.
     fn handle_inputs(&mut self, world: &mut World) {
         let now = world.now();
         world.checkers.step_begins(self.index, now);
@@ -439,7 +464,7 @@ impl Process {
         self.carry_out_actions(world);
     }
 
-    /// Passes one input to the server. Connections that have something to read are added to `read`.
+    /// Passes one input to the server. Adds connections that have become readable to `read`.
     fn handle_input(
         &mut self,
         world: &mut World,
@@ -481,7 +506,7 @@ impl Process {
         }
     }
 
-    /// Passes the result of a log, snapshot or segment worker to the member.
+    /// Passes the result of a background worker to the member.
     fn pass_worker_result(&mut self, world: &mut World, incoming: Incoming) {
         let now = world.now();
         let (Some(member), Some(workers)) = (self.server.member_mut(), &self.workers) else {
@@ -507,14 +532,15 @@ impl Process {
     }
 }
 
-/// Returns the date at a server in milliseconds since 1970. Those of two servers differ by ten years,
-/// which must not matter to anything but the display.
+/// Returns a deliberately wrong wall-clock time for a host, in milliseconds since the Unix epoch.
+/// The times of different hosts are up to 20 years apart, which must affect nothing but displayed
+/// timestamps.
 fn wrong_date(index: usize, now: Time) -> u64 {
     const TEN_YEARS: u64 = 10 * 365 * 86_400_000;
     (index as u64 % 3 + 4) * TEN_YEARS + now.0
 }
 
-/// Returns the credential of a server that runs with the data directory of this incarnation.
+/// Returns the credential of a server whose data directory has this incarnation (unique ID).
 pub(crate) fn credential_of(incarnation: u128) -> Credential {
     Credential { key: has_key(incarnation).then_some(incarnation), ..Credential::default() }
 }
@@ -524,12 +550,12 @@ pub(crate) fn address(index: usize) -> String {
     format!(":{}", 7001 + index)
 }
 
-/// Returns the address on which the server of a host listens after all members have moved.
+/// Returns the address that a host listens on after it has been moved to a new address.
 pub(crate) fn new_address(index: usize) -> String {
     format!(":{}", 8001 + index)
 }
 
-/// Returns a second name for the address of a host, to which its member may move.
+/// Returns an alias for a host's address. The workload moves members between the two addresses.
 pub(crate) fn alternative_address(index: usize) -> String {
     format!("127.0.0.1{}", address(index))
 }

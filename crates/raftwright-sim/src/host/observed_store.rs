@@ -1,8 +1,16 @@
-//! The built-in state machine with an observer, which records the applied commands in order, with
-//! their answers.
+//! Wraps the built-in state machine, so that the checkers can see every command that it applies.
 //!
-//! A server has several such machines in turn: one begins with the first entry, and others begin
-//! with a snapshot. The checkers see the current one.
+//! The checkers must verify that all members apply the same commands in the same order, even
+//! members that skipped some commands by installing a snapshot. [`ObservedStore`] therefore keeps a
+//! *trail* with a checksum of each applied command, and includes the trail in its snapshots. For
+//! example, a follower that restores a snapshot at index 100 and applies entries 101 to 105 has a
+//! trail of all commands up to 105. That trail can be compared with the trail of any other member.
+//!
+//! A server replaces its state machine when it restores a snapshot. [`StoreObserver`] gives the
+//! checkers access to the current one.
+//!
+//! The wrapper also adds two things for testing: an *alarm*, which is a timer on the replicated
+//! cluster time, and a [`Flaw`], which simulates silently diverged state.
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
@@ -24,25 +32,26 @@ use super::database::Database;
 use crate::faults::RunSettings;
 use crate::lock;
 
-/// A command that a state machine applied, with its place in the log and its response.
+/// A command that a state machine applied, with its log position and its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedCommand {
     /// Position in the log.
     pub at: LogId,
-    /// Text of the message, or the whole command if it is not a message.
+    /// The text if the command appends a message, and otherwise the whole encoded command.
     pub command: Bytes,
-    /// Answer of the state machine.
+    /// The state machine's response.
     pub response: Bytes,
-    /// Cluster time of the command, in milliseconds.
+    /// The cluster time (the replicated clock in log entries) of the command, in milliseconds.
     pub time_ms: u64,
-    /// Checksum of the times at which the state machine was woken before this command.
+    /// Checksum of the cluster times at which the alarm fired before this command.
     pub wakes: u32,
 }
 
-/// Version of the simulated application that added leases and compactions. The store has always had them.
+/// The command version in which the simulated application added leases and history compaction. The
+/// real store has always supported them. The simulator pretends otherwise to test upgrades.
 pub(crate) const COMMANDS_VERSION: u32 = 1;
 
-/// Command that stands for the end of leases at an entry without a command.
+/// A pseudo-command that is recorded when leases expire at a log entry that has no command.
 pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MAX]);
 
 /// Summary of an applied command. Snapshots contain the summaries of all commands that they cover.
@@ -50,27 +59,29 @@ pub(crate) const LEASES_ENDED: Bytes = Bytes::from_static(&[LEASE_FORMAT, u8::MA
 pub(crate) struct CommandSummary {
     /// Position in the log.
     pub at: LogId,
-    /// Checksum of the command, its response, its cluster time and the wakes before it.
+    /// Checksum of the command, its response, its cluster time, and the earlier alarm times.
     pub checksum: u32,
 }
 
 /// Contents of a state machine, for comparison.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreContents {
-    /// Summaries of all commands that it covers.
+    /// Summaries of all commands that the state reflects, oldest first.
     pub trail: Arc<Vec<CommandSummary>>,
-    /// The whole text log.
+    /// The whole message log.
     pub messages: Messages,
-    /// `None` if the map was not read, because it is in files.
+    /// The key-value store. `None` if it was not read because it is stored in files.
     pub map: Option<MapContents>,
 }
 
-/// Everything that can be read of a map.
+/// Everything that can be read from the key-value store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MapContents {
-    /// All keys at the newest revision and at the oldest one, and all changes in the history.
+    /// The responses to three queries: all keys at the current revision, all keys at the start of
+    /// the retained history, and all changes in that history.
     answers: [Answer; 3],
-    /// Checksum of the bytes that a comparison of states hashes.
+    /// Checksum of the bytes that members hash to compare their states. `None` if reading them
+    /// failed.
     hash: Option<u32>,
 }
 
@@ -85,18 +96,18 @@ impl MapContents {
         Self { answers, hash: hash.ok().map(|()| crc32c::crc32c(&hashed)) }
     }
 
-    /// Returns `true` if no read has failed.
+    /// Returns `true` if all reads succeeded.
     pub(crate) fn is_whole(&self) -> bool {
         self.hash.is_some() && !self.answers.contains(&Answer::Refused(Refusal::Unreadable))
     }
 }
 
-/// Activity of a server's machine since the last [`StoreObserver::take_activity`].
+/// What a server's state machine has done since the last call of [`StoreObserver::take_activity`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineActivity {
-    /// State from a snapshot, if the machine restored one.
+    /// The restored state, if the state machine restored a snapshot.
     pub restored: Option<StoreContents>,
-    /// Commands that were applied after that.
+    /// The commands that were applied, after the restore if there was one.
     pub seen: Vec<AppliedCommand>,
 }
 
@@ -104,48 +115,52 @@ pub(crate) struct MachineActivity {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreState<'a> {
     pub(crate) store: &'a Store,
-    /// Index of the last command that it has applied.
+    /// Index of the last command that the store has applied.
     pub(crate) applied: Index,
-    /// Revision of the snapshot from which it was restored; 0 if there was none.
+    /// Revision of the snapshot that the store was restored from, or 0 if there was none.
     pub(crate) restored_revision: u64,
-    /// Place of its files, if it uses any.
+    /// The store's files, if it uses any.
     pub(crate) files: Option<&'a StateFiles>,
 }
 
 impl StoreState<'_> {
-    /// Returns `true` if a read was refused because of damage that the server knows of.
+    /// Returns `true` if a read failed because of corruption that the server has already detected.
     pub(crate) fn is_damage(&self, refusal: &Refusal) -> bool {
         *refusal == Refusal::Unreadable && self.files.and_then(StateFiles::damage).is_some()
     }
 }
 
-/// Gives the checkers access to the state machine that a server uses now.
+/// Gives the checkers access to a server's current state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreObserver {
     view: StateView<ObservedStore>,
-    /// State that the view showed last. A member that stops serving hides it from its program.
+    /// The state that `view` last returned. A member that has stopped serving blocks access through
+    /// `view`, but the checkers still need its state.
     last: RefCell<Arc<Mutex<ObservedState>>>,
 }
 
-/// The way in which a state is wrong. It changes the snapshots of the state, and so its hash, but no answer to a client.
+/// A marker that simulates silently diverged state. It changes the state's snapshots, and therefore
+/// its hash, but does not change any response to a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Flaw(pub(crate) u32);
 
 impl Flaw {
-    /// The state is right.
+    /// The state is correct.
     pub(crate) const NONE: Self = Self(0);
 }
 
-/// Limits for the stores of a simulated cluster: their size, which may change while they are in
-/// use, and the length of their history.
+/// The configuration of a simulated store: size limits, history retention and file storage.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreLimits {
-    /// The program has version 0 of the commands, and fails at a newer one.
+    /// `true` to simulate an older binary, which supports only version 0 of the commands and fails
+    /// on newer ones.
     pub(crate) is_older_program: bool,
+    /// The size limits. They are shared, so that they can be changed while stores are running.
     pub(crate) size_limits: Arc<Mutex<Limits>>,
-    /// History that a leader keeps.
+    /// How much history a leader keeps.
     pub(crate) history: Retention,
-    /// Sizes of the map's files, and their cache. Without them, each snapshot has the whole store.
+    /// File sizes and cache of the key-value store. If `None`, the store uses no files, and each
+    /// snapshot contains all of its data.
     pub(crate) storage: Option<Arc<Storage>>,
 }
 
@@ -157,14 +172,14 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
-    /// Returns the limits of a run in which a leader keeps this history.
+    /// Returns the limits for a run in which leaders keep `history`.
     pub(crate) fn new(settings: &RunSettings, history: Retention) -> Self {
         let text_bytes_max = settings.text_bytes_max.unwrap_or(Limits::default().text_bytes_max);
         let size_limits = Arc::new(Mutex::new(Limits { text_bytes_max, ..Limits::default() }));
         Self { is_older_program: false, size_limits, history, storage: None }
     }
 
-    /// Restores the default size limits, also for stores that are in use.
+    /// Restores the default size limits, including for stores that are already running.
     pub(crate) fn lift_size_limits(&self) {
         *lock(&self.size_limits) = Limits::default();
     }
@@ -175,20 +190,20 @@ impl StoreLimits {
 pub(crate) struct ObservedStore {
     state: Arc<Mutex<ObservedState>>,
     limits: StoreLimits,
-    /// `None` if the store runs in memory.
+    /// `None` unless the store runs as a `DiskStateMachine`.
     pub(super) database: Option<Database>,
 }
 
 #[derive(Debug, Default)]
 struct ObservedState {
     store: Store,
-    /// Summaries of all commands, from the first.
+    /// Summaries of all commands since the beginning of the log.
     trail: Arc<Vec<CommandSummary>>,
-    /// Cluster time at which the state machine wants to be woken; zero if it does not.
+    /// The cluster time at which the alarm is due, or 0 if no alarm is set.
     alarm: u64,
-    /// Checksum of the times at which it was woken.
+    /// Checksum of the cluster times at which the alarm has fired.
     wakes: u32,
-    /// Revision of the snapshot from which the store was restored; 0 if there was none.
+    /// Revision of the snapshot that the store was restored from, or 0 if there was none.
     restored_revision: u64,
     files: Option<StateFiles>,
     flaw: Flaw,
@@ -239,27 +254,29 @@ impl StoreObserver {
         read(&mut lock(&self.last.borrow()))
     }
 
-    /// Returns `true` if the program of the server may read the state.
+    /// Returns `true` if the embedding application may read the state, which it may not once the
+    /// member has stopped serving.
     pub(crate) fn is_readable(&self) -> bool {
         self.view.try_read(|_| ()).is_ok()
     }
 
-    /// Returns the way in which the state is wrong.
+    /// Returns the flaw that was injected into the state, or [`Flaw::NONE`].
     pub(crate) fn flaw(&self) -> Flaw {
         self.read(|state| state.flaw)
     }
 
-    /// Changes the state without a log entry, as faulty memory does.
+    /// Changes the state without a log entry, as faulty memory would.
     pub(crate) fn set_flaw(&self, flaw: Flaw) {
         self.read(|state| state.flaw = flaw);
     }
 
-    /// Returns the commands that the state machine applied or restored since the last call.
+    /// Returns what the state machine has restored and applied since the last call.
     pub(crate) fn take_activity(&self) -> MachineActivity {
         self.read(|state| std::mem::take(&mut state.activity))
     }
 
-    /// Reads the store, as a program does in the process of its server. Does nothing if the program may not.
+    /// Calls `read` on the store, as an embedding application would. Does nothing if the
+    /// application is not allowed to read the state.
     pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
         if !self.is_readable() {
             return;
@@ -271,7 +288,8 @@ impl StoreObserver {
         });
     }
 
-    /// Returns all contents of the state machine. This reads its files, as a client does.
+    /// Returns the full contents of the state machine. This reads the store's files, as a client's
+    /// query would.
     pub(crate) fn contents(&self) -> StoreContents {
         self.read(|state| state.contents(true))
     }
@@ -287,7 +305,7 @@ impl ObservedStore {
         (hosted, observer)
     }
 
-    /// Opens the store of a server as a state machine on this disk, and creates an observer of it.
+    /// Opens a store that keeps its state in a database on `disk`, and creates an observer of it.
     pub(super) fn on_disk(
         limits: StoreLimits,
         disk: Arc<dyn Disk>,
@@ -300,19 +318,21 @@ impl ObservedStore {
     }
 
     fn new(limits: StoreLimits) -> Self {
-        let store = Store::new(Limits { history: limits.history, ..Limits::default() });
-        let store = limits.storage.iter().fold(store, Store::with_storage);
+        let mut store = Store::new(Limits { history: limits.history, ..Limits::default() });
+        if let Some(storage) = &limits.storage {
+            store = store.with_storage(storage);
+        }
         let state = ObservedState { store, ..ObservedState::default() };
         Self { state: Arc::new(Mutex::new(state)), limits, database: None }
     }
 
-    /// Adds the observer's own state to a snapshot of the store.
+    /// Wraps a snapshot of the store, so that it includes the trail, the alarm and the flaw.
     fn wrap(state: &ObservedState, store: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
         let (trail, times) = (Arc::clone(&state.trail), (state.alarm, state.wakes));
         Box::new(ObservedSnapshot { trail, times, flaw: state.flaw, store })
     }
 
-    /// Locks the state, and gives the store the size limits that hold now.
+    /// Locks the state, and applies the current size limits to the store.
     fn with_present_limits(&self) -> MutexGuard<'_, ObservedState> {
         let limits = Limits { history: self.limits.history, ..*lock(&self.limits.size_limits) };
         let mut state = lock(&self.state);
@@ -321,7 +341,7 @@ impl ObservedStore {
     }
 }
 
-/// Returns the text of an encoded message, and any other command as it is.
+/// Returns the text of a command that appends a message. Returns any other command unchanged.
 pub(crate) fn message_text(command: &Bytes) -> Bytes {
     match raftwright_store::Command::decode(command) {
         Ok(raftwright_store::Command::Message(text)) => text,
@@ -346,12 +366,14 @@ impl StateMachine for ObservedStore {
         let (at, time_ms, command) = (entry.id, entry.time_ms, message_text(&entry.command));
         let state = &mut *lock(&self.state);
         if state.trail.last().is_some_and(|last| last.at == at) {
-            // Leases ended right before this command, which is recorded with its time.
+            // Leases expired at this same entry, which recorded `LEASES_ENDED`. Replace that
+            // record, because the command's record has the same cluster time.
             Arc::make_mut(&mut state.trail).pop();
             state.activity.seen.pop();
         }
         let response = state.store.apply(entry)?;
         state.record(at, command, response.clone(), time_ms);
+        // Set an alarm now and then, to test that all members wake at the same cluster time.
         if at.index.0.is_multiple_of(8) && time_ms > 0 && state.alarm == 0 {
             state.alarm = time_ms + ALARM_AFTER;
         }
@@ -367,8 +389,8 @@ impl StateMachine for ObservedStore {
     fn wake(&mut self, entry: Entry<'_, ()>) -> io::Result<()> {
         let (at, time_ms, state) = (entry.id, entry.time_ms, &mut *lock(&self.state));
         if (1..=time_ms).contains(&state.alarm) {
-            (state.alarm, state.wakes) =
-                (0, crc32c::crc32c_append(state.wakes, &time_ms.to_le_bytes()));
+            state.alarm = 0;
+            state.wakes = crc32c::crc32c_append(state.wakes, &time_ms.to_le_bytes());
         }
         let leases = state.store.lease_ids().len();
         state.store.wake(entry)?;
@@ -444,7 +466,9 @@ impl FileStorage for ObservedStore {
         state.restored_revision = state.store.revision();
         state.trail = Arc::new(trail);
         state.flaw = flaw;
-        // A read of the files would use up faults, fill the cache and find damage. The checkers read a copy of them.
+        // Do not read the store's files here. That would consume injected read faults, fill the
+        // cache and detect corruption on the server's behalf. The checkers read a copy of the files
+        // instead.
         let restored = state.contents(state.store.newest_view().is_in_memory());
         state.activity = MachineActivity { restored: Some(restored), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
@@ -530,22 +554,22 @@ fn read_array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Cluster time from a command to the alarm that it sets, in milliseconds.
+/// The delay from a command to the alarm that it sets, in milliseconds of cluster time.
 const ALARM_AFTER: u64 = 700;
 
-/// Snapshot of an observed store: the times of the alarms, the number of commands, the flaw, the summaries of the
-/// commands, and then the store.
+/// A snapshot of an [`ObservedStore`]. It contains, in order: the alarm times, the number of
+/// commands, the flaw, the command summaries, and the snapshot of the wrapped store.
 #[derive(Debug)]
 struct ObservedSnapshot {
     trail: Arc<Vec<CommandSummary>>,
-    /// Cluster time of the next alarm, and the checksum of the earlier ones.
+    /// The cluster time of the next alarm, and the checksum of the earlier alarm times.
     times: (u64, u32),
     flaw: Flaw,
     store: Box<dyn Snapshot>,
 }
 
 impl ObservedSnapshot {
-    /// Writes everything that precedes the store.
+    /// Writes the wrapper's own data, which precedes the snapshot of the store.
     fn write_own(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self.times.0.to_le_bytes())?;
         to.write_all(&self.times.1.to_le_bytes())?;

@@ -1,5 +1,5 @@
-//! The helper thread for snapshots. It does one job after another. Each job takes some time, and
-//! the process may end in the middle of one.
+//! Simulates a server's snapshot thread, which runs one job at a time. Each job takes simulated
+//! time, and the process may crash in the middle of a job.
 
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
@@ -10,7 +10,7 @@ use crate::probes::Probe;
 use crate::world::World;
 use crate::world::clock::Work;
 
-/// Upper limit for the disk operations that still succeed when a job is interrupted.
+/// When a job is interrupted, fewer than this many disk operations succeed before the crash.
 const OPERATIONS_MAX: u64 = 16;
 
 impl Process {
@@ -19,7 +19,7 @@ impl Process {
         self.workers.as_ref()?.snapshot_jobs.front()
     }
 
-    /// Queues a snapshot job, and begins it if no other job runs.
+    /// Queues a snapshot job, and starts it if no other job is running.
     pub(super) fn queue_snapshot(&mut self, world: &mut World, job: SnapshotJob) {
         let Some(workers) = &mut self.workers else { return };
         if let SnapshotJob::Begin { keeps_files: true, .. } = job {
@@ -31,25 +31,29 @@ impl Process {
         }
     }
 
-    /// Schedules the end of the first snapshot job, after a random duration.
+    /// Schedules the completion of the job at the front of the queue, after a random duration.
     fn schedule_snapshot_job(&self, world: &mut World) {
         let restores = matches!(self.snapshot_job(), Some(SnapshotJob::Finish(_)));
         let limit = match (world.faults_ended, world.random.below(4)) {
             (true, _) => 3,
             (false, _) if restores && world.settings.slow_restore => 4 * world.settings.t,
-            // Long enough for the cluster to change meanwhile.
+            // Take long enough for the cluster to change in the meantime.
             (false, 0) => world.settings.t / 2,
             (false, _) => world.settings.sync,
         };
         let usual = 1 + world.random.below(limit);
-        let delayed = world.injected_faults.snapshot_delay;
-        let delayed = delayed.filter(|(of, _)| *of == self.index && !world.faults_ended);
-        let delay_min = delayed.map_or(0, |(_, until)| until.0.saturating_sub(world.time().0));
+        // An injected fault may delay this host's jobs until a given time.
+        let delay_min = match world.injected_faults.snapshot_delay {
+            Some((host, until)) if host == self.index && !world.faults_ended => {
+                until.0.saturating_sub(world.time().0)
+            }
+            _ => 0,
+        };
         let delay = self.sim_disk.operation_time(world.time(), usual).max(delay_min);
         self.schedule(world, delay, Work::Snapshot);
     }
 
-    /// Completes the first snapshot job, and begins the next one.
+    /// Completes the running snapshot job, and starts the next one.
     pub(crate) fn complete_snapshot_job(&mut self, world: &mut World) {
         self.run_next_snapshot_job(world);
         if self.snapshot_job().is_some() && self.ends.is_none() {
@@ -117,7 +121,7 @@ impl Process {
         }
     }
 
-    /// Ends the server's process during a snapshot job: some, all or nothing of the job takes
+    /// Simulates a crash during the running snapshot job. None, some or all of the job takes
     /// effect.
     pub(super) fn interrupt_snapshot_job(&mut self, world: &mut World) {
         let Some(workers) = &mut self.workers else { return };
@@ -126,7 +130,7 @@ impl Process {
             return;
         }
         self.sim_disk.set_crash_point(world.random.below(OPERATIONS_MAX), FailureMode::Stop);
-        // The disk stops during this job, or just after.
+        // The crash happens during this job or just after it.
         let _ended = workers.snapshots.run(job);
         world.checkers.probe_if(self.sim_disk.has_stopped(), Probe::SnapshotCut);
         self.sim_disk.clear_crash_point();

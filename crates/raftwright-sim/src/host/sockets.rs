@@ -1,5 +1,5 @@
-//! Simulated sockets of a server. They hold bytes that were not read yet, and count bytes that were
-//! not sent yet.
+//! The sockets of a simulated server. They buffer received bytes until the server reads them, and
+//! count unsent bytes so that the server can apply backpressure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +19,11 @@ use crate::world::World;
 #[derive(Debug, Default)]
 pub(super) struct ServerSockets {
     sockets: BTreeMap<ConnectionId, ServerSocket>,
+    /// Connections whose send progress has not been reported to the server yet.
     touched: BTreeSet<ConnectionId>,
 }
 
-/// Returns the connection id that the server at this end of a simulated connection uses.
+/// Returns the connection ID that the server at this end of a wire uses.
 pub(crate) const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
     ConnectionId(wire.0 << 1 | end as u64)
 }
@@ -32,17 +33,17 @@ pub(crate) const fn connection_id(wire: WireId, end: WireEnd) -> ConnectionId {
 struct ServerSocket {
     wire: WireId,
     end: WireEnd,
-    /// Bytes that arrived and were not read yet.
+    /// Bytes that have arrived but have not been read yet.
     held: Vec<Bytes>,
-    /// `true` if the wire ended after these bytes.
+    /// `true` if the connection was closed after the bytes in `held`.
     ended: bool,
-    /// `true` while the wire is not read, because the server still handles the last frames.
+    /// `true` while reading is paused, because the server is still handling the previous frames.
     paused: bool,
-    /// `true` while the socket is full.
+    /// `true` while the send buffer is full.
     stalled: bool,
-    /// Number of bytes that wait in the socket.
+    /// Number of bytes in the send buffer.
     waiting: usize,
-    /// Index of the last entry that was pushed and not yet reported as sent.
+    /// Index of the last log entry that was queued on this socket but not yet reported as sent.
     unsent: Option<Index>,
 }
 
@@ -71,14 +72,14 @@ impl ServerSockets {
         }
     }
 
-    /// Records that the connection ended after the bytes that were received so far.
+    /// Records that the connection was closed after the bytes received so far.
     pub(super) fn mark_ended(&mut self, connection: ConnectionId) {
         if let Some(socket) = self.sockets.get_mut(&connection) {
             socket.ended = true;
         }
     }
 
-    /// Records that a socket is full, or accepts bytes again.
+    /// Records that a socket's send buffer is full, or accepts bytes again.
     pub(super) fn set_stalled(&mut self, connection: ConnectionId, stalled: bool) {
         if let Some(socket) = self.sockets.get_mut(&connection) {
             socket.stalled = stalled;
@@ -101,8 +102,8 @@ impl ServerSockets {
         world.send((socket.wire, socket.end), frame);
     }
 
-    /// Returns `true` if any connection may deliver invalid frames, because the network corrupts
-    /// them or a foreign server sends them.
+    /// Returns `true` if any connection may deliver invalid frames, because the network corrupted
+    /// them or because an unknown peer sent them.
     pub(super) fn may_deliver_invalid_frames(&self, world: &World) -> bool {
         self.sockets.values().any(|socket| {
             let dialler = world.network.participant_at(socket.wire, WireEnd::Dialler);
@@ -133,13 +134,13 @@ impl ServerSockets {
         self.touched.clear();
     }
 
-    /// Returns `true` if the server must be told about the send progress of a socket.
+    /// Returns `true` if a socket has send progress that must be reported to the server.
     pub(super) fn has_changed_sockets(&self) -> bool {
         !self.touched.is_empty()
     }
 
-    /// Returns the send progress of all sockets that changed. A socket that is not full has sent
-    /// everything.
+    /// Returns the send progress of all sockets that changed. Unless its send buffer is full, a
+    /// socket counts as having sent everything.
     pub(super) fn take_send_progress(&mut self) -> Vec<(ConnectionId, WriteStatus)> {
         let flush = |connection| {
             let socket = self.sockets.get_mut(&connection)?;
@@ -155,8 +156,8 @@ impl ServerSockets {
 }
 
 impl Process {
-    /// Decodes the bytes that a connection received and passes the frames to the server, or reports
-    /// the end of the connection.
+    /// Decodes the bytes that a connection has received, and passes the frames to the server. If
+    /// there are no frames left and the connection is closed, reports that to the server instead.
     pub(super) fn read_received_frames(&mut self, world: &mut World, connection: ConnectionId) {
         let now = world.now();
         let Some(socket) =
@@ -187,7 +188,7 @@ impl Process {
                 let peer = self.peer_at(connection);
                 if let Some(peer) = peer {
                     self.check_identity_of_peer(world, peer, wire, end);
-                    // A member that has stopped serving ignores them.
+                    // A member that has stopped serving ignores Raft messages.
                     if self.resources.store_observer.is_readable() {
                         world.checkers.messages_received(self.index, peer, &frames);
                     }
@@ -208,39 +209,41 @@ impl Process {
         self.server.member()?.peer_at(connection)
     }
 
-    /// Checks that a member whose messages are accepted has the key that the configuration names.
+    /// Checks that a connection that the server attributes to `peer` is authenticated with the key
+    /// that the cluster configuration lists for `peer`.
     fn check_identity_of_peer(&self, world: &mut World, peer: NodeId, wire: WireId, end: WireEnd) {
         let credential = world.network.credential_at(wire, end.other());
-        let member = self.server.member().map(|member| member.replica().raft().membership());
-        let known = member.and_then(|membership| membership.members.get(&peer));
-        // An invitation names no key.
-        let known = known.filter(|known| !known.is_invited());
-        if known.is_some_and(|known| credential_of(known.incarnation) != credential) {
-            let what = format!("{} takes messages of {peer} from another server", self.address);
+        let Some(member) = self.server.member() else { return };
+        let Some(known) = member.replica().raft().membership().members.get(&peer) else { return };
+        // An invited member has no key in the configuration yet.
+        if !known.is_invited() && credential_of(known.incarnation) != credential {
+            let what = format!("{} accepted messages from an impostor of {peer}", self.address);
             world.checkers.fail("identity", what);
         }
     }
 
-    /// Handles received bytes that cannot be decoded. They are a violation, unless they were
-    /// corrupted on their way or come from a byzantine member.
+    /// Handles received bytes that cannot be decoded. This is a violation, unless the bytes were
+    /// corrupted in transit or came from a Byzantine member.
     fn handle_undecodable_bytes(&self, world: &mut World, wire: WireId, end: WireEnd, what: &str) {
         if world.network.has_corrupted_data(wire, end) {
             return world.checkers.probe(Probe::SpoiltNoticed);
         }
         let byzantine = world.settings.byzantine.map(Participant::Host);
         if byzantine.is_none() || world.network.participant_at(wire, end.other()) != byzantine {
-            let what = format!("{} cannot decode what it was sent: {what}", self.address);
+            let what = format!("{} cannot decode the bytes that it received: {what}", self.address);
             world.checkers.fail("codec", what);
         }
     }
 
-    /// Passes the result of a dial to the simulated server. Closes a connection that an earlier
-    /// start of the server dialled.
+    /// Passes the result of a connection attempt to the server. If an earlier start of the server
+    /// made the attempt, closes the connection instead.
     pub(super) fn handle_dial_result(&mut self, world: &mut World, dial: u64, result: DialResult) {
         let (start, dial) = (dial >> DIAL_BITS, DialId(dial & ((1 << DIAL_BITS) - 1)));
         if start != self.start {
-            // The dial belongs to an earlier start.
-            return result.map_or((), |wire| world.close(wire, WireEnd::Dialler));
+            if let Ok(wire) = result {
+                world.close(wire, WireEnd::Dialler);
+            }
+            return;
         }
         let result = result.map(|wire| {
             let credential = world.network.credential_at(wire, WireEnd::Listener);
@@ -249,12 +252,12 @@ impl Process {
         self.server.handle_dial_result(world.now(), dial, result);
     }
 
-    /// Dials an address in the simulated network for this server.
+    /// Starts a connection attempt to `address` on behalf of this server.
     pub(super) fn start_dial(&self, world: &mut World, dial: DialId, address: String) {
         world.start_dial(Participant::Host(self.index), address, self.start << DIAL_BITS | dial.0);
     }
 }
 
-/// Number of low bits in a network dial number that hold the server's own dial id. The bits above
-/// hold the start.
+/// The network identifies a connection attempt by one `u64`. This many low bits hold the server's
+/// own `DialId`, and the high bits hold the server's start number.
 const DIAL_BITS: u32 = 32;

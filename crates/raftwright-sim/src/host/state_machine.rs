@@ -1,5 +1,7 @@
-//! The work of a simulated server's state machine. In some runs it takes time. Meanwhile the server
-//! goes on, and may be killed, or receive a snapshot that replaces the state machine.
+//! Runs the jobs of a simulated server's state machine.
+//!
+//! In some runs, a job takes simulated time. The server keeps running in the meantime, so it may be
+//! killed, or receive a snapshot that replaces the state machine, before the job finishes.
 
 use raftwright_server::Persistence;
 use raftwright_server::replica::{MachineJob, MachineResult};
@@ -13,37 +15,40 @@ use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::Work;
 
-/// Number of disk operations in the commit of a database, at most.
+/// The maximum number of disk operations in one database commit.
 const COMMIT_OPERATIONS: u64 = 6;
 
-/// Number of disk operations in a flush, at most.
+/// The maximum number of disk operations in one memtable flush.
 const FLUSH_OPERATIONS: u64 = 12;
 
 impl Host {
-    /// Returns the index of this host and the start of its server, if that runs as a member. Each start has
-    /// its own state machine.
+    /// Returns the host index and the current start number, if the server is running as a member.
+    /// The start number changes with every restart, so the pair identifies one running member.
     pub(crate) fn member_start(&self) -> Option<(usize, u64)> {
-        self.member().and(self.process.as_ref()).map(|process| (self.index, process.start))
+        let process = self.process.as_ref()?;
+        self.member().is_some().then_some((self.index, process.start))
     }
 
     /// Returns the observer of the server's state machine, if the server runs as a member.
     pub(crate) fn store_observer(&self) -> Option<&StoreObserver> {
-        self.member().and(self.process.as_ref()).map(|process| &process.resources.store_observer)
+        let process = self.process.as_ref()?;
+        self.member().is_some().then_some(&process.resources.store_observer)
     }
 
-    /// Returns `true` if the server runs as a member that has found itself to differ from the others.
+    /// Returns `true` if the server is a member that has stopped serving because its state or log
+    /// diverged from the rest of the cluster.
     pub(crate) fn has_stopped_serving(&self) -> bool {
         self.member().is_some_and(|member| member.replica().status().diverged_at.is_some())
     }
 
-    /// Reads the store of the server, if it runs.
+    /// Calls `read` on the server's store, if the server is running.
     pub(crate) fn read_store(&self, read: impl FnOnce(StoreState<'_>)) {
         if let Some(process) = &self.process {
             process.resources.store_observer.read_store(read);
         }
     }
 
-    /// Ends the work of the server's state machine at once.
+    /// Completes the state machine's pending job immediately.
     pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         if let Some(process) = &mut self.process {
             process.complete_machine_job(world);
@@ -53,7 +58,8 @@ impl Host {
 }
 
 impl Process {
-    /// Gives the state machine its next work, if there is any.
+    /// Starts the state machine's next job, if there is one. Most jobs complete immediately, and
+    /// some are delayed.
     pub(super) fn start_machine_job(&mut self, world: &mut World) {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
         let delay_max = world.settings.machine_delay_max;
@@ -66,8 +72,8 @@ impl Process {
         world.checkers.probe(Probe::MachineBusy);
     }
 
-    /// Ends the work of the state machine that takes time, if there is any. Then runs the server, which
-    /// may have been suspended meanwhile and have timers that are due.
+    /// Completes the delayed job, if there is one. Then runs a server step, because the server may
+    /// have been paused and have timers that are due.
     pub(crate) fn complete_machine_job(&mut self, world: &mut World) {
         let Some(job) = self.machine_job.take() else { return };
         world.checkers.step_begins(self.index, world.now());
@@ -75,17 +81,20 @@ impl Process {
         self.run_server_step(world);
     }
 
-    /// Does the work of the state machine, and passes the result to the server.
+    /// Runs a state machine job, and passes the result to the server.
     fn finish_machine_job(&mut self, world: &mut World, job: MachineJob) {
         let Some(replica) = self.server.member().map(Member::replica) else { return };
         let is_replaced = !replica.is_working_on(&job);
         world.checkers.probe_if(is_replaced, Probe::MachineReplaced);
         let result = if replica.machine().persistence() == Persistence::Database {
             let base = replica.machine().restored_snapshot().map(|base| base.at.index);
-            let fills = base > Some(world.checkers.entry_in_database(self.index).index);
-            let Some(result) = self.run_on_disk(world, job, fills && !is_replaced) else { return };
+            let restores = base > Some(world.checkers.entry_in_database(self.index).index);
+            let Some(result) = self.run_on_disk(world, job, restores && !is_replaced) else {
+                return;
+            };
             if is_replaced {
-                // As with a state in memory, nobody sees what the replaced machine did.
+                // Discard what the replaced state machine did. With an in-memory state machine, the
+                // checkers would not see it either.
                 drop(self.resources.store_observer.take_activity());
             }
             result
@@ -102,24 +111,24 @@ impl Process {
         });
     }
 
-    /// Does the work of a state machine on disk; `fills` if that is to restore a leader's snapshot. Returns `None` if
-    /// the process ends at a step of a commit.
+    /// Runs a job of a state machine that has a database on disk. `restores` is `true` if the job
+    /// restores a leader's snapshot into the database. Returns `None` if the process crashes during
+    /// a commit.
     fn run_on_disk(
         &self,
         world: &mut World,
         job: MachineJob,
-        fills: bool,
+        restores: bool,
     ) -> Option<MachineResult> {
-        let result = match may_crash(world) && world.random.below(if fills { 2 } else { 100 }) == 0
-        {
-            true => {
-                self.sim_disk.with_crash_point(world.random.below(COMMIT_OPERATIONS), || job.run())
-            }
-            false => job.run(),
+        let crash_one_in = if restores { 2 } else { 100 };
+        let result = if may_crash(world) && world.random.below(crash_one_in) == 0 {
+            self.sim_disk.with_crash_point(world.random.below(COMMIT_OPERATIONS), || job.run())
+        } else {
+            job.run()
         };
         let has_committed = world.checkers.check_database(self.index, &self.sim_disk);
         let has_stopped = self.sim_disk.has_stopped();
-        match (has_stopped, has_committed, fills) {
+        match (has_stopped, has_committed, restores) {
             (true, _, true) => world.checkers.probe(Probe::FillingCut),
             (true, _, false) => world.checkers.probe(Probe::CommitCut),
             (false, true, true) => world.checkers.probe(Probe::DatabaseFilled),
@@ -129,14 +138,14 @@ impl Process {
         (!has_stopped).then_some(result)
     }
 
-    /// Does the work of a store that reads its files, and may flush. Returns `None` if the process ends meanwhile.
+    /// Runs a job of a store that uses files. The job may read those files or flush the memtable.
+    /// Returns `None` if the process crashes during the job.
     fn run_with_files(&self, world: &mut World, job: MachineJob) -> Option<MachineResult> {
         let before = self.sim_disk.counters();
-        let result = match may_crash(world) && world.random.below(16) == 0 {
-            true => {
-                self.sim_disk.with_crash_point(world.random.below(FLUSH_OPERATIONS), || job.run())
-            }
-            false => job.run(),
+        let result = if may_crash(world) && world.random.below(16) == 0 {
+            self.sim_disk.with_crash_point(world.random.below(FLUSH_OPERATIONS), || job.run())
+        } else {
+            job.run()
         };
         record_misdirected_write(world, self.index, &self.sim_disk);
         let (after, has_stopped) = (self.sim_disk.counters(), self.sim_disk.has_stopped());
@@ -149,9 +158,11 @@ impl Process {
     }
 }
 
-/// Returns `true` if a process may end in the work of its state machine or on its files, without a fault of the schedule.
+/// Returns `true` if the simulator may add crashes during state machine jobs and file maintenance,
+/// on top of the scheduled faults.
 pub(super) const fn may_crash(world: &World) -> bool {
-    // These schedules define what must happen to leaders.
+    // These schedules check exactly what happens to the leader, and extra crashes would disturb
+    // that.
     let is_exact = matches!(
         world.settings.schedule,
         Schedule::SlowLeaderDisk | Schedule::FullWindow | Schedule::SlowNotDown

@@ -1,5 +1,10 @@
-//! The log thread of a simulated server. The production [`GroupCommit`] makes the decisions. Each
-//! of its tasks takes some time here, and the process may end in the middle of one.
+//! Simulates a server's WAL thread. The production [`GroupCommit`] decides what to do next, and
+//! this module executes its tasks. A write takes simulated time, and the process may crash in the
+//! middle of one.
+//!
+//! When the log is idle, the thread writes an *attestation*: a small block which records that all
+//! earlier blocks are durable. Recovery uses it to distinguish corruption of the last commit from a
+//! torn write.
 
 use raftwright_core::{Index, Time, WriteId};
 use raftwright_log::{LogWriter, Write, WriteError};
@@ -15,16 +20,16 @@ use crate::schedule::Schedule;
 use crate::world::World;
 use crate::world::clock::Work;
 
-/// The simulated log thread of a server, which writes group commits to its disk.
+/// The simulated WAL thread of a server, which writes group commits to its disk.
 #[derive(Debug)]
 pub(super) struct LogThread {
     writer: LogWriter,
     commits: GroupCommit,
-    /// Writes of the current commit, which is in progress or waits for free space.
+    /// The writes of the current group commit, which is in progress or waiting for disk space.
     batch: Vec<Write>,
     /// `true` while the disk writes the batch.
     is_writing: bool,
-    /// Time of the last timer that was set.
+    /// The deadline of the last timer that was scheduled, to avoid scheduling it twice.
     timer: Option<Time>,
 }
 
@@ -51,7 +56,7 @@ impl Process {
         self.run_log_thread(world);
     }
 
-    /// Keeps a commit hint for the next attestation.
+    /// Records the commit index, so that the next attestation stores it.
     pub(super) fn note_commit(&mut self, world: &mut World, commit_hint: Index) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         if wal.commits.note_commit(commit_hint) {
@@ -66,7 +71,7 @@ impl Process {
         self.run_log_thread(world);
     }
 
-    /// Runs the simulated log thread until it has to wait for the disk or for work.
+    /// Runs the WAL thread until it has to wait for the disk or for more work.
     pub(crate) fn run_log_thread(&mut self, world: &mut World) {
         while self.ends.is_none() {
             let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
@@ -77,7 +82,7 @@ impl Process {
                 Task::Compact(compaction) => self.carry_out_compaction(world, &compaction),
                 Task::Write => {
                     wal.is_writing = true;
-                    // Raft does not know of the writes that record the starts of peers.
+                    // Raft does not wait for writes that only record the restarts of peers.
                     if wal.batch.iter().any(|write| write.peers.is_none()) {
                         world.wait_for_sync(self.index);
                     }
@@ -87,7 +92,9 @@ impl Process {
                 }
                 Task::Attest(commit_hint) => self.write_attestation(world, commit_hint),
                 Task::Wait(until) => {
-                    if let Some(until) = until.filter(|_| wal.timer != until) {
+                    if let Some(until) = until
+                        && wal.timer != Some(until)
+                    {
                         wal.timer = Some(until);
                         self.schedule(world, until - world.now(), Work::LogTimer);
                     }
@@ -117,12 +124,13 @@ impl Process {
                 wal.commits.handle_written(world.now());
                 world.checkers.writes_persisted(self.index, &std::mem::take(&mut wal.batch));
                 if record_misdirected_write(world, self.index, &self.sim_disk) {
-                    // The write was misdirected, and no other server may have its entries yet. A
-                    // damaged newest commit may be forgotten only if others have it, so this one is
-                    // proven at once.
+                    // The write was misdirected, and its entries may not be on any other server
+                    // yet. A member may silently lose its newest commit only if other servers have
+                    // it. Attest the commit immediately, so that recovery detects the loss.
                     self.sim_disk.clear_crash_point();
                     if wal.writer.attest().is_err() {
-                        world.checkers.fail("damage", "a sound disk cannot attest".into());
+                        let what = "cannot write an attestation to a healthy disk";
+                        world.checkers.fail("damage", what.into());
                     }
                 }
             }
@@ -138,7 +146,7 @@ impl Process {
         }
     }
 
-    /// Writes a block that proves the last group commit durable.
+    /// Writes an attestation, which records that the last group commit is durable.
     fn write_attestation(&mut self, world: &mut World, commit_hint: Index) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         wal.writer.note_commit(commit_hint);
@@ -146,7 +154,8 @@ impl Process {
         if let Err(error) = wal.writer.attest() {
             return wal.commits.handle_failure(world.now(), &error);
         }
-        // Only a block that reaches its place is proof. The writer does not repeat one that was misdirected.
+        // The attestation counts only if it was written to the right place. The writer cannot
+        // notice a misdirected block, and does not repeat it.
         let has_written = wal.writer.counters() != before;
         if has_written && !record_misdirected_write(world, self.index, &self.sim_disk) {
             world.checkers.log_attested(self.index);
@@ -166,7 +175,7 @@ impl Process {
         }
     }
 
-    /// Queues the results of the log thread as inputs for the server.
+    /// Queues the results of the WAL thread as inputs for the server.
     fn report_log_results(&mut self, world: &World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         let CommitReport { durable, start, no_space, failed } = wal.commits.take_report();
@@ -175,13 +184,15 @@ impl Process {
             start.map(Incoming::Compacted),
             no_space.map(Incoming::NoSpace),
         ];
-        results.into_iter().flatten().for_each(|incoming| self.queue_own_input(world, incoming));
+        for incoming in results.into_iter().flatten() {
+            self.queue_own_input(world, incoming);
+        }
         self.ends = self.ends.take().or(failed);
     }
 
-    /// Finishes the work of the log thread, before the server stops being a member.
+    /// Completes all pending work of the WAL thread, before the server stops being a member.
     pub(super) fn finish_log_writes(&mut self, world: &mut World) {
-        // These writes are never misdirected, because no later write would reveal it.
+        // Never misdirect these final writes, because no later write would reveal the loss.
         self.sim_disk.stop_misdirecting_writes();
         world.end_sync(self.index);
         loop {
@@ -196,8 +207,7 @@ impl Process {
         }
     }
 
-    /// Ends the server's process during a log write: some, all or nothing of the write takes
-    /// effect.
+    /// Simulates a crash during the current log write. None, some or all of the write takes effect.
     pub(super) fn interrupt_log_write(&mut self, world: &mut World) {
         let Some(MemberWorkers { wal, .. }) = &mut self.workers else { return };
         let is_spared = world.settings.schedule != Schedule::CrashAll && world.random.below(2) == 0;
@@ -207,7 +217,7 @@ impl Process {
         let operations = world.random.below(3);
         world.checkers.writes_interrupted(self.index, &wal.batch);
         self.sim_disk.set_crash_point(operations, FailureMode::Stop);
-        // The disk stops during this write, or just after.
+        // The crash happens during this write or just after it.
         let _ended = wal.writer.write(&wal.batch);
     }
 }

@@ -1,68 +1,74 @@
-//! Checks linearizability in one pass if the order is known: every write has a unique serial, and
-//! at the end a client reads all serials in order.
+//! Checks linearizability without a search, for histories in which the order of the writes is
+//! known.
 //!
-//! No search is needed, so the time for each write does not grow with the number of writes. If less
-//! is known of the order, use [`check`](super::check()).
+//! The order is known if every write has a unique identifier, called its *serial*, and a final read
+//! returns all serials in order. The check then takes only a few passes over the writes, so it
+//! scales to very long histories. If the order is not known, use [`check`](super::check()).
+//!
+//! For example, suppose that the final read returns `[a, b]`. The history is not linearizable if
+//! `b` was acknowledged before `a` was invoked, if `a` was reported as failed, or if a third write
+//! `c` was acknowledged.
 
 use std::collections::BTreeMap;
 
-/// Outcome of a write, as its client knows it.
+/// Outcome of a write, as its client observed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     /// The write took effect.
     Done {
-        /// Time of the answer.
+        /// Time of the response.
         at: u64,
-        /// Number of its place. Numbers rise from place to place.
+        /// The position that the response reported, if any, such as a log index. Positions must
+        /// increase along the order, but may have gaps.
         place: Option<u64>,
     },
-    /// The write surely has no effect.
+    /// The write certainly had no effect.
     Failed,
     /// The client does not know whether the write took effect.
     Unknown,
 }
 
-/// Write, as its client saw it.
+/// A write, as its client observed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientWrite<S> {
-    /// Unique name of the write.
+    /// Unique identifier of the write.
     pub serial: S,
-    /// Time of the call, on the clock of [`Known::Done::at`].
+    /// Time of the invocation, on the same clock as [`Known::Done::at`].
     pub called: u64,
-    /// Outcome, as the client knows it.
+    /// The outcome that the client observed.
     pub known: Known,
 }
 
-/// Reason why the writes cannot have taken effect in this order.
+/// Reason why the writes cannot have taken effect in the given order.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken<S> {
     /// Two writes have this serial, so the order cannot be checked.
-    #[error("two writes are called {0}")]
+    #[error("two writes have the same serial {0}")]
     Ambiguous(S),
     /// The write is in the order twice.
     #[error("{0} took effect twice")]
     Twice(S),
     /// The write is in the order, but no client sent it.
-    #[error("{0} took effect, and nobody wanted it")]
+    #[error("{0} took effect, but no client sent it")]
     FromNowhere(S),
-    /// The write is in the order, but its client was told that it surely has no effect.
-    #[error("{0} took effect, and its client was told that it surely does not")]
+    /// The write is in the order, but its client was told that it failed.
+    #[error("{0} took effect, but its client was told that it failed")]
     Failed(S),
     /// The write is not in the order, but its client was told that it took effect.
-    #[error("{0} was acknowledged and is lost")]
+    #[error("{0} was acknowledged, but was lost")]
     Lost(S),
-    /// The number of the write's place is not higher than that of an earlier one.
-    #[error("{serial} is at {place}, behind something that is at {before}")]
+    /// The write's reported position is not higher than that of an earlier write in the order.
+    #[error("{serial} has position {place}, but is ordered after a write with position {before}")]
     PlaceFalls {
         /// Serial of the write.
         serial: S,
-        /// Number of its place.
+        /// The write's reported position.
         place: u64,
-        /// Number of the earlier place.
+        /// The reported position of the earlier write.
         before: u64,
     },
-    /// The write was called after a later one in the order had been answered.
-    #[error("{serial} was called after {later} was answered, and stands before it")]
+    /// The write was invoked after a later write in the order had already been acknowledged.
+    #[error("{serial} was invoked after {later} was acknowledged, but is ordered before it")]
     TooEarly {
         /// Serial of the write.
         serial: S,
@@ -71,10 +77,10 @@ pub enum Broken<S> {
     },
 }
 
-/// Checks that all writes can have taken effect in this order.
+/// Checks that the writes can have taken effect in the given order.
 ///
 /// # Errors
-/// Returns the first contradiction.
+/// Returns the first contradiction that is found.
 pub fn check<S: Ord + Clone>(
     writes: impl IntoIterator<Item = ClientWrite<S>>,
     order: &[S],
@@ -99,12 +105,12 @@ pub fn check<S: Ord + Clone>(
     if let Some(write) = lost {
         return Err(Broken::Lost(write.serial));
     }
-    places(&in_order)?;
-    times(&in_order)
+    check_positions(&in_order)?;
+    check_real_time_order(&in_order)
 }
 
-/// Checks the places that clients were told.
-fn places<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
+/// Checks that the order contains no failed write, and that the reported positions increase.
+fn check_positions<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
     let mut highest = None;
     for ClientWrite { serial, known, .. } in order {
         match known {
@@ -123,8 +129,9 @@ fn places<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
     Ok(())
 }
 
-/// Checks from the end that no write was called after a later one had been answered.
-fn times<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
+/// Checks that no write was invoked after a later write in the order had been acknowledged.
+fn check_real_time_order<S: Ord + Clone>(order: &[ClientWrite<S>]) -> Result<(), Broken<S>> {
+    // Walk backward, tracking the earliest acknowledgement among the later writes.
     let mut first: Option<(u64, &S)> = None;
     for ClientWrite { serial, called, known } in order.iter().rev() {
         if let Some((at, later)) = first

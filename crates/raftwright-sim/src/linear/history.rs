@@ -1,47 +1,48 @@
-//! History of the calls of clients and of their answers, in the order in which they happened.
+//! A history of concurrent client operations: their invocations and responses, in the order in
+//! which they happened. A history is the input of the linearizability checker.
 
-/// Place of a call or an answer in a history.
+/// The point in a history at which an invocation or a response happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
-    /// Position among all events of the history. Only this decides the order.
+    /// Position among all events of the history. The order of events depends only on this field.
     pub position: u64,
-    /// Time on the clock, only for display.
+    /// Clock time, used only for display.
     pub time: u64,
 }
 
 /// Outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationOutcome<O> {
-    /// The operation took effect between its call and this moment, with this answer.
+    /// The operation took effect between its invocation and its response.
     Ok {
-        /// Moment at which the client got the answer.
+        /// When the client received the response.
         at: Moment,
-        /// The answer.
+        /// The response.
         output: O,
     },
-    /// The operation surely has no effect, then or later.
+    /// The operation certainly had no effect, and never will.
     Failed {
-        /// Moment at which the client was told.
+        /// When the client received the error.
         at: Moment,
     },
-    /// The operation takes effect at any time after its call, or never.
+    /// The operation may take effect at any time after its invocation, or never.
     Unknown,
 }
 
-/// Operation of a client.
+/// An operation that a client invoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<I, O> {
-    /// Client that called. It may have several operations under way.
+    /// The client that invoked the operation. A client may have several operations in progress.
     pub client: u64,
     /// Input of the operation.
     pub input: I,
-    /// Moment of the call.
+    /// When the operation was invoked.
     pub called: Moment,
     /// Outcome of the operation.
     pub outcome: OperationOutcome<O>,
 }
 
-/// Operations in the order of their calls, and the order of all calls and answers.
+/// A list of operations in the order of their invocations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History<I, O> {
     operations: Vec<Operation<I, O>>,
@@ -49,7 +50,7 @@ pub struct History<I, O> {
 }
 
 impl<I, O> Operation<I, O> {
-    /// Returns the answer and its moment, if there is one.
+    /// Returns the moment and the output of the response, if the operation succeeded.
     pub const fn answer(&self) -> Option<(Moment, &O)> {
         match &self.outcome {
             OperationOutcome::Ok { at, output } => Some((*at, output)),
@@ -65,7 +66,7 @@ impl<I, O> Operation<I, O> {
         }
     }
 
-    /// Returns `true` if the operation surely had no effect.
+    /// Returns `true` if the operation certainly had no effect.
     pub const fn has_failed(&self) -> bool {
         matches!(self.outcome, OperationOutcome::Failed { .. })
     }
@@ -78,7 +79,7 @@ impl<I, O> Default for History<I, O> {
 }
 
 impl<I, O> History<I, O> {
-    /// Records a call, and returns the number of the operation. Its outcome is unknown until
+    /// Records an invocation and returns the number of the operation. The outcome is unknown until
     /// [`Self::ok`] or [`Self::failed`] records it.
     pub fn call(&mut self, client: u64, time: u64, input: I) -> usize {
         let (called, outcome) = (self.moment(time), OperationOutcome::Unknown);
@@ -86,13 +87,13 @@ impl<I, O> History<I, O> {
         self.operations.len() - 1
     }
 
-    /// Records the answer to an operation.
+    /// Records the response to an operation that succeeded.
     pub fn ok(&mut self, operation: usize, time: u64, output: O) {
         let at = self.moment(time);
         self.end(operation, OperationOutcome::Ok { at, output });
     }
 
-    /// Records that an operation surely has no effect.
+    /// Records that an operation certainly had no effect.
     pub fn failed(&mut self, operation: usize, time: u64) {
         let at = self.moment(time);
         self.end(operation, OperationOutcome::Failed { at });
@@ -105,11 +106,14 @@ impl<I, O> History<I, O> {
 
     fn end(&mut self, operation: usize, outcome: OperationOutcome<O>) {
         let operation = &mut self.operations[operation];
-        assert!(matches!(operation.outcome, OperationOutcome::Unknown), "an operation ends once");
+        assert!(
+            matches!(operation.outcome, OperationOutcome::Unknown),
+            "an operation must complete only once"
+        );
         operation.outcome = outcome;
     }
 
-    /// Returns all operations, in the order of their calls.
+    /// Returns all operations in the order of their invocations.
     #[must_use]
     pub fn operations(&self) -> &[Operation<I, O>] {
         &self.operations
@@ -127,7 +131,8 @@ impl<I, O> History<I, O> {
         self.operations.is_empty()
     }
 
-    /// Creates a history of these operations, which keep their moments.
+    /// Creates a history from operations that already have their moments. The operations must be
+    /// sorted by invocation.
     #[must_use]
     pub fn of(operations: Vec<Operation<I, O>>) -> Self {
         let ends = operations.iter().map(|one| one.ended().unwrap_or(one.called).position);
@@ -138,8 +143,8 @@ impl<I, O> History<I, O> {
 }
 
 impl<I: Clone, O: Clone> History<I, O> {
-    /// Returns the history as it was known at this position: without later calls, and with an
-    /// unknown outcome where the answer came later.
+    /// Returns the history as it was at this position. Operations that were invoked later are
+    /// omitted, and operations that completed later have an unknown outcome.
     #[must_use]
     pub fn until(&self, position: u64) -> Self {
         let early = self.operations.iter().filter(|one| one.called.position <= position);

@@ -1,11 +1,19 @@
-//! Checks linearizability: every operation must seem to take effect at one moment between its call
-//! and its answer. Works for histories of any [`Model`].
+//! A linearizability checker for histories of any [`Model`].
 //!
-//! An operation is answered, surely failed (then it has no effect), or unknown (then it takes
-//! effect at any time after its call, or never). [`check`] searches an order, and reduces a
-//! history that has none to a small counter-example.
-//! A search that takes too long ends with [`Verdict::Undecided`]. If the order is known, [`chain`]
-//! checks any number of writes without a search.
+//! A history is linearizable if every operation appears to take effect atomically at some point
+//! between its invocation and its response. Each operation has one of three outcomes:
+//!
+//! - It succeeded, and the client received a response.
+//! - It failed, and certainly had no effect.
+//! - Its outcome is unknown. It may take effect at any time after its invocation, or never.
+//!
+//! [`check`] searches for a sequential order of the operations that explains all responses. If
+//! there is none, it shrinks the history to a small counterexample. If the search reaches its step
+//! limit, the result is [`Verdict::Undecided`]. When the order of the writes is already known,
+//! [`chain`] can check any number of them without a search.
+//!
+//! In this example, client 2's write of 2 has an unknown outcome. Client 3 reads 2, which proves
+//! that the write took effect, so its next read must not return the older value 1:
 //!
 //! ```
 //! use raftwright_sim::linear::{
@@ -46,28 +54,28 @@ pub use timeline::{Bar, Timeline};
 pub struct Checked {
     /// The verdict.
     pub verdict: Verdict,
-    /// Number of steps of the search, without those for a smaller counter-example.
+    /// Number of search steps, excluding those spent on shrinking a counterexample.
     pub steps: u64,
 }
 
-/// Verdict on a history.
+/// Whether a history is linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The history is linearizable.
     Legal,
     /// The history is not linearizable.
     Illegal(CounterExample),
-    /// The search reached its limit.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// A few operations of a history that no order explains.
+/// A small subset of a history's operations that is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("no order explains these {} of {of} operations:\n{timeline}", timeline.bars.len())]
 pub struct CounterExample {
     /// Number of operations in the whole history.
     pub of: usize,
-    /// The operations that no order explains.
+    /// A drawing of the operations in the subset.
     pub timeline: Timeline,
 }
 

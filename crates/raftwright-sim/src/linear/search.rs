@@ -1,14 +1,31 @@
-//! Searches an order of operations: the algorithm of Wing and Gong, with Lowe's memory of
-//! configurations.
+//! Searches for a linearization: a sequential order of a history's operations that respects real
+//! time and explains every response.
 //!
-//! Calls are in a linked list. An operation that gets its place in the order is unlinked, and
-//! linked again when the search backtracks. The next operation may be any that was called before
-//! the first answer that is still outstanding. A configuration consists of that answer, the
-//! operations under way that have their place, and the state. The search enters none twice.
+//! This is the backtracking algorithm of Wing and Gong, with Lowe's memoization of visited
+//! configurations. The search builds the order one operation at a time. An operation is a candidate
+//! for the next position if it was invoked before the earliest response among the operations that
+//! are not placed yet. For example:
 //!
-//! Operations with an unknown outcome need no place. They are tried last, and of those with the
-//! same input only the first is tried. A configuration fails if another one failed that used only
-//! some of the same unknown operations.
+//! ```text
+//! A  [----w(1)----]
+//! B     [----w(2)----]
+//! C                     [-r = 1-]
+//! ```
+//!
+//! 1. The candidates are A and B. The search places A and then B, so the register holds 2.
+//! 2. The only candidate is now C, but the model rejects a read that returns 1.
+//! 3. The search undoes B. It cannot place C instead, because C was invoked after B's response, so
+//!    it undoes A as well.
+//! 4. The search places B, A and C, which explains every response.
+//!
+//! The unplaced operations are kept in linked lists, so that placing an operation and undoing that
+//! both take constant time. A *configuration* consists of the set of placed operations and the
+//! model's state. The search remembers the configurations that it has visited and skips them.
+//!
+//! An operation with an unknown outcome does not have to be placed at all. Such operations are
+//! tried last, and if several have the same input, only the first unplaced one is tried. The search
+//! also skips a configuration if it has already visited one that differs only in using a subset of
+//! these operations, because that configuration had at least the same options.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,22 +35,22 @@ use super::models::{HistoryOf, Model};
 /// Limits for the time and memory of a linearizability check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchLimits {
-    /// Number of steps after which the search ends without a verdict.
+    /// Maximum number of steps. When the search reaches it, the result is undecided.
     pub steps: u64,
-    /// Number of configurations that are remembered. With more the search is slower, but still
-    /// correct.
+    /// Maximum number of configurations to remember. Beyond this limit the search becomes slower,
+    /// but remains correct.
     pub configurations: usize,
 }
 
-/// Result of the search for an order of all operations that explains their answers.
+/// Result of the search for a linearization.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchOutcome {
-    /// Order of the operations, by their numbers, that explains all answers. Operations with an
-    /// unknown outcome are in it only if they were needed.
+    /// An order that explains all responses, as a list of operation numbers. Operations with an
+    /// unknown outcome are included only if the search used them.
     Order(Vec<usize>),
-    /// No order explains all answers.
+    /// No order explains all responses.
     Nothing,
-    /// The search reached its limit of steps.
+    /// The search reached its step limit.
     Undecided,
 }
 
@@ -43,8 +60,8 @@ impl Default for SearchLimits {
     }
 }
 
-/// Searches an order in which each operation takes effect between its call and its answer.
-/// Also returns the number of steps.
+/// Searches for an order in which each operation takes effect between its invocation and its
+/// response. Returns the outcome and the number of steps taken.
 pub fn search<M: Model>(
     model: &M,
     history: &HistoryOf<M>,
@@ -59,40 +76,42 @@ struct OrderSearch<'h, M: Model> {
     model: M,
     items: Vec<Item<'h, M>>,
     calls: CallLists,
-    /// Answers in order: position and item.
+    /// All responses in history order, each as its position and the index of its item.
     answers: Vec<(u64, usize)>,
     now: Configuration<M::State>,
-    /// `true` for each item that has its place.
+    /// Whether each item is placed in the current order.
     placed: Vec<bool>,
     /// Steps from the start to the current configuration.
     path: Vec<SearchStep<M::State>>,
+    /// The visited configurations. The key is `(answers, early, state)`, and the value lists the
+    /// `used` sets that were visited with that key.
     seen: BTreeMap<(usize, Bits, M::State), Vec<Bits>>,
     remembered: usize,
     limits: SearchLimits,
     steps: u64,
 }
 
+/// An operation that the search may place in the order.
 struct Item<'h, M: Model> {
     number: usize,
     input: &'h M::Input,
     output: Option<&'h M::Output>,
     called: u64,
-    /// Its bit in `Configuration::early` if it was answered, or in `Configuration::used` if its
-    /// outcome is unknown.
+    /// The item's bit in `Configuration::early`, or in `Configuration::used` if its outcome is
+    /// unknown.
     bit: usize,
-    /// Previous item with the same input, if both outcomes are unknown.
+    /// The previous item with the same input, if both have an unknown outcome.
     twin: Option<usize>,
 }
 
-/// Configuration of the search for a linearization: the operations that have their place in the
-/// order, and the state of the model.
+/// A node of the search: the set of placed operations, in a compact form, and the model's state.
 #[derive(Clone)]
 struct Configuration<S> {
-    /// Number of answers that are passed: the items of all of them have their place.
+    /// Length of the longest prefix of `OrderSearch::answers` whose items are all placed.
     answers: usize,
-    /// Items that have their place, although their answers are not passed yet.
+    /// Placed items whose responses come after that prefix.
     early: Bits,
-    /// Items with an unknown outcome that have their place.
+    /// Placed items with an unknown outcome.
     used: Bits,
     state: S,
 }
@@ -100,7 +119,8 @@ struct Configuration<S> {
 struct SearchStep<S> {
     item: usize,
     before: Configuration<S>,
-    /// `true` if no other place can be better for this item.
+    /// `true` if no other position can be better for this item, as for a read. Backtracking then
+    /// does not try any alternative to this step.
     is_sure: bool,
 }
 
@@ -159,15 +179,22 @@ impl<'h, M: Model> OrderSearch<'h, M> {
             self.steps += 1;
             let Item { input, output, .. } = self.items[item];
             let next = self.model.step(&self.now.state, input, output);
+            // Placing an operation with an unknown outcome is pointless if it changes nothing.
             let next = next.filter(|state| output.is_some() || *state != self.now.state);
-            let is_placed = next.is_some_and(|state| self.place_operation(item, state));
-            tried = (!is_placed).then_some(item);
+            if let Some(state) = next
+                && self.place_operation(item, state)
+            {
+                tried = None;
+            } else {
+                tried = Some(item);
+            }
         }
         SearchOutcome::Order(self.path.iter().map(|step| self.items[step.item].number).collect())
     }
 
-    /// Returns the next operation that may have its place here: first those with an answer, then
-    /// those with an unknown outcome.
+    /// Returns the next candidate after `tried` for the current position. Candidates must have been
+    /// invoked before `horizon`. Operations with a response come first, then those with an unknown
+    /// outcome.
     fn next_candidate(&self, tried: Option<usize>, horizon: u64) -> Option<usize> {
         let tried = tried.unwrap_or(self.calls.answered());
         let called = |item: &usize| self.items.get(*item).is_some_and(|it| it.called < horizon);
@@ -189,8 +216,8 @@ impl<'h, M: Model> OrderSearch<'h, M> {
         None
     }
 
-    /// Gives an operation the next place in the order. Returns `false`, and undoes it, if that
-    /// leads to no new configuration.
+    /// Appends an operation to the order. If that leads to a configuration that need not be
+    /// explored, undoes the step and returns `false`.
     fn place_operation(&mut self, item: usize, state: M::State) -> bool {
         let before = self.now.clone();
         self.now.state = state;
@@ -211,6 +238,7 @@ impl<'h, M: Model> OrderSearch<'h, M> {
         true
     }
 
+    /// Advances past all responses whose items are placed.
     fn pass_answers(&mut self) {
         while let Some((_, item)) = self.answers.get(self.now.answers)
             && self.placed[*item]
@@ -220,12 +248,13 @@ impl<'h, M: Model> OrderSearch<'h, M> {
         }
     }
 
-    /// Returns `true` if the search has entered neither this configuration nor one that is as good.
+    /// Returns `true`, and remembers the current configuration, unless the search has already
+    /// visited it or one with at least the same options.
     fn is_new(&mut self) -> bool {
         let Configuration { answers, early, used, state } = &self.now;
         let key = (*answers, early.clone(), state.clone());
         match self.seen.get_mut(&key) {
-            Some(uses) if uses.iter().any(|use_| use_.is_within(used)) => return false,
+            Some(uses) if uses.iter().any(|earlier| earlier.is_subset_of(used)) => return false,
             _ if self.remembered >= self.limits.configurations => {}
             Some(uses) => {
                 uses.push(used.clone());
@@ -239,7 +268,8 @@ impl<'h, M: Model> OrderSearch<'h, M> {
         true
     }
 
-    /// Takes back the last choice of the search, and returns its operation. Returns `None` if there is none.
+    /// Undoes steps up to and including the last one that has alternatives, and returns that step's
+    /// item. Returns `None` if no such step is left.
     fn backtrack(&mut self) -> Option<usize> {
         loop {
             let SearchStep { item, before, is_sure } = self.path.pop()?;
@@ -257,9 +287,11 @@ impl<'h, M: Model> OrderSearch<'h, M> {
     }
 }
 
-/// Gives each operation a bit. Operations that are in progress at the same time have different
-/// bits. Bits are reused, so their number is that of concurrent operations. Those with an unknown
-/// outcome never end, and have bits of their own.
+/// Assigns each operation a bit for use in the sets of a configuration.
+///
+/// Concurrent operations get different bits. A bit is reused after its operation's response, so the
+/// number of bits is the maximum number of concurrent operations. Operations with an unknown
+/// outcome never complete, so they are numbered separately and their bits are never reused.
 fn assign_bits<M: Model>(items: &mut [Item<'_, M>], answers: &[(u64, usize)]) {
     let mut free = BTreeSet::new();
     let (mut in_use, mut unknown) = (0, 0);
@@ -268,18 +300,22 @@ fn assign_bits<M: Model>(items: &mut [Item<'_, M>], answers: &[(u64, usize)]) {
         while let Some((_, other)) = ended.next_if(|(at, _)| *at < items[item].called) {
             free.insert(items[*other].bit);
         }
-        let bits = if items[item].output.is_none() { &mut unknown } else { &mut in_use };
-        let reused = items[item].output.and_then(|_| free.pop_first());
-        items[item].bit = reused.unwrap_or_else(|| {
-            *bits += 1;
-            *bits - 1
-        });
+        if items[item].output.is_none() {
+            items[item].bit = unknown;
+            unknown += 1;
+        } else if let Some(bit) = free.pop_first() {
+            items[item].bit = bit;
+        } else {
+            items[item].bit = in_use;
+            in_use += 1;
+        }
     }
 }
 
-/// Two linked lists of the operations without a place in the order, by the time of their calls:
-/// those with an answer, and those with an unknown outcome. The heads of both lists come after all
-/// items.
+/// The unplaced operations in invocation order, as two circular doubly linked lists: one for
+/// operations with a response, and one for operations with an unknown outcome.
+///
+/// A node is an index into the vectors. The last two indexes are the heads of the two lists.
 struct CallLists {
     next: Vec<usize>,
     previous: Vec<usize>,
@@ -312,7 +348,8 @@ impl CallLists {
         self.previous[next] = previous;
     }
 
-    /// Puts an item back where it was. The item that was unlinked last must be put back first.
+    /// Reinserts an item at its old position. Items must be reinserted in the reverse order of
+    /// their removal.
     fn link(&mut self, item: usize) {
         let (previous, next) = (self.previous[item], self.next[item]);
         self.next[previous] = item;
@@ -320,7 +357,7 @@ impl CallLists {
     }
 }
 
-/// Set of small numbers. Zero words at the end are dropped, so that equal sets compare as equal.
+/// A bit set. Trailing zero words are removed, so that equal sets compare as equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Bits {
     first: u64,
@@ -341,7 +378,7 @@ impl Bits {
         while self.more.pop_if(|word| *word == 0).is_some() {}
     }
 
-    fn is_within(&self, other: &Self) -> bool {
+    fn is_subset_of(&self, other: &Self) -> bool {
         self.first & !other.first == 0
             && self.more.len() <= other.more.len()
             && self.more.iter().zip(&other.more).all(|(own, other)| own & !other == 0)

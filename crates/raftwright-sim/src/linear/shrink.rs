@@ -1,19 +1,20 @@
-//! Reduces a history that is not linearizable to a few operations that are not linearizable either.
+//! Shrinks a non-linearizable history to a counterexample that is small enough to read.
 
 use super::models::{HistoryOf, Model};
 use super::search::{SearchLimits, SearchOutcome, search};
 
-/// Limit for all searches of a smaller history together, as a multiple of the limit for one search.
-const EFFORT: u64 = 16;
+/// Total step budget for shrinking, as a multiple of the step limit for one search.
+const BUDGET_FACTOR: u64 = 16;
 
-/// Returns the smallest illegal part of an illegal history that could be found. Without any one of
-/// its operations it is legal, unless the limits ended the reduction early.
+/// Shrinks a history that is not linearizable to the smallest such history that can be found.
 ///
-/// First the history is cut after the answer that nothing explains: without that event it is legal.
-/// Then operations are removed, many at a time, then few, as long as the rest is still illegal.
+/// The history is first truncated after the earliest response that makes it non-linearizable.
+/// Operations are then removed, first in large batches and then in smaller ones, as long as the
+/// rest is still not linearizable. Removing any further operation makes the result linearizable,
+/// unless the step budget ran out first.
 #[must_use]
 pub fn minimal<M: Model>(model: &M, history: HistoryOf<M>, limits: SearchLimits) -> HistoryOf<M> {
-    let budget = limits.steps.saturating_mul(EFFORT);
+    let budget = limits.steps.saturating_mul(BUDGET_FACTOR);
     let mut shrink = Shrink { model, limits, budget, left: history };
     shrink.cut_end();
     while shrink.remove_operations() {}
@@ -36,8 +37,8 @@ impl<M: Model> Shrink<'_, M> {
         found == SearchOutcome::Nothing
     }
 
-    /// Cuts a history after the first answer that makes it not linearizable. It stays so from then
-    /// on.
+    /// Truncates the history after the first response that makes it non-linearizable. Binary search
+    /// works because every longer prefix is non-linearizable too.
     fn cut_end(&mut self) {
         let answer = |one: &super::Operation<_, _>| one.answer().map(|(at, _)| at.position);
         let mut ends: Vec<u64> = self.left.operations().iter().filter_map(answer).collect();
@@ -57,8 +58,8 @@ impl<M: Model> Shrink<'_, M> {
         }
     }
 
-    /// Removes operations from a history that is not linearizable, in ever smaller portions.
-    /// Returns `true` if another round may help.
+    /// Removes batches of operations as long as the history stays non-linearizable, halving the
+    /// batch size after each pass. Returns `true` if another round may remove more.
     fn remove_operations(&mut self) -> bool {
         let count = self.left.len();
         let mut portion = count.div_ceil(2);
@@ -79,7 +80,8 @@ impl<M: Model> Shrink<'_, M> {
     }
 }
 
-/// Returns the operation whose answer nothing explains: the one that was answered last.
+/// Returns the operation that makes a shrunk history non-linearizable, which is the operation with
+/// the last response.
 pub(super) fn unexplained<M: Model>(history: &HistoryOf<M>) -> Option<usize> {
     let numbered = history.operations().iter().enumerate();
     let answers = numbered.filter_map(|(number, one)| Some((one.answer()?.0, number)));

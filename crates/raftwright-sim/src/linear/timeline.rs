@@ -1,4 +1,4 @@
-//! Draws operations as bars on a time axis.
+//! Draws the operations of a history as bars on a time axis, to display a counterexample.
 //!
 //! ```text
 //!     ms 0      10        121       1401
@@ -8,8 +8,10 @@
 //!                           ^^^^^^^^^ nothing explains this answer
 //! ```
 //!
-//! Time goes from left to right, but not to scale. Calls without an answer between them begin in
-//! the same column, because their order does not matter.
+//! Each row belongs to one client. A bar extends from an operation's invocation to its response,
+//! and an open-ended bar has an unknown outcome. Time runs from left to right, but is not to scale.
+//! Invocations with no response between them start in the same column, because their order does not
+//! matter.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,35 +19,37 @@ use std::fmt;
 use super::history::{Moment, Operation};
 use super::models::{HistoryOf, Model};
 
-/// Maximum number of operations in a drawing. Of a longer history only the last ones are drawn.
+/// Maximum number of operations in a drawing. For a longer history, only the last operations are
+/// drawn.
 const BARS_MAX: usize = 60;
 
-/// Drawing of a history: print it, or use the bars for another format.
+/// A drawing of a history. Print it with `Display`, or use the bars to render another format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeline {
-    /// Operations in the order of their calls.
+    /// The operations in the order of their invocations.
     pub bars: Vec<Bar>,
 }
 
-/// An operation in a drawn history: a bar from its call to its end.
+/// One operation in a drawing, shown as a bar from its invocation to its completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bar {
-    /// Client that called.
+    /// The client that invoked the operation.
     pub client: u64,
-    /// Input and answer, as text.
+    /// A label that describes the input and the response.
     pub text: String,
-    /// Moment of the call.
+    /// When the operation was invoked.
     pub called: Moment,
-    /// Moment at which the operation ended, if it did.
+    /// When the operation completed, or `None` if its outcome is unknown.
     pub ended: Option<Moment>,
-    /// `true` if the operation surely had no effect.
+    /// `true` if the operation certainly had no effect.
     pub failed: bool,
-    /// `true` if nothing explains this answer.
+    /// `true` if no order of the operations explains this response.
     pub unexplained: bool,
 }
 
 impl Timeline {
-    /// Creates the drawing of a history. `unexplained` is the operation with the wrong answer.
+    /// Creates the drawing of a history. `unexplained` is the number of the operation to mark as
+    /// having an impossible response.
     #[must_use]
     pub fn of<M: Model>(model: &M, history: &HistoryOf<M>, unexplained: Option<usize>) -> Self {
         let bar = |(number, one): (usize, &Operation<M::Input, M::Output>)| Bar {
@@ -85,7 +89,7 @@ impl fmt::Display for Timeline {
     }
 }
 
-/// Returns a row of the drawing, with a name before it.
+/// Formats a row of the drawing with `name` in the left margin.
 fn row_with_name(name: &str, text: &str) -> String {
     format!("{name:>6} {text}").trim_end().to_owned()
 }
@@ -114,7 +118,7 @@ fn rows_by_client(bars: &[Bar]) -> BTreeMap<u64, Vec<Vec<&Bar>>> {
     clients
 }
 
-/// Column of each moment.
+/// The text column at which each moment is drawn.
 struct Columns {
     of: BTreeMap<Moment, usize>,
     end: usize,
@@ -130,7 +134,7 @@ impl Columns {
         events.sort_unstable_by_key(|(at, _)| *at);
         let mut columns = Self { of: BTreeMap::new(), end: 0 };
         for group in events.chunk_by(|a, b| a.1.is_some() == b.1.is_some()) {
-            // The longest bar that ends here decides the column.
+            // The column must leave room for the label of every bar that ends here.
             let needs = group.iter().filter_map(|(_, bar)| {
                 let bar = (*bar)?;
                 Some(columns.of.get(&bar.called)? + bar_label(bar).len() + 3)
@@ -154,7 +158,7 @@ impl Columns {
         (self.at(bar.called), bar.ended.map_or(self.end, |ended| self.at(ended)))
     }
 
-    /// Returns the row of times above the bars, with each time that has room.
+    /// Returns the row of timestamps above the bars. Timestamps that do not fit are omitted.
     fn time_row(&self) -> String {
         let (mut text, mut last) = (String::new(), None);
         for (moment, column) in &self.of {

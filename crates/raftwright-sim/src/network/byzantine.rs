@@ -1,21 +1,30 @@
-//! A faulty member: now and then it sends its peers other messages than its core produced. All of
-//! them can be decoded.
+//! Forges Raft messages for a Byzantine member, which occasionally sends its peers something other
+//! than what its Raft core produced. Every forged message is well-formed enough to decode.
 //!
-//! Raft promises nothing about members that lie. This module only sends lies that Raft survives all
-//! the same: terms that are too low, too high or far too high, positions that do not exist, futile
-//! requests for votes and pre-votes, revoked grants, commit indexes far ahead, acknowledgements of
-//! fewer entries than there are or of impossible ones, and messages of leaders that never were,
-//! which contain nothing new, deny committed entries or try to replace them. It leaves out lies
-//! that make members accept something false that they cannot check:
-//! - a vote that was not cast, or cast for another candidate: two leaders of one term;
-//! - a log in an election that is better than the real one: a leader without committed entries;
-//! - an acknowledgement of entries that are not durable, or not from that leader: a commit without
-//!   a quorum;
-//! - entries or a truncation in the name of a leader, above the entries that the receiver knows to
-//!   be committed: they replace entries that were acknowledged to the true leader;
-//! - a commit index together with an entry that is not committed, or with permission to read: the
-//!   entry is applied;
-//! - permission to read before the committed entries are applied: old state is shown.
+//! Raft makes no guarantees about members that lie. This module therefore sends only forgeries that
+//! a careful implementation can survive:
+//!
+//! - terms that are too low, too high, or extremely high;
+//! - log positions that do not exist;
+//! - vote and pre-vote requests that cannot succeed, and rejections in place of granted votes;
+//! - commit indexes that are far ahead;
+//! - acknowledgments of too few entries, or of entries that cannot exist;
+//! - messages from a member that was never the leader, which contain nothing new, deny committed
+//!   entries, or try to replace them.
+//!
+//! It does not send forgeries that the receiver cannot detect and that would break safety:
+//!
+//! - A vote that was never cast, or was cast for another candidate, could elect two leaders in one
+//!   term.
+//! - A candidate that claims a more up-to-date log than it has could become leader without all
+//!   committed entries.
+//! - An acknowledgment of entries that are not durable, or did not come from this leader, could
+//!   commit them without a quorum.
+//! - Entries or a truncation sent in a leader's name, above the receiver's commit index, could
+//!   replace entries that were acknowledged to the real leader.
+//! - A commit index sent along with an uncommitted entry, or with a successful `ReadIndex`
+//!   response, could cause an uncommitted entry to be applied.
+//! - Permission to read before the committed entries are applied could cause a stale read.
 
 use bytes::Bytes;
 use raftwright_core::{
@@ -30,14 +39,14 @@ use raftwright_protocol::wire::{
 
 use crate::world::random::pick;
 
-/// Index or term that is far too high.
+/// An index or term far above any that a run reaches.
 const FAR: u64 = 1 << 40;
 
-/// Term so high that none is left for the next leader.
+/// A term so high that no term is left for the next leader.
 const LAST_TERM: u64 = (1 << 62) - 2;
 
-/// Last log entry that the receiver of a false message knows to be committed, and the entry before
-/// it.
+/// The last log entry that the receiver of a forged message knows to be committed, and the entry
+/// before it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KnownCommit {
     /// Last committed entry.
@@ -46,8 +55,8 @@ pub(crate) struct KnownCommit {
     pub before: LogId,
 }
 
-/// Returns a false Raft message, which a byzantine member sends instead of this frame. Returns
-/// `None` if the frame is no message between members.
+/// Returns a forged Raft message to send in place of `frame`, or `None` if `frame` is not a Raft
+/// message.
 pub(crate) fn false_message_for(
     frame: &EncodedFrame,
     known: KnownCommit,
@@ -59,60 +68,61 @@ pub(crate) fn false_message_for(
         PeerContent::Append(head, _) => head.term,
     };
     let free_log_bytes = pick(random, [0, 1, 1 << 20, u64::MAX]);
-    let said = match content {
-        // Sometimes a message that does not correspond to the original one.
+    let forged = match content {
+        // Sometimes send a message that is unrelated to the original.
         _ if random.below(4) == 0 => unsolicited_message(term, known, random),
         PeerContent::Append(..) => false_append_request(term, known, random),
         PeerContent::Whole(message) => falsify_message(message, known, random),
     };
-    let entries = match &said {
+    let entries = match &forged {
         Message::AppendEntries(append) if !append.entries.is_empty() => encode_entries(append),
         _ => Vec::new(),
     };
-    Some(encode_message(&said, &entries, free_log_bytes, None))
+    Some(encode_message(&forged, &entries, free_log_bytes, None))
 }
 
-/// Decodes a frame that contains a message between cluster members; returns `None` for other
-/// frames.
+/// Decodes a frame that contains a Raft message. Returns `None` for any other frame.
 fn decode_peer_message(frame: &EncodedFrame) -> Option<PeerMessage> {
     let mut decoder = FrameDecoder::new();
     decoder.set_frame_bytes_max(usize::MAX);
-    frame.slices().for_each(|slice| decoder.buffer().extend_from_slice(slice));
+    for slice in frame.slices() {
+        decoder.buffer().extend_from_slice(slice);
+    }
     match RawFrame::decode(decoder.next_frame().ok()??).ok()? {
         Frame::Message(message) => Some(message),
         _ => None,
     }
 }
 
-/// Returns a random number for a field of a false message: small, far too high, or the maximum.
+/// Returns a random value for a field of a forged message: small, far too high, or `u64::MAX`.
 fn any_number(random: &mut Random) -> u64 {
     let near = random.below(100);
     let far = if random.below(9) == 0 { u64::MAX } else { FAR };
     pick(random, [0, 1, near, near, FAR - near, far])
 }
 
-/// Returns a random log position that the message decoder accepts: with an index and a term, or
-/// with neither.
+/// Returns a random log position that the message decoder accepts. The decoder requires the index
+/// and the term to be either both zero or both nonzero.
 fn any_log_position(random: &mut Random) -> LogId {
     let (index, term) = (any_number(random), any_number(random));
     if index == 0 || term == 0 { LogId::default() } else { LogId::new(index, term) }
 }
 
-/// Returns the term, or a higher one at random.
+/// Returns `term` or a random higher term.
 fn raise_term(term: Term, random: &mut Random) -> Term {
     let near = random.below(5);
     Term(term.0.max(pick(random, [term.0 + near, term.0 + near, term.0 + near, LAST_TERM])))
 }
 
-/// Returns a random term, lower or far higher than this one. In a request or a refusal all are
-/// harmless.
+/// Returns a random term, which may be lower or far higher than `term`. Any term is harmless in a
+/// request or a rejection.
 fn any_term(term: Term, random: &mut Random) -> Term {
     let lower = term.0.saturating_sub(random.below(4));
     let higher = raise_term(term, random);
     pick(random, [Term(lower), higher, Term(0), Term(u64::MAX)])
 }
 
-/// Replaces the contents of a Raft message by false ones that Raft must survive.
+/// Replaces the contents of a Raft message with forged values that Raft must survive.
 fn falsify_message(message: Message, known: KnownCommit, random: &mut Random) -> Message {
     match message {
         Message::PreVote(request) => Message::PreVote(RequestVote {
@@ -147,7 +157,7 @@ fn falsify_message(message: Message, known: KnownCommit, random: &mut Random) ->
     }
 }
 
-/// Returns a false Raft message that has nothing to do with the original one.
+/// Returns a forged Raft message that is unrelated to the original.
 fn unsolicited_message(term: Term, known: KnownCommit, random: &mut Random) -> Message {
     match random.below(4) {
         0 => Message::TimeoutNow { term: any_term(term, random) },
@@ -161,14 +171,14 @@ fn unsolicited_message(term: Term, known: KnownCommit, random: &mut Random) -> M
     }
 }
 
-/// Returns a false `RequestVote`. It never claims a better log than the real one.
+/// Returns a forged `RequestVote`. It never claims a more up-to-date log than the sender has.
 fn false_vote_request(term: Term, known: KnownCommit, random: &mut Random) -> Message {
     let last_log_id = pick(random, [LogId::default(), known.before]);
     let term = raise_term(term, random).next();
     Message::RequestVote(RequestVote { term, last_log_id, transfer: random.below(2) == 0 })
 }
 
-/// Returns a random reason to refuse a vote.
+/// Returns a random reason for rejecting a vote request.
 fn false_vote_refusal(random: &mut Random) -> VoteRefusal {
     match random.below(4) {
         0 => VoteRefusal::StaleTerm,
@@ -178,8 +188,8 @@ fn false_vote_refusal(random: &mut Random) -> VoteRefusal {
     }
 }
 
-/// Returns a false answer to `AppendEntries`. It never acknowledges more entries than are durable,
-/// unless the leader can detect it.
+/// Returns a forged `AppendEntries` response. It acknowledges more entries than are durable only if
+/// the leader can tell that the index is impossible.
 fn false_append_response(mut response: AppendEntriesResponse, random: &mut Random) -> Message {
     response.result = match (random.below(4), response.result) {
         (0, AppendResult::Match(index)) => AppendResult::Match(Index(random.below(index.0 + 1))),
@@ -195,12 +205,13 @@ fn false_append_response(mut response: AppendEntriesResponse, random: &mut Rando
     }
     response.last_index = Index(any_number(random));
     response.commit_index = Index(any_number(random));
-    // The receiver detects a round that it never began, and an older round confirms nothing.
+    // Forged heartbeat rounds are safe. The leader detects a round that it never started, and an
+    // old round confirms nothing.
     response.round = pick(random, [0, response.round, FAR]);
     Message::AppendEntriesResponse(response)
 }
 
-/// Returns a false `AppendEntries` in the name of a leader, which the sender may even be.
+/// Returns a forged `AppendEntries`. The sender may or may not be the real leader.
 fn false_append_request(term: Term, known: KnownCommit, random: &mut Random) -> Message {
     let KnownCommit { committed, before } = known;
     let other = committed.term.next();
@@ -225,7 +236,7 @@ fn false_append_request(term: Term, known: KnownCommit, random: &mut Random) -> 
     Message::AppendEntries(append)
 }
 
-/// Encodes the log entries that a false `AppendEntries` names.
+/// Encodes a no-op log entry for each entry that a forged `AppendEntries` lists.
 fn encode_entries(append: &AppendEntries) -> Vec<Bytes> {
     let at = append.prev_log_id.index.next();
     let mut buffer = LogBuffer::new(at);

@@ -1,17 +1,18 @@
-//! Frames with a bit that flipped on their way. The receiver must detect them and close the
-//! connection.
+//! Corrupts frames in transit by flipping one bit. The receiver must detect the corruption and
+//! close the connection.
 
 use bytes::Bytes;
 use raftwright_core::Random;
 use raftwright_log::decode_entries;
 use raftwright_protocol::wire::{Frame, PeerContent};
 
-/// Position of a frame that was corrupted on its way, in the bytes of its connection.
+/// The byte range `from..to` that a corrupted frame occupies in its connection's stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CorruptedFrame {
     pub(super) from: u64,
     pub(super) to: u64,
-    /// `true` once the receiver has read the whole frame: it must read no more from this wire.
+    /// `true` once the receiver has read the whole frame. It must not read from the connection
+    /// again.
     pub(super) read: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Delays of messages: some milliseconds on a local network, and the latency between the places in
-//! addition on a wide-area network.
+//! Network delays. Every message is delayed by a small random amount. On a wide-area network, each
+//! pair of participants also has a fixed latency.
 
 use raftwright_core::Random;
 
@@ -7,23 +7,23 @@ use super::Participant;
 use crate::plan::Reach;
 use crate::world::random::random_stream;
 
-/// Lowest and highest latency between two places of a wide-area network, in milliseconds.
-const WAY_MIN: u64 = 20;
-const WAY_MAX: u64 = 150;
+/// The range of one-way latencies on a wide-area network, in milliseconds.
+const LATENCY_MIN: u64 = 20;
+const LATENCY_MAX: u64 = 150;
 
 /// Distribution of the message delays in the simulated network, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Delays {
-    /// Highest usual delay, in addition to the latency.
+    /// The maximum delay of a normal message, in addition to the link's latency.
     pub usual: u64,
-    /// One message in this many is slow; none if zero.
+    /// One in this many messages is slow. Zero means that no message is slow.
     pub slow_one_in: u64,
-    /// Highest delay of a slow message.
+    /// The maximum delay of a slow message.
     pub slow: u64,
 }
 
 impl Delays {
-    /// Delays after the end of all faults.
+    /// The delays that apply after the fault phase.
     pub(crate) const WITHOUT_FAULTS: Self = Self { usual: 3, slow_one_in: 0, slow: 0 };
 
     /// Draws the random network delay of the next message, in milliseconds.
@@ -35,14 +35,14 @@ impl Delays {
     }
 }
 
-/// Returns the latency between two places of the simulated network in milliseconds, which is the
-/// same in both directions.
+/// Returns the fixed latency between two participants in milliseconds. It is the same in both
+/// directions, and zero on a local network.
 pub(super) fn link_latency(seed: u64, reach: Reach, from: Participant, to: Participant) -> u64 {
     if reach == Reach::Local {
         return 0;
     }
     let (one, other) = (from.min(to).number(), from.max(to).number());
-    WAY_MIN + random_stream(seed, "way", one << 20 | other).below(WAY_MAX - WAY_MIN + 1)
+    LATENCY_MIN + random_stream(seed, "way", one << 20 | other).below(LATENCY_MAX - LATENCY_MIN + 1)
 }
 
 #[cfg(test)]
@@ -59,8 +59,8 @@ mod tests {
             assert_eq!(link_latency(seed, Reach::Local, one, other), 0);
             lengths.push(there);
         }
-        assert!(lengths.iter().all(|length| (WAY_MIN..=WAY_MAX).contains(length)));
-        let (short, long) = (WAY_MIN + 10, WAY_MAX - 10);
+        assert!(lengths.iter().all(|length| (LATENCY_MIN..=LATENCY_MAX).contains(length)));
+        let (short, long) = (LATENCY_MIN + 10, LATENCY_MAX - 10);
         assert!(lengths.iter().any(|l| *l < short) && lengths.iter().any(|l| *l > long));
     }
 }

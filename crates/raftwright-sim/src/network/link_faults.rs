@@ -1,5 +1,8 @@
-//! Faults of network links, which injected faults cause. Several faults can affect one link, and
-//! each ends with the injected fault that caused it.
+//! Partitions and other faults of network links. A link is the one-way path from one participant to
+//! another.
+//!
+//! Several faults can affect a link at once. Each link fault records the number of the injected
+//! fault that caused it, so that ending one injected fault leaves the others in place.
 
 use std::collections::BTreeMap;
 
@@ -10,33 +13,36 @@ use super::{Link, Participant};
 /// A fault of a network link, in the direction from one participant to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LinkFault {
-    /// Nothing passes, and a connection that has data to carry breaks after a while.
+    /// No data passes. A connection that has data to send breaks after a while.
     Cut,
-    /// Nothing passes, and connections stay open.
+    /// No data passes, but connections stay open.
     Silence,
-    /// Consensus messages are lost; all other data passes.
+    /// Raft messages are lost. All other data passes.
     DropMessages,
-    /// Only this number of bytes passes per millisecond.
+    /// Bandwidth is limited to this many bytes per millisecond.
     Slow(u64),
-    /// All data takes this many milliseconds longer.
+    /// All data is delayed by this many additional milliseconds.
     Delay(u64),
-    /// Dials fail after this many milliseconds, as with a missing or stale name. Open connections work.
+    /// Connection attempts fail after this many milliseconds, as with a missing or stale DNS name.
+    /// Open connections keep working.
     NoDial(u64),
 }
 
-/// Frequency of lost, duplicated and reordered consensus messages: one in this many each, none if
-/// zero. TCP does not do this, but the rules of the core must not depend on it.
+/// How often Raft messages are lost, duplicated or reordered. A value of `n` means one in `n`
+/// messages, and zero means never.
+///
+/// TCP does none of these things, but the correctness of the Raft core must not depend on TCP.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MessageFaults {
-    /// Lost messages.
+    /// How often a message is lost.
     pub lost: u64,
-    /// Messages that are sent twice.
+    /// How often a message is sent twice.
     pub duplicated: u64,
-    /// Messages that are sent after the next one.
+    /// How often a message is sent after the one that follows it.
     pub reordered: u64,
 }
 
-/// Fate of a single consensus message: delivered, lost, duplicated or reordered.
+/// What happens to a single Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MessageFate {
     Good,
@@ -45,7 +51,8 @@ pub(super) enum MessageFate {
     Reordered,
 }
 
-/// All current faults of network links, by direction and by the injected fault that caused them.
+/// All active link faults, indexed by link and by the number of the injected fault that caused
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct LinkFaults {
     by_link: BTreeMap<Link, BTreeMap<u32, LinkFault>>,
@@ -58,8 +65,8 @@ impl LinkFaults {
         self.by_link.is_empty() && self.message_faults.is_empty()
     }
 
-    /// Adds a fault to the network link from one participant to another. `number` is that of the
-    /// injected fault that causes it.
+    /// Adds a fault to a link on behalf of the injected fault `number`. The link from a participant
+    /// to itself never fails.
     pub(crate) fn add_fault(&mut self, number: u32, link: Link, fault: LinkFault) {
         if link.0 != link.1 {
             self.by_link.entry(link).or_default().insert(number, fault);
@@ -78,7 +85,7 @@ impl LinkFaults {
         self.add_fault(number, (Participant::Host(other), Participant::Host(one)), fault);
     }
 
-    /// Begins to lose, duplicate or reorder single consensus messages.
+    /// Starts losing, duplicating or reordering individual Raft messages on all links.
     pub(crate) fn add_message_faults(&mut self, number: u32, faults: MessageFaults) {
         self.message_faults.insert(number, faults);
     }
@@ -107,8 +114,7 @@ impl LinkFaults {
         self.faults_between(link).any(|found| found == fault)
     }
 
-    /// Returns the highest number of bytes that pass over a network link per millisecond, if there
-    /// is a limit.
+    /// Returns the bandwidth limit of a link in bytes per millisecond, if it has one.
     pub(super) fn bytes_per_ms(&self, link: Link) -> Option<u64> {
         let limit = |fault| if let LinkFault::Slow(bytes) = fault { Some(bytes) } else { None };
         self.faults_between(link).filter_map(limit).min()
@@ -120,13 +126,14 @@ impl LinkFaults {
         self.faults_between(link).map(delay).sum()
     }
 
-    /// Returns the milliseconds after which a dial over this link fails, if it does.
+    /// Returns the number of milliseconds after which a connection attempt over this link fails, or
+    /// `None` if the link has no such fault.
     pub(crate) fn dial_fails_after(&self, link: Link) -> Option<u64> {
         self.faults_between(link)
             .find_map(|it| if let LinkFault::NoDial(time) = it { Some(time) } else { None })
     }
 
-    /// Decides at random if the next consensus message is delivered, lost, duplicated or reordered.
+    /// Decides at random whether the next Raft message is delivered, lost, duplicated or reordered.
     pub(super) fn draw_message_fate(&self, random: &mut Random) -> MessageFate {
         let mut hits = |one_in: u64| one_in > 0 && random.below(one_in) == 0;
         for faults in self.message_faults.values() {

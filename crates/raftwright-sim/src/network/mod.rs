@@ -1,9 +1,18 @@
-//! The simulated network: wires that carry bytes in order in both directions, or break.
+//! The simulated network. A *wire* is a simulated TCP connection, and a *link* is the one-way path
+//! from one participant to another. Faults apply to links, and so affect every wire that uses them.
 //!
-//! As with TCP, an intact wire loses nothing, unless a fault causes it. Data waits while its
-//! direction is cut; if the cut lasts, the wire breaks. Frames are encoded by the sender and
-//! decoded by the receiver with the production codec, in pieces of any size. Every wire has its own
-//! random numbers.
+//! Like TCP, a wire delivers bytes in order and loses nothing, unless a fault is injected. Senders
+//! encode frames with the production codec. Receivers decode them from pieces of any size. Each
+//! wire has its own random stream.
+//!
+//! For example, a partition affects a wire from host 0 to host 1 like this:
+//!
+//! 1. A fault adds [`LinkFault::Cut`] to the link from host 0 to host 1.
+//! 2. Host 0 sends a frame. The wire holds the bytes back, and schedules its own failure after a
+//!    random delay of up to about four election timeouts.
+//! 3. If the partition heals first, the held bytes are sent on, in their original order.
+//! 4. When the scheduled failure is due, the wire breaks, data in flight is lost, and both ends are
+//!    notified.
 
 pub(crate) mod byzantine;
 mod corruption;
@@ -32,30 +41,30 @@ use wire::NetworkWire;
 pub(crate) use delays::Delays;
 pub(crate) use link_faults::{LinkFault, LinkFaults, MessageFaults};
 
-/// Id of a simulated connection, never reused.
+/// The ID of a simulated connection. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WireId(pub u64);
 
-/// A server, client or foreign program that takes part in the simulated network.
+/// A server, client or unknown peer on the simulated network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Participant {
-    /// A server, by its number.
+    /// A server, identified by its host index.
     Host(usize),
-    /// A client, by its number.
+    /// A client, identified by its index.
     Client(usize),
-    /// A program outside the cluster, by the number of the fault that started it.
+    /// A process outside the cluster, identified by the number of the fault that started it.
     UnknownPeer(u32),
 }
 
-/// One direction between two participants: the sender and the receiver.
+/// The one-way path between two participants, as `(sender, receiver)`.
 pub(crate) type Link = (Participant, Participant);
 
 /// One of the two ends of a simulated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WireEnd {
-    /// The end that dialled.
+    /// The end that opened the connection.
     Dialler,
-    /// The end that was dialled.
+    /// The end that accepted the connection.
     Listener,
 }
 
@@ -64,34 +73,37 @@ pub(crate) enum WireEnd {
 pub(crate) struct Network {
     seed: u64,
     wires: BTreeMap<WireId, NetworkWire>,
-    /// Number of wires so far from one place to another.
+    /// Number of wires opened so far from one participant to another. It selects the random stream
+    /// of the next wire.
     counts: BTreeMap<(Participant, Participant), u64>,
+    /// The most recently assigned wire ID.
     last: u64,
-    /// Keys that the participants prove when a connection begins.
+    /// The credential that each participant authenticates with when it opens or accepts a
+    /// connection.
     pub credentials: BTreeMap<Participant, Credential>,
     /// Faults of the links between participants.
     pub link_faults: LinkFaults,
-    /// Delays of messages.
+    /// The distribution of message delays.
     pub delays: Delays,
-    /// Distance between the machines.
+    /// Whether this is a local or a wide-area network.
     reach: Reach,
-    /// Election timeout T in milliseconds.
+    /// The election timeout in milliseconds.
     t: u64,
-    /// Number of corrupted frames, and of lost, duplicated and reordered messages.
+    /// Counts of corrupted frames, and of lost, duplicated and reordered messages.
     pub counted: BTreeMap<Probe, u64>,
 }
 
-/// Frames that received bytes complete, or the reason why they are invalid.
+/// The frames decoded from received bytes, or the reason why decoding failed.
 pub(crate) type Received = Result<Vec<Frame>, String>;
 
-/// The wire that a dial has opened, or the reason why there is none.
+/// The wire that a connection attempt opened, or the reason why the attempt failed.
 pub(crate) type DialResult = Result<WireId, NoConnection>;
 
-/// Offset of the kind in a frame's header.
+/// Byte offset of the kind field in a frame header.
 const KIND_AT: usize = 4;
 
 impl Participant {
-    /// Returns a number below 2^20 that no other participant has.
+    /// Returns a number below 2^20 that is unique to this participant.
     fn number(self) -> u64 {
         match self {
             Self::Host(host) => 2 * host as u64,
@@ -114,7 +126,7 @@ impl WireEnd {
 }
 
 impl Network {
-    /// Creates a network without wires.
+    /// Creates a network without any connections.
     pub(crate) fn new(seed: u64, settings: &RunSettings) -> Self {
         let RunSettings { delays, reach, t, .. } = *settings;
         Self { seed, delays, reach, t, ..Self::default() }
@@ -127,13 +139,19 @@ impl Network {
         *count += 1;
         let pair = (from.number() << 20 | to.number()) << 20;
         let random = random_stream(self.seed, "wire", pair | *count);
-        let (halves, way) = (Default::default(), self.latency(from, to));
-        let wire = NetworkWire { places: [from, to], halves, way, breaking: false, random };
+        let wire = NetworkWire {
+            participants: [from, to],
+            halves: Default::default(),
+            latency: self.latency(from, to),
+            breaking: false,
+            random,
+        };
         self.wires.insert(WireId(self.last), wire);
         WireId(self.last)
     }
 
-    /// Returns the latency between two participants in milliseconds, the lower bound of all delays.
+    /// Returns the base latency between two participants in milliseconds. Random delays are added
+    /// to it.
     pub(crate) fn latency(&self, from: Participant, to: Participant) -> u64 {
         link_latency(self.seed, self.reach, from, to)
     }
@@ -145,7 +163,7 @@ impl Network {
 
     /// Returns the server or client at one end of a simulated connection.
     pub(crate) fn participant_at(&self, wire: WireId, end: WireEnd) -> Option<Participant> {
-        Some(self.wires.get(&wire)?.places[end as usize])
+        Some(self.wires.get(&wire)?.participants[end as usize])
     }
 
     /// Returns the credential of the server or client at one end of a simulated connection.
@@ -161,28 +179,28 @@ impl Network {
 
     /// Returns `true` if one end of a simulated connection has received bytes of a corrupted frame.
     pub(crate) fn has_corrupted_data(&self, wire: WireId, end: WireEnd) -> bool {
-        let way = self.wires.get(&wire).map(|found| found.half(end.other()));
-        way.is_some_and(|way| way.corrupted.is_some_and(|corrupted| way.taken > corrupted.from))
+        let Some(found) = self.wires.get(&wire) else { return false };
+        let sender = found.half(end.other());
+        sender.corrupted.is_some_and(|corrupted| sender.taken > corrupted.from)
     }
 
-    /// Removes all faults from the links of the simulated network, and delivers the data that
-    /// waited for their end.
+    /// Removes all link faults, and sends the data that they held back.
     pub(crate) fn remove_all_link_faults(&mut self, clock: &mut EventQueue) {
         self.break_lossy_connections(clock);
         self.link_faults = LinkFaults::default();
         self.deliver_held_data(clock);
     }
 
-    /// Removes the link faults that one injected fault caused, and delivers the data that waited
-    /// for their end.
+    /// Removes the link faults caused by the injected fault `number`, and sends the data that they
+    /// held back.
     pub(crate) fn remove_link_faults(&mut self, clock: &mut EventQueue, number: u32) {
         self.break_lossy_connections(clock);
         self.link_faults.remove_fault(number);
         self.deliver_held_data(clock);
     }
 
-    /// Breaks the connections on which consensus messages were lost. On a real network lost data is
-    /// sent again, or the connection breaks: none continues as if nothing had been sent.
+    /// Breaks the connections whose links drop Raft messages. Real TCP either retransmits lost data
+    /// or breaks the connection. It never continues as if the data had not been sent.
     fn break_lossy_connections(&self, clock: &mut EventQueue) {
         for (wire, found) in &self.wires {
             let loses = |end| self.link_faults.has(found.link(end), LinkFault::DropMessages);
@@ -192,7 +210,8 @@ impl Network {
         }
     }
 
-    /// Delivers data that waited for the end of a network fault and is no longer blocked.
+    /// Retries all data that was held back, except on wires whose send buffer is still full. Data
+    /// on a link that is still partitioned is held back again.
     fn deliver_held_data(&mut self, clock: &mut EventQueue) {
         let mut held = Vec::new();
         for (wire, found) in &mut self.wires {
@@ -202,11 +221,12 @@ impl Network {
                 }
             }
         }
-        held.into_iter().for_each(|(wire, end, bytes)| self.transmit(clock, wire, end, bytes));
+        for (wire, end, bytes) in held {
+            self.transmit(clock, wire, end, bytes);
+        }
     }
 
-    /// Sends a frame through the simulated network. A consensus message may be lost, duplicated or
-    /// reordered.
+    /// Sends a frame. If the frame is a Raft message, it may be lost, duplicated or reordered.
     pub(crate) fn send(
         &mut self,
         clock: &mut EventQueue,
@@ -215,21 +235,24 @@ impl Network {
     ) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
         let is_message = frame.head.get(KIND_AT) == Some(&(Kind::Message as u8));
-        let luck = match found.link(end) {
-            _ if !is_message => MessageFate::Good,
-            link if self.link_faults.has(link, LinkFault::DropMessages) => MessageFate::Lost,
-            _ => self.link_faults.draw_message_fate(&mut found.random),
+        let fate = if !is_message {
+            MessageFate::Good
+        } else if self.link_faults.has(found.link(end), LinkFault::DropMessages) {
+            MessageFate::Lost
+        } else {
+            self.link_faults.draw_message_fate(&mut found.random)
         };
         let bytes = if frame.trailer.is_empty() {
             frame.head
         } else {
             frame.slices().map(|slice| &slice[..]).collect::<Vec<_>>().concat().into()
         };
-        let aside = match luck {
+        // A message is reordered by setting it aside and sending it after the next frame.
+        let aside = match fate {
             MessageFate::Reordered => found.half_mut(end).aside.replace(bytes.clone()),
             _ => found.half_mut(end).aside.take(),
         };
-        match luck {
+        match fate {
             MessageFate::Good => self.transmit(clock, wire, end, bytes),
             MessageFate::Lost => self.count_event(Probe::MessageLost),
             MessageFate::Reordered => self.count_event(Probe::MessageReordered),
@@ -244,8 +267,8 @@ impl Network {
         }
     }
 
-    /// Transmits bytes over a simulated connection, with its delays, or holds them while the link
-    /// is cut or the socket is full.
+    /// Schedules the arrival of bytes at the other end of a wire. Holds the bytes back instead if
+    /// the link is partitioned or the send buffer is full.
     fn transmit(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd, mut bytes: Bytes) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
         let link = found.link(end);
@@ -262,6 +285,7 @@ impl Network {
             }
             return;
         }
+
         if std::mem::take(&mut half.corrupt_next) {
             let (from, to) = (half.sent, half.sent + bytes.len() as u64);
             half.corrupted.get_or_insert(CorruptedFrame { from, to, read: false });
@@ -269,16 +293,18 @@ impl Network {
             *self.counted.entry(Probe::FrameCorrupted).or_default() += 1;
         }
         half.sent += bytes.len() as u64;
+
         let limit = self.link_faults.bytes_per_ms(link).map(|limit| (limit, self.t));
-        let way = found.way + self.link_faults.delay(link);
-        // Streams have no frames: sometimes a frame arrives in two pieces.
+        let latency = found.latency + self.link_faults.delay(link);
+        // TCP does not preserve frame boundaries, so a frame sometimes arrives in two pieces.
         if bytes.len() > 1 && found.random.below(16) == 0 {
             let first = bytes.split_to(1 + found.random.below(bytes.len() as u64 - 1) as usize);
-            let delay = way + self.delays.draw(&mut found.random);
+            let delay = latency + self.delays.draw(&mut found.random);
             half.schedule_delivery(clock, (wire, end), delay, limit, first);
         }
-        let delay = way + self.delays.draw(&mut found.random);
-        // On a slow path a large frame arrives in small pieces.
+        let delay = latency + self.delays.draw(&mut found.random);
+        // On a slow link, a large frame arrives in pieces that each take about a quarter of an
+        // election timeout.
         let most =
             limit.map_or(usize::MAX, |(bytes_per_ms, t)| (bytes_per_ms * t / 4 + 1) as usize);
         while bytes.len() > most {
@@ -287,40 +313,47 @@ impl Network {
         half.schedule_delivery(clock, (wire, end), delay, limit, bytes);
     }
 
-    /// Decodes received bytes, and returns the frames that are complete. A frame that was corrupted
-    /// on its way must be detected, by its checksum or by those of its entries; if it is not, this
-    /// returns an error.
+    /// Decodes received bytes, and returns the frames that they complete.
+    ///
+    /// Returns an error if the bytes cannot be decoded, which is the expected result for a
+    /// corrupted frame. Also returns an error if the receiver mishandles corruption, either because
+    /// the checksums miss it or because the receiver keeps reading afterward.
     pub(crate) fn receive(&mut self, wire: WireId, end: WireEnd, bytes: &[u8]) -> Received {
         let Some(found) = self.wires.get_mut(&wire) else { return Ok(Vec::new()) };
-        let way = found.half_mut(end.other());
-        way.taken += bytes.len() as u64;
-        let (taken, corrupted) = (way.taken, way.corrupted);
-        if let Some(corrupted) = &mut way.corrupted {
+        let sender = found.half_mut(end.other());
+        sender.taken += bytes.len() as u64;
+        let (taken, corrupted) = (sender.taken, sender.corrupted);
+        if let Some(corrupted) = &mut sender.corrupted {
             corrupted.read |= taken >= corrupted.to;
         }
         let half = found.half_mut(end);
         if half.closed {
             return Ok(Vec::new());
         }
-        let mistaken = match half.decode_received_frames(bytes, taken, corrupted) {
-            _ if corrupted.is_some_and(|corrupted| corrupted.read) => {
-                "a connection is still read after a corrupted frame".into()
+        let decoded = half.decode_received_frames(bytes, taken, corrupted);
+        let violation = if corrupted.is_some_and(|corrupted| corrupted.read) {
+            "the receiver kept reading from a connection after a corrupted frame".into()
+        } else {
+            match decoded? {
+                (frames, None) => return Ok(frames),
+                (_, Some(undetected)) => undetected,
             }
-            Ok((_, Some(mistaken))) => mistaken,
-            received => return received.map(|(frames, _)| frames),
         };
+        // Forget the injected corruption, so that the caller treats this error as a violation and
+        // not as the expected result of a flipped bit.
         found.half_mut(end.other()).corrupted = None;
-        Err(mistaken)
+        Err(violation)
     }
 
-    /// Flips a bit of the next frame that one end of a connection sends. Returns `false` if the end
-    /// is closed, or if a flip is pending already.
+    /// Arranges to flip a bit in the next frame that this end sends. Returns `false` if the end is
+    /// closed or a flip is already pending.
     pub(crate) fn corrupt_next_frame(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
         half.is_some_and(|half| !half.closed && !std::mem::replace(&mut half.corrupt_next, true))
     }
 
-    /// Closes all connections of a process that ended; `dark` if its machine lost power.
+    /// Closes all connections of a process that has exited. `dark` is `true` if its machine lost
+    /// power.
     pub(crate) fn close_all_ends(&mut self, clock: &mut EventQueue, of: Participant, dark: bool) {
         for wire in self.wires() {
             for end in WireEnd::BOTH {
@@ -331,8 +364,9 @@ impl Network {
         }
     }
 
-    /// Closes one end of a simulated connection. Data that it sent before still arrives; the other
-    /// end is notified after it. That takes much longer if `dark`: the machine has lost power.
+    /// Closes one end of a connection. Data that is already in flight still arrives, and the other
+    /// end is notified after that data. The notification takes much longer if the machine lost
+    /// power (`dark`) or the link is partitioned.
     pub(crate) fn close_end(
         &mut self,
         clock: &mut EventQueue,
@@ -341,9 +375,10 @@ impl Network {
         dark: bool,
     ) {
         let Some(found) = self.wires.get_mut(&wire) else { return };
-        let delay = match dark {
-            true => 100 + found.random.below(4 * self.t),
-            false => found.way + self.delays.draw(&mut found.random),
+        let delay = if dark {
+            100 + found.random.below(4 * self.t)
+        } else {
+            found.latency + self.delays.draw(&mut found.random)
         };
         let link = found.link(end);
         let half = found.half_mut(end);
@@ -353,7 +388,7 @@ impl Network {
         half.held.clear();
         let arrival = half.arrival.saturating_sub(clock.now().0);
         let is_cut = self.link_faults.is_cut(link);
-        let delay = if is_cut { found.way + found.random.below(4 * self.t) } else { delay };
+        let delay = if is_cut { found.latency + found.random.below(4 * self.t) } else { delay };
         let end = end.other();
         if !found.half(end).closed {
             clock.schedule_after(delay.max(arrival), ScheduledEvent::Hangup { wire, end });
@@ -365,7 +400,7 @@ impl Network {
     /// Breaks a simulated connection, so that data in flight is lost. Returns the ends to notify.
     pub(crate) fn break_wire(&mut self, wire: WireId) -> Vec<(Participant, WireEnd)> {
         let Some(found) = self.wires.remove(&wire) else { return Vec::new() };
-        let ends = found.places.into_iter().zip(WireEnd::BOTH);
+        let ends = found.participants.into_iter().zip(WireEnd::BOTH);
         ends.filter(|(_, end)| !found.half(*end).closed).collect()
     }
 
@@ -379,14 +414,14 @@ impl Network {
         self.wires.keys().copied().collect()
     }
 
-    /// Blocks the sender at one end of a connection, as if its socket were full. Returns `false` if
-    /// the end is closed or already blocked.
+    /// Blocks the sender at one end of a connection, as if its send buffer were full. Returns
+    /// `false` if the end is closed or already blocked.
     pub(crate) fn block_sender(&mut self, wire: WireId, end: WireEnd) -> bool {
         let half = self.wires.get_mut(&wire).map(|found| found.half_mut(end));
         half.is_some_and(|half| !half.closed && !std::mem::replace(&mut half.stalled, true))
     }
 
-    /// Unblocks a sender whose socket was full, and delivers the data that it held.
+    /// Unblocks a sender whose send buffer was full, and sends the data that was held back.
     pub(crate) fn unblock_sender(&mut self, clock: &mut EventQueue, wire: WireId, end: WireEnd) {
         if let Some(found) = self.wires.get_mut(&wire) {
             let half = found.half_mut(end);

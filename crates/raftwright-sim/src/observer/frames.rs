@@ -1,4 +1,5 @@
-//! Observes the frames that arrive, and the answers that clients get.
+//! Observes the protocol frames that servers and clients receive, and the results of client
+//! operations. Counts the matching probes and formats the events for the trace.
 
 use raftwright_core::{AppendResult, Index, Message, VoteRefusal, VoteResponse};
 use raftwright_protocol::client_core::Op;
@@ -66,7 +67,8 @@ impl Observer {
         op: &Op,
         result: ClientResult<'_>,
     ) {
-        // The request and its answer are hashed as frames. Names of types are never hashed.
+        // The request and its response are already hashed as frames. Hash the outcome as a number,
+        // so that renaming a type does not change the trace hash.
         let outcome = match result.map_err(|error| error.outcome) {
             Ok(_) => 0,
             Err(Outcome::NotApplied) => 1,
@@ -92,7 +94,7 @@ impl Observer {
         });
     }
 
-    /// Counts the reason for which a server refused a connection.
+    /// Counts the probe for the reason why a server rejected a connection.
     fn count_refused_hello(&mut self, reason: &HelloReason) {
         self.probe(match reason {
             HelloReason::WrongCluster | HelloReason::OtherStateMachine => Probe::RefusedCluster,
@@ -114,8 +116,8 @@ impl Observer {
         });
     }
 
-    /// Counts a client's request that reached a server, if it is a repeated write or opens a
-    /// session for one write only.
+    /// Counts the probe for a client request that reached a server, if the request is a retried
+    /// write or opens a session for a single write.
     fn count_request(&mut self, request: &Request) {
         match request {
             Request::Write { session, sequence, .. }
@@ -128,7 +130,7 @@ impl Observer {
         }
     }
 
-    /// Counts the kind of answer that a client received.
+    /// Counts the probe for the kind of response that a client received.
     fn count_answer(&mut self, answer: &Answer) {
         self.probe(match answer {
             Answer::Registered { .. } => Probe::Registered,
@@ -143,14 +145,15 @@ impl Observer {
             Answer::WriteResult(WriteResult::Withdrawn { .. }) => Probe::ResultWithdrawn,
             Answer::UpgradeFinished { .. } => Probe::UpgradeFinished,
             Answer::Refused(refusal) => return self.count_refused_request(&refusal.reason),
-            // Changes and transfers are counted when the client gets the answer.
+            // Membership changes and leadership transfers are counted by the simulated client.
             _ => return,
         });
     }
 
-    /// Counts an answer to a forwarded request. A client that sent a write over two ways waits for
-    /// one answer only. So only the member that forwarded the other copy is told that it came too
-    /// late.
+    /// Counts the response to a forwarded request.
+    ///
+    /// `AnswerForgotten` has to be counted here. A client that sends a write along two paths waits
+    /// for only one response, so only the member that forwarded the late copy sees that rejection.
     fn count_forwarded_answer(&mut self, answer: &Answer) {
         self.probe(Probe::ForwardAnswered);
         if let Answer::Refused(Refusal { reason: Reason::AnswerForgotten { .. }, .. }) = answer {
@@ -158,7 +161,7 @@ impl Observer {
         }
     }
 
-    /// Counts the reason for which a client's request was refused.
+    /// Counts the probe for the reason why a client's request was rejected.
     fn count_refused_request(&mut self, reason: &Reason) {
         self.probe(match reason {
             Reason::NoLeader => Probe::RefusedNoLeader,
@@ -180,7 +183,7 @@ impl Observer {
             Reason::NotReady => Probe::RefusedNotReady,
             Reason::ShuttingDown => Probe::RefusedStopping,
             Reason::Full { .. } => Probe::RefusedFull,
-            // `DiskFull` is counted when the client gets the answer. The others have no probe.
+            // `DiskFull` is counted by the simulated client. The other reasons have no probe.
             _ => return,
         });
     }
@@ -190,7 +193,7 @@ impl Observer {
 struct FrameDescription {
     text: String,
     brief: String,
-    /// `true` for routine frames, such as pings, heartbeats and parts of snapshots.
+    /// `true` for routine frames, such as pings, heartbeats and snapshot chunks.
     idle: bool,
 }
 
@@ -240,13 +243,17 @@ fn describe_append(head: &AppendHead) -> FrameDescription {
     FrameDescription { text, brief: format!("AppendEntries {range}@{term}"), idle: head.count == 0 }
 }
 
-/// Describes a Raft message briefly, in the terms of the paper.
+/// Returns a label for a Raft message that is short enough for an arrow in a sequence diagram.
 fn describe_message_briefly(message: &Message) -> String {
     let verdict = |what: &str, answer: &VoteResponse| match answer.refusal {
         None => format!("{what} granted, t{}", answer.term),
         Some(VoteRefusal::StaleTerm) => format!("{what} refused: t{}", answer.term),
-        Some(VoteRefusal::AlreadyVoted { candidate }) => format!("{what} refused: {candidate}'s"),
-        Some(VoteRefusal::LogBehind { last_log_id }) => format!("{what} refused: {last_log_id}"),
+        Some(VoteRefusal::AlreadyVoted { candidate }) => {
+            format!("{what} refused: voted {candidate}")
+        }
+        Some(VoteRefusal::LogBehind { last_log_id }) => {
+            format!("{what} refused: {last_log_id}")
+        }
         Some(VoteRefusal::LeaderAlive { leader }) => format!("{what} refused: {leader} leads"),
     };
     match message {
@@ -279,7 +286,7 @@ fn describe_request(request: &Request) -> String {
     }
 }
 
-/// Returns the first characters of a command, long enough to recognize it in the trace.
+/// Returns the first 16 characters of a command, which is enough to recognize it in the trace.
 fn start_of_command(command: &[u8]) -> String {
     let text = command.strip_prefix(&[MESSAGE_FORMAT]).unwrap_or(command);
     format!("{:?}", String::from_utf8_lossy(text).chars().take(16).collect::<String>())

@@ -1,6 +1,9 @@
-//! Sees every event that the checkers see and every frame that arrives, and judges nothing. Counts
-//! the probes that were reached ([`Probe`]), and records the trace of the run ([`TraceLine`]) on
-//! request.
+//! Records what happens in a simulation run, without checking it.
+//!
+//! The observer sees every event that the checkers see, and every frame that is received. It counts
+//! the probes that the run reaches ([`Probe`]) and feeds events into the trace hash, which is used
+//! to verify that runs are deterministic. If tracing is enabled, it also records a human-readable
+//! trace ([`TraceLine`]).
 
 mod frames;
 mod steps;
@@ -23,17 +26,17 @@ use crate::trace::{TraceEvent, TraceLine};
 /// were reached.
 #[derive(Debug, Default)]
 pub(crate) struct Observer {
-    /// True time of the current event.
+    /// Simulation time of the current event, unaffected by the drift of any machine's clock.
     pub now: Time,
     pub reached: BTreeMap<Probe, u64>,
     /// The trace so far, if it is being recorded.
     pub trace: Option<Vec<TraceLine>>,
     pub narrator: Narrator,
-    /// Servers by their numbers, without the one whose step is being observed.
+    /// The last observed state of each host. A host is taken out while its step is being recorded.
     servers: BTreeMap<usize, ObservedServer>,
-    /// Server that was elected last.
+    /// The host that was most recently elected leader.
     leader: Option<usize>,
-    /// Session and sequence of each write that reached a server.
+    /// Session and sequence number of each write that reached a server, to detect retries.
     writes: BTreeSet<(u64, u64)>,
     pub hash: TraceHash,
 }
@@ -43,12 +46,14 @@ pub(crate) struct Observer {
 struct ObservedServer {
     id: NodeId,
     running: bool,
+    /// Whether the server may have been missing acknowledged entries at its last startup.
     ambiguous: bool,
     role: RoleKind,
     hard_state: HardState,
     commit: Index,
     durable: Index,
     handing_over: bool,
+    /// Whether the state machine has a backlog of committed entries to apply.
     trails: bool,
     membership: Option<Arc<Membership>>,
     /// Configuration before the current one.
@@ -68,7 +73,7 @@ impl Observer {
         self.trace.as_deref().unwrap_or_default()
     }
 
-    /// Adds the story of a member's step to the trace, if it is being recorded.
+    /// Adds a plain-language description of a member's step to the trace, if it is being recorded.
     pub(crate) fn narrate_step(&mut self, host: usize, replica: &Replica, ready: &Ready) {
         let now = self.now;
         self.narrate(|narrator| narrator.step(now, host, replica, ready));
@@ -88,7 +93,7 @@ impl Observer {
         }
     }
 
-    /// Adds to the trace what a server did.
+    /// Adds an action of a server to the trace.
     fn record_action(&mut self, host: usize, text: fmt::Arguments<'_>) {
         self.record_event(|| TraceEvent::Acted(Participant::Host(host), text.to_string()));
     }
@@ -133,17 +138,20 @@ impl Observer {
         self.servers.insert(host, server);
     }
 
-    /// Records that a server ended; `dark` if its machine lost its power.
-    pub(crate) fn record_stop(&mut self, host: usize, dark: bool) {
-        self.record_action(host, format_args!("{}", if dark { "power lost" } else { "ends" }));
-        self.narrate(|narrator| narrator.stop(host, dark));
-        self.hash.text(format_args!("stop {host} {dark}"));
+    /// Records that a server's process has stopped, and whether its machine lost power.
+    pub(crate) fn record_stop(&mut self, host: usize, lost_power: bool) {
+        self.record_action(
+            host,
+            format_args!("{}", if lost_power { "power lost" } else { "stops" }),
+        );
+        self.narrate(|narrator| narrator.stop(host, lost_power));
+        self.hash.text(format_args!("stop {host} {lost_power}"));
         if let Some(server) = self.servers.get_mut(&host) {
             server.running = false;
         }
     }
 
-    /// Records a write that a replica passed to its log.
+    /// Records a write that a replica submitted to its log.
     pub(crate) fn record_log_write(&mut self, host: usize, write: &Write) {
         let durable = self.servers.get(&host).map_or(Index(0), |server| server.durable);
         self.probe_if(write.count > 0, Probe::EntriesAppended);
@@ -160,13 +168,13 @@ impl Observer {
         }
     }
 
-    /// Records log writes that became durable by one sync.
+    /// Records log writes that a single fsync made durable.
     pub(crate) fn record_durable_writes(&mut self, writes: &[Write]) {
         self.probe_if(writes.len() > 1, Probe::GroupCommit);
         self.probe_if(writes.iter().any(|write| write.peers.is_some()), Probe::PeersWritten);
     }
 
-    /// Records the output of a state machine that a server showed.
+    /// Records state machine output that a server printed.
     pub(crate) fn record_output(&mut self, host: usize, index: Index, text: &[u8]) {
         self.probe(Probe::LinesShown);
         self.hash.text(format_args!("show {host} {index}"));
@@ -175,7 +183,7 @@ impl Observer {
 }
 
 fn describe_write(Write { first, count, truncate_from, .. }: &Write) -> String {
-    let cut = truncate_from.map(|index| format!("cuts {index}.. ")).unwrap_or_default();
+    let cut = truncate_from.map(|index| format!("truncates {index}.. ")).unwrap_or_default();
     match count {
         0 => cut.trim_end().to_owned(),
         1 => format!("{cut}appends {first}"),

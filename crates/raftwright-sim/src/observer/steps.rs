@@ -1,4 +1,5 @@
-//! Observes the steps of members: changes of their state, and the messages that they send.
+//! Observes each step of a member: how its Raft state changes, and which messages it sends. Counts
+//! the matching probes and adds the state changes to the trace.
 
 use std::sync::Arc;
 
@@ -8,10 +9,10 @@ use raftwright_server::replica::Replica;
 use super::{ObservedServer, Observer};
 use crate::probes::Probe;
 
-/// Number of entries in one message that counts as many.
+/// Minimum number of entries in one message for [`Probe::ManyEntriesSent`].
 const MANY_SENT: usize = 8;
 
-/// Number of entries committed in one step that counts as many.
+/// Minimum number of entries committed in one step for [`Probe::CommittedMany`].
 const MANY_COMMITTED: u64 = 16;
 
 impl Observer {
@@ -19,8 +20,8 @@ impl Observer {
     pub(crate) fn record_step(&mut self, host: usize, replica: &Replica) {
         let raft = replica.raft();
         let Some(mut server) = self.servers.remove(&host) else { return };
-        let now = (raft.commit_index(), raft.durable_index(), replica.applied_index());
-        for index in [now.0, now.1, now.2, raft.last_log_id().index] {
+        let (commit, durable) = (raft.commit_index(), raft.durable_index());
+        for index in [commit, durable, replica.applied_index(), raft.last_log_id().index] {
             self.hash.number(index.0);
         }
         self.hash.number(raft.hard_state().term.0);
@@ -68,8 +69,8 @@ impl Observer {
         server.role = role;
     }
 
-    /// Records the circumstances of an election, such as a joint configuration. The checkers count
-    /// the election itself.
+    /// Counts the probes for the circumstances of an election, such as a joint configuration. The
+    /// checkers count the election itself.
     fn record_election(&mut self, host: usize, server: &ObservedServer, raft: &Raft) {
         let membership = raft.membership();
         if self.leader.replace(host) == Some(host) {
@@ -90,15 +91,16 @@ impl Observer {
     fn record_vote(&mut self, host: usize, server: &mut ObservedServer, raft: &Raft) {
         let (before, now) = (server.hard_state, raft.hard_state());
         server.hard_state = now;
-        let Some(candidate) = now.voted_for.filter(|_| before != now) else { return };
-        self.probe(match candidate == server.id {
-            true => Probe::VotedForItself,
-            false => Probe::VotedForAnother,
-        });
-        self.record_action(host, format_args!("votes {candidate}, term {}", now.term));
+        if before == now {
+            return;
+        }
+        let Some(candidate) = now.voted_for else { return };
+        let is_own = candidate == server.id;
+        self.probe(if is_own { Probe::VotedForItself } else { Probe::VotedForAnother });
+        self.record_action(host, format_args!("votes for {candidate}, term {}", now.term));
     }
 
-    /// Records the log entries that a member newly knows to be committed.
+    /// Records an increase of a member's commit index.
     fn record_commit_progress(&mut self, host: usize, server: &mut ObservedServer, raft: &Raft) {
         let (before, through) = (server.commit, raft.commit_index());
         if through <= before {
@@ -141,7 +143,7 @@ impl Observer {
         server.membership_before = Some(before);
     }
 
-    /// Records a consensus message that a member sends to another.
+    /// Counts the probes for a Raft message that a member sends to a peer.
     pub(crate) fn record_message(&mut self, message: &Message) {
         match message {
             Message::PreVote(_) => self.probe(Probe::PreVoteAsked),

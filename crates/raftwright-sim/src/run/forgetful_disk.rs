@@ -1,6 +1,20 @@
-//! The end of some runs: a disk forgets confirmed writes without a trace, and its member helps to elect a leader
-//! without them. Raft does not survive that, so only one checker stays on. **Contradiction**: the member that still
-//! has those entries stops serving and keeps them, also after a restart.
+//! A final test in some runs: a disk silently loses acknowledged writes, and its member then helps
+//! to elect a leader that lacks them.
+//!
+//! Raft cannot survive this fault, so all checkers but one are disabled. The remaining checker,
+//! `contradiction`, requires that the member that still has the lost entries stops serving and
+//! keeps its log, even after a restart.
+//!
+//! The test uses three voters: the leader (`witness`), and two followers (`forgetful` and
+//! `absent`).
+//!
+//! 1. Stop `absent`, and copy the disk of `forgetful`.
+//! 2. Commit some entries on `witness` and `forgetful`, for example up to `12@2` (index 12, term
+//!    2). Then stop both.
+//! 3. Replace the disk of `forgetful` with the copy, whose log ends at `8@2`.
+//! 4. Start `forgetful` and `absent`. They elect a leader, which commits a different entry `9@3`.
+//! 5. Start `witness`. The new leader contradicts its committed entry `9@2`, so it must stop
+//!    serving instead of truncating its log.
 
 use crate::cluster::Cluster;
 use crate::probes::Probe;
@@ -9,16 +23,19 @@ use crate::world::random::random_stream;
 const CHECKER: &str = "contradiction";
 
 impl Cluster {
+    /// Runs the test if this run is suitable for it. Gives up silently if the scenario cannot be
+    /// set up.
     pub(super) fn test_forgetful_disk(&mut self) {
         let Some([witness, forgetful, absent]) = self.choose_roles() else { return };
         self.switch_off(absent);
         let old_files = self.hosts[forgetful].sim_disk.durable_files(|_| true);
-        // The second write records on disk that the first is committed.
+        // Write twice, because the second write records on disk that the first one is committed.
         if !(self.writes_through(witness) && self.writes_through(witness)) {
             return;
         }
         self.switch_off(witness);
         self.switch_off(forgetful);
+
         self.world.checkers.only = Some(CHECKER);
         self.hosts[forgetful].sim_disk = old_files.to_simulated_disk();
         self.switch_on(forgetful);
@@ -26,12 +43,14 @@ impl Cluster {
         if !self.writes_through(absent) {
             return;
         }
+
         self.switch_on(witness);
         let log = |cluster: &Self| cluster.hosts[witness].raft().map(|raft| raft.last_log_id());
         let kept = log(self);
         let term = |host: usize| self.hosts[host].raft().map(|raft| raft.term());
         if term(witness) >= term(absent) {
-            // The disk has forgotten an election, too. Either history may win.
+            // The disk has also lost an election, so the new leader's term is not higher. Either
+            // log may win.
             return;
         }
         self.world.checkers.probe(Probe::DiskForgets);
@@ -40,10 +59,11 @@ impl Cluster {
             && self.world.time() < give_up
             && self.run_briefly()
         {}
-        for when in ["beside the leader", "after a restart"] {
+        for when in ["under the new leader", "after a restart"] {
             if !self.hosts[witness].has_stopped_serving() || log(self) != kept {
                 let what = format!(
-                    "host {witness} had {kept:?}, and serves or has {:?} {when}",
+                    "host {witness} must stop serving and keep its log up to {kept:?}, but {when} \
+                     it is still serving or its log has changed (last entry {:?})",
                     log(self)
                 );
                 self.world.checkers.fail(CHECKER, what);
@@ -53,8 +73,11 @@ impl Cluster {
         }
     }
 
-    /// Returns the hosts of three healthy voters, the leader first. A leader's snapshot could replace the entries
-    /// without any proof, so runs with snapshots are left out.
+    /// Returns the hosts of the cluster's three healthy voters, with the leader first, or `None` if
+    /// this run skips the test.
+    ///
+    /// Runs with snapshots skip the test, because the new leader's snapshot could replace the
+    /// witness's entries without revealing a contradiction.
     fn choose_roles(&self) -> Option<[usize; 3]> {
         let settings = &self.world.settings;
         let keeps_logs = settings.snapshots.is_none() && settings.commit_interval.is_none();
@@ -68,23 +91,27 @@ impl Cluster {
             self.find_agreeing_members().ok()?.iter().map(|(host, _)| *host).collect();
         hosts.retain(|host| !self.world.checkers.is_damaged(*host));
         hosts.sort_by_key(|host| *host != leader);
-        hosts
-            .try_into()
-            .ok()
-            .filter(|_| membership.voters.len() == 3 && membership.members.len() == 3)
+        if membership.voters.len() != 3 || membership.members.len() != 3 {
+            return None;
+        }
+        hosts.try_into().ok()
     }
 
+    /// Sends a write and a read through `host`, and waits for both. Returns `true` if they
+    /// succeeded.
     fn writes_through(&mut self, host: usize) -> bool {
         let client = self.write_through_host(host);
         while self.clients[client].pending() > 0 && self.run_briefly() {}
         self.clients[client].take_ended().iter().all(|(_, result)| result.is_ok())
     }
 
+    /// Kills the server on `host` and keeps it down until [`Self::switch_on`] is called.
     pub(super) fn switch_off(&mut self, host: usize) {
         self.dead.insert(host);
         self.stop_server(host, false);
     }
 
+    /// Restarts a server that [`Self::switch_off`] has stopped.
     pub(super) fn switch_on(&mut self, host: usize) {
         self.dead.remove(&host);
         self.start_server(host);

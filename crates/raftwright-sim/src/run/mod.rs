@@ -1,4 +1,5 @@
-//! One run: first faults happen, and then they end and the cluster must recover.
+//! Executes one simulation run: a fault phase, followed by a recovery phase in which the cluster
+//! must become fully available again, and by the final checks.
 
 mod forgetful_disk;
 pub(crate) mod recovery;
@@ -16,39 +17,41 @@ use crate::plan::{Plan, Reach, Storage};
 use crate::schedule::{InjectedFault, Schedule};
 use crate::trace::TraceLine;
 
-/// Result of a run without a violation.
+/// The result of a run in which no checker found a violation.
 #[derive(Clone, Debug, Default)]
 pub struct RunReport {
-    /// Fault schedule that was used.
+    /// The fault schedule that was used. `None` for a standby run.
     pub schedule: Option<Schedule>,
-    /// Worst disk damage that was allowed.
+    /// The amount of disk corruption that was allowed.
     pub storage: Storage,
     /// Kind of network.
     pub reach: Reach,
-    /// Number of events: wakes of servers and clients, and scheduled events.
+    /// Number of events: wake-ups of servers and clients, and scheduled events.
     pub events: u64,
-    /// Number of servers that created the cluster.
+    /// Number of initial members.
     pub members: usize,
-    /// Number of faults that were due, including those left out. All their numbers are below it.
+    /// Number of faults that were due, including skipped ones. All fault numbers are below this
+    /// value.
     pub due: u32,
-    /// Faults that were carried out.
+    /// The faults that were injected.
     pub faults: Vec<InjectedFault>,
     /// Number of faults of each kind.
     pub kinds: BTreeMap<&'static str, u64>,
     /// Length of the run, in virtual milliseconds.
     pub time: u64,
-    /// Entries committed.
+    /// Number of committed entries.
     pub committed: usize,
-    /// Writes acknowledged.
+    /// Number of acknowledged writes.
     pub acknowledged: usize,
-    /// Milliseconds from the end of all faults until every member had accepted a write. Zero if this is
-    /// not checked, as with [`Storage::Exceeded`].
+    /// Recovery time: the milliseconds from the end of all faults until every member had accepted a
+    /// write. Zero if the run does not require recovery, for example with [`Storage::Exceeded`].
     pub healed_after: u64,
-    /// Number of times that each probe was reached.
+    /// How often each probe was reached, by name. A probe is a rare situation that the simulator
+    /// counts.
     pub probes: BTreeMap<&'static str, u64>,
     /// Trace of the run, if it was requested.
     pub trace: Vec<TraceLine>,
-    /// Trace hash: equal for equal plans.
+    /// Hash of all events in the run. Equal plans produce equal hashes.
     pub hash: u128,
 }
 
@@ -61,18 +64,19 @@ pub struct RunFailure {
     pub time: u64,
     /// Planned length of the fault phase, in virtual milliseconds.
     pub length: u64,
-    /// Number of servers that created the cluster.
+    /// Number of initial members.
     pub members: usize,
-    /// Faults that were carried out.
+    /// The faults that were injected.
     pub faults: Vec<InjectedFault>,
     /// Trace up to the violation, if it was requested.
     pub trace: Vec<TraceLine>,
 }
 
-/// Runs a plan, and records its trace if `tracing` is set.
+/// Executes the run that `plan` describes, and records its trace if `tracing` is set.
 ///
 /// # Errors
-/// Returns the first violation.
+/// Returns the first violation that a checker found. A panic is caught and reported as a violation
+/// of the checker `panic`.
 pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     if plan.standby {
         return crate::standby::run(plan, tracing);
@@ -83,6 +87,7 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         cluster.world.checkers.fail("panic", panic_text(&*panic));
         0
     });
+
     let world = &mut cluster.world;
     if let Some(violation) = world.checkers.violation().cloned() {
         return Err(Box::new(RunFailure {
@@ -94,11 +99,14 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
             trace: world.checkers.observer.take_trace(),
         }));
     }
+
     let hash = cluster.trace_hash();
     let world = &mut cluster.world;
-    let probes = world.checkers.observer.reached.iter().chain(&world.network.counted);
-    let probes = probes.map(|(probe, count)| (probe.name(), *count));
-    let probes = probes.chain(world.checkers.backups.reached.clone()).collect();
+    let reached = world.checkers.observer.reached.iter().chain(&world.network.counted);
+    let probes = reached
+        .map(|(probe, count)| (probe.name(), *count))
+        .chain(world.checkers.backups.reached.clone())
+        .collect();
     Ok(RunReport {
         schedule: Some(world.settings.schedule),
         storage: world.settings.storage,
@@ -118,17 +126,22 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     })
 }
 
+/// Returns the message of a caught panic.
 pub(crate) fn panic_text(panic: &dyn Any) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-    text.unwrap_or("something without words").to_owned()
+    if let Some(text) = panic.downcast_ref::<String>() {
+        text.clone()
+    } else if let Some(text) = panic.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else {
+        "panic without a message".to_owned()
+    }
 }
 
-/// Runs the cluster with faults for the planned time, and longer if too few events have happened by
-/// then.
+/// Runs the fault phase. Extends the phase beyond its planned length if the run has not had its
+/// minimum number of events yet.
 fn run_with_faults(cluster: &mut Cluster) {
     let (begin, t) = (cluster.world.time(), cluster.world.settings.t);
-    // Upper limit, however few events happen.
+    // Stop extending the phase at this length, no matter how few events there were.
     let fault_phase_max = 60 * t;
     cluster.run_until(begin + cluster.world.settings.fault_phase);
     while cluster.world.events < cluster.world.settings.events_min
@@ -140,8 +153,8 @@ fn run_with_faults(cluster: &mut Cluster) {
     }
 }
 
-/// Runs the cluster first with faults, then without. Returns the milliseconds that it needed to
-/// recover.
+/// Runs the fault phase, the recovery phase and the final checks. Returns the recovery time in
+/// milliseconds, or 0 if the run does not require recovery.
 fn run_cluster(cluster: &mut Cluster) -> u64 {
     match cluster.world.settings.schedule {
         Schedule::SlowNotDown if cluster.world.settings.storage == Storage::Tolerated => {
@@ -149,23 +162,26 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
         }
         _ => run_with_faults(cluster),
     }
+
     cluster.end_all_faults();
     if cluster.world.settings.storage == Storage::Exceeded {
         cluster.run_without_recovery_check();
         return 0;
     }
-    // In a short run the other clients rest from here on: the writes through all members prove as
-    // much without them, and end sooner.
+    // In a short run, the regular clients stop sending requests here. The final writes through all
+    // members prove recovery just as well without them, and finish sooner.
     cluster.resting |= cluster.world.plan.short;
-    if cluster.had_wrong_state() && !cluster.mend_wrong_states() {
+    if cluster.had_wrong_state() && !cluster.resync_wrong_states() {
         cluster.run_without_recovery_check();
         return 0;
     }
-    let healed = cluster.world.time();
+
+    let recovery_start = cluster.world.time();
     let time_limit = cluster.recovery_timeout();
     let until = cluster.wait_for_agreement(time_limit);
     cluster.write_through_all_members(until);
-    let healed_after = cluster.world.time() - healed;
+    let healed_after = cluster.world.time() - recovery_start;
+
     cluster.finish_and_compare_members();
     if cluster.world.settings.last_blackout {
         cluster.test_last_power_cut();
@@ -184,7 +200,8 @@ mod tests {
     use crate::faults::{SEGMENT_BYTES_MIN, T};
     use crate::network::Delays;
 
-    /// Returns the time in which a cluster with slow event loops recovers after a member has missed 500 entries.
+    /// Returns how many milliseconds a cluster with slow event loops needs to recover after one
+    /// member has missed 500 entries.
     fn catch_up(seed: u64, has_small_window: bool) -> u64 {
         let settings = RunSettings {
             t: T,

@@ -1,4 +1,20 @@
-//! The recovery phase at the end of a run: all faults end, and the cluster must recover in time.
+//! The recovery phase of a simulation run, which checks liveness: once all faults have ended, the
+//! cluster must become fully available within a time limit.
+//!
+//! The steps are:
+//!
+//! 1. [`Cluster::end_all_faults`] heals the network, fixes the disks and restarts the servers. In
+//!    some runs, a minority of the servers stays down.
+//! 2. [`Cluster::wait_for_agreement`] waits until there is a leader and every member has applied
+//!    the leader's whole log.
+//! 3. [`Cluster::write_through_all_members`] sends a write and a read through every member.
+//! 4. [`Cluster::finish_and_compare_members`] checks that all members have identical state.
+//! 5. In some runs, [`Cluster::test_last_power_cut`] cuts the power of all servers and repeats
+//!    steps 2 to 4.
+//!
+//! Steps 2 and 3 share one deadline. For example, with an election timeout of 1 s, a cluster whose
+//! faults end at 8 s must have acknowledged all final writes by 18 s, or by 38 s if a membership
+//! change was in progress.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +25,7 @@ use raftwright_protocol::{Address, Answer, MemberChange, MemberName, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
 
-use super::state_files::HEALING_TIMEOUTS_MAX;
+use super::state_files::RESYNC_TIMEOUTS_MAX;
 use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
 use crate::client::workload::{KEYS, read_of_key};
@@ -23,8 +39,8 @@ use crate::trace::TraceEvent;
 use crate::world::random::{random_stream, shuffle};
 
 impl Cluster {
-    /// Returns the milliseconds after the end of all faults within which every member must accept
-    /// writes.
+    /// Returns the normal time limit for recovery, in milliseconds. Every member must accept writes
+    /// within this time after the faults have ended.
     const fn recovery_time_max(&self) -> u64 {
         10 * self.world.settings.t
     }
@@ -35,8 +51,8 @@ impl Cluster {
         30 * self.world.settings.t
     }
 
-    /// Ends all faults of the simulated network and machines. In some runs only a majority of the
-    /// servers comes back, and the others never do.
+    /// Ends all network and machine faults, and restarts the stopped servers. In some runs, a
+    /// minority of the servers then stays down permanently.
     pub(crate) fn end_all_faults(&mut self) {
         self.world.checkers.observer.record_event(|| TraceEvent::FaultsEnded);
         self.world.faults_ended = true;
@@ -51,12 +67,13 @@ impl Cluster {
             if self.world.disk_hangs_for_good(index) {
                 self.stop_server(index, true);
             } else if self.hosts[index].newest_format < NEWEST_FORMAT {
-                // From here on the newest program runs everywhere.
+                // Upgrade the server, so that all servers run the newest version from now on.
                 self.stop_server(index, false);
             }
             self.start_server(index);
         }
-        // A member with a wrong state is about to stop serving, so it is the minority that has failed.
+        // A member with a wrong state is about to stop serving. It counts as the failed minority,
+        // so no other server may stay down.
         if !self.has_running_majority() || self.had_wrong_state() {
             self.restart_stopped_minority();
         }
@@ -65,13 +82,16 @@ impl Cluster {
         }
     }
 
-    /// Starts the servers that were to stay down, because the others have no majority without them.
+    /// Starts the servers that were meant to stay down. This is needed when the remaining servers
+    /// have no quorum without them.
     fn restart_stopped_minority(&mut self) {
-        std::mem::take(&mut self.dead).into_iter().for_each(|host| self.start_server(host));
+        for host in std::mem::take(&mut self.dead) {
+            self.start_server(host);
+        }
     }
 
-    /// Stops a minority of the servers for good. Does nothing during a membership change, because
-    /// the minority may be a majority of the new configuration.
+    /// Stops a random minority of the servers permanently. Does nothing during a membership change,
+    /// because that minority could be a majority of the new configuration.
     fn stop_minority(&mut self) {
         if self.is_changing() {
             return;
@@ -91,21 +111,24 @@ impl Cluster {
         }
     }
 
-    /// Runs the cluster for a while without requiring that it recovers. If more disks were damaged
-    /// than a cluster survives, a majority may refuse its disks: the servers that run must be
-    /// correct, but need not make progress.
+    /// Runs the cluster for a while without requiring it to recover.
+    ///
+    /// For example, if more disks are corrupt than a cluster can survive, a majority of the servers
+    /// may refuse to start. The servers that do run must still behave correctly, but need not make
+    /// progress.
     pub(crate) fn run_without_recovery_check(&mut self) {
         self.run_until(self.world.time() + self.recovery_time_max());
         self.inspect_disks();
     }
 
-    /// Returns all hosts on which a member runs, with their members.
+    /// Returns each running member with the index of its host.
     fn running_members(&self) -> impl Iterator<Item = (usize, &Member)> {
         self.hosts.iter().filter_map(|host| Some((host.index, host.member()?)))
     }
 
-    /// Returns `true` if the servers that stay up have a majority in every configuration that one
-    /// of them uses. Servers whose disks may be damaged, or that have stopped serving, do not count.
+    /// Returns `true` if the servers that stay up form a quorum in every configuration that any of
+    /// them uses. Servers that have stopped serving, or whose disks the run may corrupt, do not
+    /// count towards the quorum.
     pub(crate) fn has_running_majority(&self) -> bool {
         let lives = |id: NodeId| {
             let lasts = |host: &usize| {
@@ -121,18 +144,21 @@ impl Cluster {
             && living.all(|(_, member)| is_quorum(member.replica().raft().membership(), lives))
     }
 
-    /// Returns the milliseconds within which the cluster must recover, which are more during a
-    /// membership change, and for a member that is many windows behind.
+    /// Returns the time limit for recovery in the cluster's current state, in milliseconds. The
+    /// limit is higher during a membership change, or if a member is far behind.
     pub(crate) fn recovery_timeout(&self) -> u64 {
         let usual =
             if self.is_changing() { self.change_time_max() } else { self.recovery_time_max() };
         usual + self.catch_up_delay()
     }
 
-    /// Returns the milliseconds that slow event loops add until the shortest log has all committed entries.
+    /// Estimates how many milliseconds slow event loops add to the time that the member with the
+    /// shortest log needs to catch up.
     ///
-    /// Small windows and slow event loops outlast the faults. A leader can send one window in each round trip, so
-    /// no fixed time is enough for every backlog. Each of the two servers adds half of the longest delay on average.
+    /// Small replication windows and slow event loops remain in effect after the faults end. A
+    /// leader can send only one window of entries per round trip, so no fixed time limit is enough
+    /// for every backlog. In each round trip, the leader and the follower each add half of
+    /// `input_delay_max` on average.
     fn catch_up_delay(&self) -> u64 {
         let settings = &self.world.settings;
         let committed = self.world.checkers.committed_count() as u64;
@@ -143,22 +169,27 @@ impl Cluster {
         round_trips.max().unwrap_or(0) * settings.input_delay_max
     }
 
-    /// Runs the cluster until its members agree, and reports a violation if this takes too long.
-    /// Returns the time limit.
+    /// Runs the cluster until its members agree, as defined by [`Self::find_agreeing_members`].
+    /// Reports a violation if that takes longer than `time_limit` milliseconds.
+    ///
+    /// Returns the deadline, which is extended while a member resyncs from a snapshot, and when
+    /// stopped servers have to be restarted.
     pub(crate) fn wait_for_agreement(&mut self, time_limit: u64) -> Time {
         let mut give_up = self.world.time() + time_limit;
-        let healed_by = self.world.time() + HEALING_TIMEOUTS_MAX * self.world.settings.t;
+        let resync_deadline = self.world.time() + RESYNC_TIMEOUTS_MAX * self.world.settings.t;
         while let Err(why) =
             self.find_agreeing_members().and_then(|_| self.check_no_pending_change())
         {
-            if self.world.time() < healed_by && self.is_healing() {
+            if self.world.time() < resync_deadline && self.is_resyncing() {
                 give_up = self.world.time() + time_limit;
             }
             if self.world.time() >= give_up {
                 if self.dead.is_empty() || self.has_running_majority() {
-                    self.world.checkers.fail("liveness", format!("healed, but {why}"));
+                    let what = format!("the cluster did not recover after the faults: {why}");
+                    self.world.checkers.fail("liveness", what);
                 } else {
-                    // A membership change that was in progress has changed the majority.
+                    // A membership change that was in progress has made the stopped servers
+                    // necessary for a quorum.
                     self.restart_stopped_minority();
                     give_up = self.world.time() + time_limit;
                 }
@@ -168,31 +199,34 @@ impl Cluster {
             }
         }
         if !self.world.network.link_faults.is_empty() {
-            self.world
-                .checkers
-                .fail("simulator", "a link has a fault after the faults ended".into());
+            let what = "a link fault is still active after all faults ended";
+            self.world.checkers.fail("simulator", what.into());
         }
         give_up
     }
 
-    /// Checks that all members of the newest configuration run, agree and have nothing left to do.
-    /// Returns their hosts and applied indexes. Members that stay down are left out.
+    /// Checks that the cluster has converged: it has a leader, no membership change is in progress,
+    /// and every member is running and has applied the leader's whole log.
+    ///
+    /// Returns the host and the applied index of each member, except for members that are allowed
+    /// to stay down. Otherwise returns an error that says which condition is not met yet.
     pub(crate) fn find_agreeing_members(&self) -> Result<Vec<(usize, Index)>, String> {
-        let leader = self.running_members().find(|(_, member)| {
+        let found_leader = self.running_members().find(|(_, member)| {
             let raft = member.replica().raft();
             raft.is_leader()
                 && raft.commit_index().0 == self.world.checkers.committed_count() as u64
         });
-        let leader = leader.ok_or("nobody leads")?.1.replica();
+        let (_, leader_member) = found_leader.ok_or("there is no up-to-date leader")?;
         let has_names = self.world.settings.schedule == Schedule::ChurnWhileTransferring;
-        let recorded = leader.machine().member_data();
-        let leader = leader.raft();
+        let recorded = leader_member.replica().machine().member_data();
+        let leader = leader_member.replica().raft();
         let membership = leader.membership();
         if membership.pending_change.is_some() || membership.is_joint() {
-            return Err(format!("a change goes on: {membership}"));
+            return Err(format!("a membership change is in progress: {membership}"));
         }
+
         let mut agreed = Vec::new();
-        // An invited server need not exist.
+        // Skip invited servers, which may never have been started.
         for (id, peer) in membership.members.iter().filter(|(_, peer)| !peer.is_invited()) {
             let found = self.running_members().find(|(_, member)| member.identity().id == *id);
             let Some((host, member)) = found else {
@@ -202,48 +236,55 @@ impl Cluster {
                     membership.members.iter().filter(|(_, it)| it.incarnation == peer.incarnation);
                 let own = ids.find_map(|(id, _)| self.world.checkers.host_of(*id));
                 let is_lost = own.is_some_and(|host| self.lost.contains(&host));
-                // A server may refuse its disk before its first start with this id.
+                // Fall back to the host at the member's address, because a server may have rejected
+                // its corrupt disk before it ever started with this ID.
                 let is_down = own.or(at).is_some_and(|host| self.world.checkers.is_down(host));
                 if is_dead || is_lost || is_down {
                     continue;
                 }
-                return Err(format!("{id} does not run"));
+                return Err(format!("{id} is not running"));
             };
+
             let (applied, due) = (member.replica().applied_index(), leader.last_log_id().index);
             if applied != due || member.replica().raft().last_log_id() != leader.last_log_id() {
-                return Err(format!("{id} has applied {applied} of {due}"));
+                return Err(format!("{id} has not caught up: applied index {applied} of {due}"));
             }
             if let Some(lost) = member.replica().raft().lost_through() {
-                return Err(format!("{id} has all entries, and still waits for {lost}"));
+                return Err(format!("{id} has all entries but still reports {lost} as lost"));
             }
-            // A snapshot counts as applied before a database is filled from it.
+            // A snapshot counts as applied before it has been loaded into the database.
             if member.replica().is_machine_busy() {
-                return Err(format!("the state machine of {id} is still at work"));
+                return Err(format!("the state machine of {id} is still busy"));
             }
             let own = &self.hosts[host];
             if let Some(damage) = member.replica().machine().damage()
-                && (self.must_heal(own) || own.has_stopped_serving())
+                && (self.needs_resync(own) || own.has_stopped_serving())
             {
-                return Err(format!("{id} has not healed: {damage}"));
+                return Err(format!("{id} has not resynced its corrupt state: {damage}"));
             }
             if own.moved && own.address != peer.address {
-                return Err(format!("{id} is at {}, and not {}", own.address, peer.address));
+                let (actual, listed) = (&own.address, &peer.address);
+                return Err(format!("{id} moved to {actual}, but the configuration has {listed}"));
             }
             let name = recorded.get(id).and_then(|data| data.get(MEMBER_NAME));
             if name != has_names.then_some(&own.address) {
-                return Err(format!("{id} at {} has the recorded name {name:?}", own.address));
+                return Err(format!(
+                    "{id} at {} has the wrong recorded name {name:?}",
+                    own.address
+                ));
             }
             if member.replica().machine().member_data() != recorded {
-                return Err(format!("{id} has recorded other data of the members than the leader"));
+                return Err(format!("the member data of {id} differs from the leader's"));
             }
             agreed.push((host, applied));
         }
         Ok(agreed)
     }
 
-    /// Writes through every member, and checks that all writes are acknowledged before `until`, or
-    /// somewhat later on a wide-area network. It uses one member after the other. A short run uses
-    /// all at once, which takes less time.
+    /// Sends a write and a read through every member, and checks that all of them succeed by
+    /// `until`. The deadline is extended on a wide-area network.
+    ///
+    /// The members are tested one at a time. A short run tests them concurrently to save time.
     pub(crate) fn write_through_all_members(&mut self, mut until: Time) {
         let mut grace = Time(0);
         let hosts =
@@ -259,7 +300,7 @@ impl Cluster {
                 let client = self.write_through_host(host);
                 self.wait_for_acknowledgements(host, client, &mut grace);
                 if self.world.settings.reach == Reach::Wide {
-                    // Each client first has to connect, which takes long there.
+                    // Each client has to connect first, which is slow on a wide-area network.
                     until = until + self.world.settings.t / 2;
                 }
             }
@@ -267,7 +308,7 @@ impl Cluster {
         let (now, until) = (self.world.time(), until.max(grace));
         if now > until {
             let what = format!(
-                "it took {} ms too long until every member had taken a write",
+                "the last member accepted a write {} ms after the recovery deadline",
                 now.0 - until.0
             );
             self.world.checkers.fail("liveness", what);
@@ -282,15 +323,18 @@ impl Cluster {
         client
     }
 
-    /// Submits a write and a linearizable read of one client.
+    /// Submits a write and a linearizable read through `client`.
     fn submit_write_and_read(&mut self, host: usize, client: usize, attempt: u64) {
         let text = format!("after all, through {host}, client {client}, {attempt}");
         self.submit(client, Op::Write(message(text.as_bytes())));
         self.submit(client, read_of_key(KEYS[host % KEYS.len()]));
     }
 
-    /// Waits until all operations of a client have succeeded. Before `grace`, every failed one is
-    /// repeated.
+    /// Waits until the write and the read of `client` have succeeded, and reports a violation if
+    /// they fail.
+    ///
+    /// Until the time `grace`, they are retried after any error. `grace` is extended if servers
+    /// have to be restarted or a member resyncs from a snapshot.
     fn wait_for_acknowledgements(&mut self, host: usize, client: usize, grace: &mut Time) {
         let give_up = self.world.time() + self.recovery_time_max();
         let mut healings = self.world.checkers.healing_count();
@@ -301,33 +345,39 @@ impl Cluster {
                 }
             }
             if !self.dead.is_empty() && !self.has_running_majority() {
-                // A membership change that was in progress has changed the majority.
+                // A membership change that was in progress has made the stopped servers necessary
+                // for a quorum.
                 self.restart_stopped_minority();
                 *grace = self.world.time() + self.change_time_max();
             }
-            if healings < self.world.checkers.healing_count() || self.is_healing() {
-                // A damaged file can be found at any time, also by the leader.
+            if healings < self.world.checkers.healing_count() || self.is_resyncing() {
+                // Any member, including the leader, can detect a corrupt file at any time and start
+                // a resync.
                 healings = self.world.checkers.healing_count();
                 self.wait_for_agreement(self.recovery_time_max());
                 *grace = self.world.time() + self.change_time_max();
             }
+
             let now = self.world.time();
             let mut again = false;
             for (op, result) in self.clients[client].take_ended() {
                 match result.as_ref().map(|success| &success.answer) {
-                    // A client may ask for the outcome of a write that got no answer.
+                    // `WriteResult` is the response when a client queries the outcome of an
+                    // unanswered write.
                     Ok(Answer::Written { .. } | Answer::Read(_) | Answer::WriteResult(_)) => {}
-                    // A removal may have been in progress until now, although its client had gone.
+                    // A pending removal of this member may have completed only now, even though the
+                    // client that requested it is gone.
                     Err(ClientError { reason: Some(Reason::Removed { .. }), .. })
                         if self.hosts[host].member().is_none() => {}
                     Err(error) if now < *grace || can_succeed_later(error) && now < give_up => {
                         again = true
                     }
-                    // Damage can be found at any time.
+                    // A server can detect corruption at any time, and then stops serving.
                     Err(_) if self.world.checkers.has_found_damage(host) => return,
                     _ => {
                         let address = &self.hosts[host].address;
-                        let what = format!("healed, but {op:?} by {address} -> {result:?}");
+                        let what =
+                            format!("after the faults, {op:?} via {address} gave {result:?}");
                         self.world.checkers.fail("liveness", what);
                     }
                 }
@@ -350,8 +400,8 @@ impl Cluster {
         index
     }
 
-    /// Waits until every removed member is notified of its removal. Its leader may have died before
-    /// it could do so.
+    /// Waits until every removed member has learned of its removal. This can take a while if the
+    /// leader that removed the member crashed before notifying it.
     fn wait_for_removal_notices(&mut self) {
         let give_up = self.world.time() + 12 * self.world.settings.t;
         if self.find_removed_member().is_some() {
@@ -359,7 +409,7 @@ impl Cluster {
         }
         while let Some(id) = self.find_removed_member() {
             if self.world.time() >= give_up {
-                let what = format!("healed, but {id} has not heard that it was removed");
+                let what = format!("after the faults, {id} did not learn that it was removed");
                 self.world.checkers.fail("liveness", what);
             }
             if !self.run_briefly() {
@@ -368,14 +418,15 @@ impl Cluster {
         }
     }
 
-    /// Returns a member that still runs, but is not in the newest committed configuration.
+    /// Returns a member that is still running although it is not in the latest committed
+    /// configuration, and that is able to find that out.
     fn find_removed_member(&mut self) -> Option<NodeId> {
         let (_, newest) = self.world.checkers.final_configuration()?;
         let stays = |id: &NodeId| newest.members.contains_key(id);
         let runs =
             |id: &NodeId| self.running_members().any(|(_, member)| member.identity().id == *id);
-        // A removed member can find out only if most of the other voters in its configuration run
-        // and are still members.
+        // A removed member can learn of its removal only if a majority of the other voters in its
+        // own configuration are running and are still members.
         let mut unaware = self.running_members().filter(|(_, member)| {
             let (own, known) = (member.identity().id, member.replica().raft().membership());
             let voters = known.voters.iter().chain(known.old_voters.iter().flatten());
@@ -386,13 +437,14 @@ impl Cluster {
         unaware.next().map(|(_, member)| member.identity().id)
     }
 
-    /// Lets all client operations end, and checks that all members have the same state.
+    /// Stops the clients, waits for the cluster to converge, and checks that all members have the
+    /// same state.
     pub(crate) fn finish_and_compare_members(&mut self) {
         self.stop_clients();
         self.wait_for_agreement(self.recovery_time_max());
         self.wait_for_removal_notices();
-        // A removed member may have ended a leadership, because it was told to campaign before its
-        // removal.
+        // Wait again, because a removed member may have deposed the leader. This happens if it was
+        // told to campaign before its removal.
         self.wait_for_agreement(self.recovery_time_max());
         self.read_all_files();
         match self.find_agreeing_members() {
@@ -407,14 +459,15 @@ impl Cluster {
         }
     }
 
-    /// Checks that each remaining lease ends soon after its time, although no client writes any more. A
-    /// connection may still break and end a leadership; then the wait begins again.
+    /// Checks that each remaining lease expires soon after its TTL runs out, even though no client
+    /// is writing. If the leader changes in the meantime, for example because a connection breaks,
+    /// the wait starts over.
     pub(crate) fn wait_for_end_of_leases(&mut self) {
         while let Some((id, left)) = self.world.checkers.next_lease_end()
             && self.world.checkers.violation().is_none()
         {
             self.world.checkers.probe(Probe::LeaseIdle);
-            // The clock of the leader may be slow.
+            // Allow for a leader whose clock runs slow.
             let time_limit =
                 left * 1000 / (1000 - self.world.settings.skew) + self.world.settings.t;
             let (give_up, term) = (self.world.time() + time_limit, self.newest_term());
@@ -425,20 +478,21 @@ impl Cluster {
             self.wait_for_agreement(self.recovery_time_max());
             if self.world.checkers.has_lease(id) && self.newest_term() == term {
                 let what =
-                    format!("lease {id} had {left} ms left, and exists {time_limit} ms later");
+                    format!("lease {id} had {left} ms left but still exists after {time_limit} ms");
                 self.world.checkers.fail("lease ends", what);
             }
         }
     }
 
-    /// Returns the newest term in which a running member leads.
+    /// Returns the highest term among the running leaders, as recorded in their last log entries.
     fn newest_term(&self) -> Option<Term> {
         let members = self.running_members().map(|(_, member)| member.replica().raft());
         members.filter(|raft| raft.is_leader()).map(|raft| raft.last_log_id().term).max()
     }
 
-    /// Checks that members that have applied the same entries have the same state: every byte of
-    /// the text log, all sessions with their answers, and the committed configuration.
+    /// Checks that members that have applied the same entries have identical state. This covers the
+    /// message log, the key-value store, all sessions with their cached responses, and the
+    /// committed configuration.
     fn compare_member_states(&mut self, members: &[(usize, Index)]) {
         let committed = self.world.checkers.final_configuration();
         let committed = committed.as_ref().map(|(at, members)| (*at, &**members));
@@ -452,7 +506,8 @@ impl Cluster {
             Some(((sessions, history), membership, replica.final_membership(), contents))
         };
         let states = members.iter().map(|(host, _)| (*host, state(*host)));
-        // A member keeps its damaged file if the others are no majority without it.
+        // Skip members whose store is unreadable because of a corrupt file. A member keeps such a
+        // file if the other members have no quorum without it, because it cannot resync then.
         let is_damaged = |host: usize| {
             self.hosts[host].member().is_some_and(|it| it.replica().machine().damage().is_some())
         };
@@ -462,28 +517,32 @@ impl Cluster {
         });
         let Some((first, Some(one))) = states.next() else { return };
         if committed != Some(one.2) {
-            let what = format!("host {first} knows {:?}, and committed is {committed:?}", one.2);
+            let what = format!(
+                "host {first} has the configuration {:?}, but {committed:?} is committed",
+                one.2
+            );
             return self.world.checkers.fail("state", what);
         }
         let different = states.find_map(|(host, other)| {
             let what = match other {
-                None => "whether it runs",
-                Some(other) if other.0 != one.0 => "its sessions, its format or its flaw",
-                Some(other) if other.1 != one.1 || other.2 != one.2 => "its configuration",
-                Some(other) if !other.3.messages.iter().eq(one.3.messages.iter()) => "its messages",
-                Some(other) if other.3.map != one.3.map => "its values",
+                None => "availability (the second is not running)",
+                Some(other) if other.0 != one.0 => "sessions, format, log digest or flaw",
+                Some(other) if other.1 != one.1 || other.2 != one.2 => "configuration",
+                Some(other) if !other.3.messages.iter().eq(one.3.messages.iter()) => "message log",
+                Some(other) if other.3.map != one.3.map => "keys and values",
                 Some(_) => return None,
             };
-            Some(format!("hosts {first} and {host} have applied the same; {what} differ"))
+            Some(format!("hosts {first} and {host} applied the same entries but differ in {what}"))
         });
         if let Some(what) = different {
             self.world.checkers.fail("state", what);
         }
     }
 
-    /// Gives new addresses to servers that are off, all at once, and lists these addresses in their settings.
+    /// Moves all of these stopped servers to new addresses at once, and gives each of them the list
+    /// of new addresses in its settings.
     fn move_members_to_new_addresses(&mut self, hosts: &[usize]) {
-        let parsed = |host: &usize| new_address(*host).parse().expect("an address");
+        let parsed = |host: &usize| new_address(*host).parse().expect("a valid address");
         let cluster: Vec<Address> = hosts.iter().map(parsed).collect();
         for index in hosts {
             let host = &mut self.hosts[*index];
@@ -493,7 +552,8 @@ impl Cluster {
         self.world.checkers.probe(Probe::AllMoved);
     }
 
-    /// Returns the running members that the other running members do not need for a quorum, with their hosts.
+    /// Returns the host and the ID of each running member without which the other running members
+    /// still have a quorum.
     fn spare_members(&self) -> Vec<(usize, NodeId)> {
         let running =
             Vec::from_iter(self.running_members().map(|(host, it)| (host, it.identity().id)));
@@ -504,16 +564,20 @@ impl Cluster {
         running.iter().copied().filter(|(_, id)| is_spare(*id)).collect()
     }
 
-    /// Starts one member at a new address that only its own list names. Its peers cannot tell it from a copy of its
-    /// directory, so it must stay out until a client changes its address.
+    /// Restarts one member at a new address that only its own settings list.
+    ///
+    /// Its peers cannot distinguish it from a copy of its data directory, so it must not follow any
+    /// leader until its address has been updated in the configuration. This function checks that,
+    /// and then requests the update through the host `peer`.
     fn move_one_member(&mut self, host: usize, id: NodeId, peer: usize) {
         let address = new_address(host);
         let moved = &mut self.hosts[host];
-        moved.cluster.push(address.parse().expect("an address"));
+        moved.cluster.push(address.parse().expect("a valid address"));
         (moved.address, moved.moved) = (address.clone(), true);
         self.run_until(self.world.time() + self.recovery_time_max());
         if let Some(leader) = self.hosts[host].raft().and_then(|raft| raft.leader()) {
-            let what = format!("{id} follows {leader} at {address}, which nobody has confirmed");
+            let what =
+                format!("{id} follows {leader} although its move to {address} is unconfirmed");
             self.world.checkers.fail("new address", what);
         }
         let client = self.add_client_of_host(peer);
@@ -524,8 +588,8 @@ impl Cluster {
         self.world.checkers.probe(Probe::OneMoved);
     }
 
-    /// Cuts the power of all servers once more, in the middle of writes, and checks that all
-    /// acknowledged data is still there.
+    /// Cuts the power of all servers once more while writes are in flight, and checks that no
+    /// acknowledged write is lost. Sometimes all members, or just one, come back at new addresses.
     pub(crate) fn test_last_power_cut(&mut self) {
         let Ok(&[(host, _), ..]) = self.find_agreeing_members().as_deref() else { return };
         let random = &mut random_stream(self.world.plan.seed, "last cut", 0);
@@ -535,8 +599,9 @@ impl Cluster {
             self.submit(client, Op::Write(message(text.as_bytes())));
         }
         self.run_until(self.world.time() + random.below(30));
+
         let members: Vec<usize> = self.running_members().map(|(host, _)| host).collect();
-        // The only voter of a cluster does not start at a new address.
+        // A cluster's only voter refuses to start at a new address.
         let has_only_voter = self.running_members().any(|(_, member)| {
             member.replica().raft().membership().is_quorum(|id| id == member.identity().id)
         });
@@ -549,8 +614,10 @@ impl Cluster {
         } else if let (2, Some((moved, id))) = (kind, spare) {
             self.move_one_member(moved, id, host);
         }
+
         self.run_until(self.world.time() + 20);
-        // The configuration receives the new addresses one after another.
+        // Allow more time after a move, because the addresses in the configuration are updated one
+        // at a time.
         let has_moves = self.hosts.iter().any(|host| host.moved);
         let time_limit = if has_moves { self.change_time_max() } else { self.recovery_time_max() };
         let until = self.wait_for_agreement(time_limit);
@@ -559,8 +626,9 @@ impl Cluster {
     }
 }
 
-/// Returns `true` if a client's failed operation can succeed later: a new session is opened, and a
-/// disk that has room again is noticed soon.
+/// Returns `true` if retrying the failed operation can succeed. After an expired session, the
+/// client opens a new one. After a full disk, the server soon notices that space is available
+/// again.
 fn can_succeed_later(error: &ClientError) -> bool {
     matches!(error.reason, Some(Reason::SessionExpired { .. } | Reason::DiskFull))
 }

@@ -1,16 +1,28 @@
-//! Reduces a failed run: fewer faults, a shorter run, fewer members.
+//! Shrinks a failed simulation run to a smaller one that is easier to debug: a run with a shorter
+//! fault phase, fewer faults and fewer members.
 //!
-//! Faults are left out by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating
-//! Failure-Inducing Input", 2002): halves first, then quarters, down to single ones. Each fault
-//! has its own stream of random numbers, so that leaving one out does not change the others. A
-//! smaller run counts if the same checker fails; the message may differ.
+//! Faults are removed by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating
+//! Failure-Inducing Input", 2002): first all faults, then halves, then quarters, down to single
+//! faults. Each fault has its own random stream, so removing one does not change the others. A
+//! smaller run is accepted if the same checker fails, even with a different message.
+//!
+//! For example, if a run with the faults 0 to 3 fails because of fault 2 alone:
+//!
+//! ```text
+//! best run     remove     result
+//! 0, 1, 2, 3   all        passes, so try halves
+//! 0, 1, 2, 3   0 and 1    fails, so this is the new best run
+//! 2, 3         2          passes
+//! 2, 3         3          fails, so this is the new best run
+//! 2            2          passes, so fault 2 is needed
+//! ```
 
 use std::collections::BTreeSet;
 
 use crate::plan::Plan;
 use crate::run::RunFailure;
 
-/// The smallest simulated run that was found to fail in the same way.
+/// The smallest run found that fails in the same checker as the original run.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
     /// Plan of the run.
@@ -19,47 +31,52 @@ pub struct Shrunk {
     pub failure: RunFailure,
     /// Number of runs that were tried.
     pub runs: u64,
-    /// `true` if nothing more can be left out, `false` if the search was stopped before.
+    /// `true` if the search completed and found no smaller run that fails, `false` if it was
+    /// stopped early.
     pub is_minimal: bool,
 }
 
-/// Runs a plan. An error is a failure of that run.
+/// A callback that executes a plan, and returns an error if the run fails.
 type Run<'a> = dyn FnMut(&Plan) -> Result<(), Box<RunFailure>> + 'a;
 
-/// Receives the best result before each run, and returns `false` to stop the search.
-type GoOn<'a> = dyn FnMut(&Shrunk) -> bool + 'a;
+/// A callback that is called with the best result so far before each run. It returns `false` to
+/// stop the search.
+type ShouldContinue<'a> = dyn FnMut(&Shrunk) -> bool + 'a;
 
 struct Shrinker<'a> {
     run: &'a mut Run<'a>,
-    go_on: &'a mut GoOn<'a>,
+    should_continue: &'a mut ShouldContinue<'a>,
     best: Shrunk,
-    patient: bool,
+    /// `false` once `should_continue` has stopped the search.
+    is_searching: bool,
 }
 
-/// Shrinks a failed run until nothing more can be left out, or `go_on` returns `false`.
+/// Shrinks a failed run until no smaller run fails, or until `should_continue` returns `false`.
+/// Calls `run` to execute each candidate.
 pub fn shrink<'a>(
     plan: &Plan,
     failure: RunFailure,
     run: &'a mut Run<'a>,
-    go_on: &'a mut GoOn<'a>,
+    should_continue: &'a mut ShouldContinue<'a>,
 ) -> Shrunk {
     let best = Shrunk { plan: plan.clone(), failure, runs: 0, is_minimal: false };
-    let mut shrinker = Shrinker { run, go_on, best, patient: true };
+    let mut shrinker = Shrinker { run, should_continue, best, is_searching: true };
     loop {
         let progress =
             [shrinker.try_shorter_run(), shrinker.try_fewer_faults(), shrinker.try_fewer_members()];
-        if !shrinker.patient || !progress.contains(&true) {
+        if !shrinker.is_searching || !progress.contains(&true) {
             break;
         }
     }
-    Shrunk { is_minimal: shrinker.patient, ..shrinker.best }
+    Shrunk { is_minimal: shrinker.is_searching, ..shrinker.best }
 }
 
 impl Shrinker<'_> {
-    /// Runs a plan, and keeps it as the best one if it fails in the same way. Returns `true` if so.
+    /// Runs `plan`. If it fails in the same checker, keeps it as the best result and returns
+    /// `true`.
     fn try_plan(&mut self, plan: Plan) -> bool {
-        self.patient = self.patient && (self.go_on)(&self.best);
-        if !self.patient {
+        self.is_searching = self.is_searching && (self.should_continue)(&self.best);
+        if !self.is_searching {
             return false;
         }
         self.best.runs += 1;
@@ -71,7 +88,8 @@ impl Shrinker<'_> {
         same
     }
 
-    /// Tries to end the faults of a failing run earlier. Returns `true` if it still fails.
+    /// Tries to shorten the fault phase, first to the last fault or the violation, and then by
+    /// halves. Returns `true` if a shorter run still fails.
     fn try_shorter_run(&mut self) -> bool {
         let failure = &self.best.failure;
         let last = failure.faults.last().map_or(0, |fault| fault.time + 1);
@@ -88,7 +106,8 @@ impl Shrinker<'_> {
         progress
     }
 
-    /// Tries to leave out faults of a failing run. Returns `true` if it still fails.
+    /// Tries to remove faults, in ever smaller groups. Returns `true` if a run with fewer faults
+    /// still fails.
     fn try_fewer_faults(&mut self) -> bool {
         let (mut pieces, mut progress) = (1, false);
         loop {
@@ -107,13 +126,14 @@ impl Shrinker<'_> {
             if !smaller {
                 pieces *= 2;
             }
-            if !self.patient {
+            if !self.is_searching {
                 return progress;
             }
         }
     }
 
-    /// Tries a failing run with fewer members. Returns `true` if it still fails.
+    /// Tries each smaller cluster size, starting with one member. Returns `true` if a smaller
+    /// cluster still fails.
     fn try_fewer_members(&mut self) -> bool {
         let members = self.best.failure.members;
         (1..members)

@@ -1,5 +1,9 @@
-//! The schedule in which everything works, but slowly or only in one direction. Its faults last from the first
-//! moment on. **Progress**: the cluster forms, keeps its leader, and takes a member back that was away.
+//! The fault phase of the `slow-not-down` schedule, in which nothing fails, but disks, links or DNS
+//! lookups are slow, or connections can be opened in only one direction. These conditions hold from
+//! the very start of the run.
+//!
+//! The checker `progress` requires that the cluster bootstraps, keeps its leader when all members
+//! stall at once, and lets a restarted member catch up.
 
 use raftwright_core::{Raft, Random, Term, Time};
 use raftwright_protocol::Request;
@@ -13,11 +17,13 @@ use crate::world::random::{pick, random_stream};
 
 const CHECKER: &str = "progress";
 
-/// Numbers of the lasting link faults.
+/// Fault numbers for the link faults that last for the whole fault phase. They are high enough not
+/// to collide with the numbers of ordinary faults.
 const DISTANCE: u32 = u32::MAX;
 const WRONG_NAME: u32 = u32::MAX - 1;
 
 impl Cluster {
+    /// Runs the fault phase of this schedule.
     pub(super) fn run_slowly(&mut self) {
         let t = self.world.settings.t;
         let random = &mut random_stream(self.world.plan.seed, "slow", 0);
@@ -34,9 +40,8 @@ impl Cluster {
         self.run_until(end);
         self.expect_progress("after all members were stalled");
         if self.highest_term() != term {
-            self.world
-                .checkers
-                .fail(CHECKER, "what hit all members alike has caused an election".into());
+            let what = "a stall that affected all members equally caused an election";
+            self.world.checkers.fail(CHECKER, what.into());
         }
 
         self.switch_off(victim);
@@ -45,6 +50,8 @@ impl Cluster {
         self.expect_progress("after a restart");
     }
 
+    /// Adds latency to all links between servers. In some runs, also makes all connection attempts
+    /// to `victim`, or from it, fail.
     fn add_lasting_link_faults(&mut self, victim: usize, random: &mut Random) {
         let t = self.world.settings.t;
         let one_way = pick(random, [0, t / 5]);
@@ -60,28 +67,31 @@ impl Cluster {
         }
     }
 
-    /// Stops all processes or all disks for the same time, as a shared machine or shared storage does.
+    /// Stalls all processes or all disks for the same duration, as a shared machine or shared
+    /// storage would.
     fn stall_all_members(&mut self, random: &mut Random) {
         let time = random.below(5 * self.world.settings.t);
-        // A write that has reached only the followers' disks in time makes them look better.
+        // Stall the disks only if every member has its committed entries on disk. A write that
+        // completed only on the followers' disks would make them look faster than the leader's.
         let is_written = |it: &Raft| it.durable_index() >= it.commit_index();
         let hits_disks =
             random.below(2) == 0 && self.hosts.iter().filter_map(|it| it.raft()).all(is_written);
         for host in 0..self.hosts.len() {
-            match hits_disks {
-                true => self.world.hang_disk(host, time),
-                false => self.pause_process(host, time),
+            if hits_disks {
+                self.world.hang_disk(host, time);
+            } else {
+                self.pause_process(host, time);
             }
         }
     }
 
-    /// Lets the leader append entries so often that it sends no heartbeats. The simulated clients wait for their
-    /// answers, so during a stall they are too few for that.
+    /// Makes the leader append entries so frequently that it sends no heartbeats. The regular
+    /// clients cannot do this during a stall, because they wait for their responses.
     fn append_steadily(&mut self, until: Time) {
         let Some(leader) = self.current_leader() else { return };
         let pause = self.world.settings.heartbeat * 3 / 4;
         for time in (self.world.time().0..until.0).step_by(pause as usize) {
-            // The clients inside the server use the low numbers.
+            // Use high request numbers, because the server's internal clients use the low ones.
             let request = u64::MAX - time;
             let origin = Origin { connection: LOCAL, request, ..Origin::default() };
             let register = Request::Register { one_shot: true };
@@ -90,7 +100,8 @@ impl Cluster {
         }
     }
 
-    /// Runs until all members follow one leader, and have applied an entry that is appended from now on.
+    /// Runs the cluster until all members follow one leader and have applied an entry that was
+    /// appended after this call began. Reports a violation if this takes too long.
     fn expect_progress(&mut self, when: &str) {
         let settings = &self.world.settings;
         let time_limit = 20 * (settings.t + settings.sync_min) + 4 * settings.lookup_time;
@@ -100,20 +111,20 @@ impl Cluster {
         loop {
             let term = self.highest_term();
             let is_behind = |host: &&Host| {
-                host.member().map(|member| member.replica()).is_none_or(|replica| {
-                    let applied = replica.applied_index();
-                    Some(applied) <= last
-                        || replica.raft().leader().is_none()
-                        || replica.raft().term_at(applied).ok() != term
-                })
+                let Some(member) = host.member() else { return true };
+                let replica = member.replica();
+                let applied = replica.applied_index();
+                Some(applied) <= last
+                    || replica.raft().leader().is_none()
+                    || replica.raft().term_at(applied).ok() != term
             };
             let Some(behind) = self.hosts.iter().find(is_behind) else { return };
-            // A restarted server may meet a crash point, and then needs all its name lookups once more.
+            // Restart the time limit after a crash. A restarted server may hit a crash point, and
+            // then has to repeat all its DNS lookups.
             let last_fault = self.hosts.iter().map(|host| host.crashed_at).fold(start, Ord::max);
             if self.world.time() > last_fault + time_limit {
-                self.world
-                    .checkers
-                    .fail(CHECKER, format!("{} applies nothing new {when}", behind.address));
+                let what = format!("{} applied no new entry {when}", behind.address);
+                self.world.checkers.fail(CHECKER, what);
             }
             if !self.run_briefly() {
                 return;

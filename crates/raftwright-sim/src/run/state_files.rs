@@ -1,4 +1,8 @@
-//! The end of a run with files: members with damaged ones must heal, and no file may leak.
+//! Final checks for runs in which the key-value store keeps its data in files. A member with a
+//! corrupt file must resync from a snapshot, and no member may leak files.
+//!
+//! A *checkpoint* is a snapshot that lists the store's files instead of containing their data. A
+//! file has leaked if it stays on disk although the newest checkpoint does not list it.
 
 use raftwright_protocol::Request;
 use raftwright_server::replica::Origin;
@@ -9,16 +13,21 @@ use crate::cluster::Cluster;
 use crate::host::observed_store::StoreContents;
 use crate::host::{Host, Incoming};
 
-/// Election timeouts that healing may add to a recovery. A member that has given up first serves for sixty.
-pub(super) const HEALING_TIMEOUTS_MAX: u64 = 200;
+/// How much time resyncs may add to a recovery, in election timeouts. The limit is high because a
+/// member that has given up on a resync serves for 60 election timeouts before it retries.
+pub(super) const RESYNC_TIMEOUTS_MAX: u64 = 200;
 
-/// Milliseconds before each of the checkpoints after which no file may be left over. Each may make more background work
-/// due. A transfer to a machine without power keeps its files for a minute.
+/// The leak check writes up to six checkpoints. These are the pauses before each one, in
+/// milliseconds.
+///
+/// Several checkpoints are needed because each one can trigger more background work. The long pause
+/// is needed because a snapshot transfer to a machine without power keeps its files for a minute.
 const CHECKPOINT_PAUSES: [u64; 6] = [0, 0, 0, 70_000, 0, 0];
 
 impl Cluster {
-    /// Returns `true` if a member knows of a damaged file, and the others that run are a majority without it.
-    pub(super) fn must_heal(&self, host: &Host) -> bool {
+    /// Returns `true` if the member on `host` has detected a corrupt file and is able to resync,
+    /// because the other running members have a quorum without it.
+    pub(super) fn needs_resync(&self, host: &Host) -> bool {
         let Some(replica) = host.member().map(|member| member.replica()) else { return false };
         let others =
             || self.hosts.iter().filter(|it| it.index != host.index).filter_map(Host::raft);
@@ -26,17 +35,19 @@ impl Cluster {
             && replica.raft().membership().is_quorum(|id| others().any(|raft| raft.id() == id))
     }
 
-    /// Returns `true` if a member must heal, or has stopped serving in order to.
-    pub(super) fn is_healing(&self) -> bool {
+    /// Returns `true` if any member needs a resync, or has already stopped serving in order to
+    /// resync.
+    pub(super) fn is_resyncing(&self) -> bool {
         let is_damaged = |host: &Host| {
             host.member().is_some_and(|member| member.replica().machine().damage().is_some())
         };
         self.hosts
             .iter()
-            .any(|host| self.must_heal(host) || is_damaged(host) && host.has_stopped_serving())
+            .any(|host| self.needs_resync(host) || is_damaged(host) && host.has_stopped_serving())
     }
 
-    /// Reads the whole map at each member, as a client may, and waits for those that find damage.
+    /// Reads the whole key-value store on each member, as a client could. If a member detects
+    /// corruption in the process, waits for the cluster to recover.
     pub(super) fn read_all_files(&mut self) {
         if self.world.settings.has_files {
             let serving = self.hosts.iter().filter(|host| host.member().is_some());
@@ -47,10 +58,14 @@ impl Cluster {
         }
     }
 
-    /// Checks that each member removes all files that its newest checkpoint does not list.
+    /// Checks that each member eventually deletes all files that its newest checkpoint does not
+    /// list.
     pub(super) fn check_no_file_leaks(&mut self) {
-        let members = self.find_agreeing_members().ok().filter(|_| self.world.settings.has_files);
-        for (host, _) in members.unwrap_or_default() {
+        let members = self.find_agreeing_members().unwrap_or_default();
+        if !self.world.settings.has_files {
+            return;
+        }
+        for (host, _) in members {
             let mut unlisted = unlisted_files(&self.hosts[host].sim_disk);
             for pause in CHECKPOINT_PAUSES {
                 if !unlisted.is_empty() {
@@ -60,13 +75,14 @@ impl Cluster {
                 }
             }
             if !unlisted.is_empty() && self.hosts[host].member().is_some() {
-                let what = format!("host {host} keeps {unlisted:?}, which no checkpoint needs");
+                let what = format!("host {host} leaked {unlisted:?}, which no checkpoint needs");
                 self.world.checkers.fail("no file leaks", what);
             }
         }
     }
 
-    /// Makes a member write a checkpoint of a new entry, and waits until its threads have nothing left to do.
+    /// Commits a new entry, makes the member on `host` write a checkpoint, and waits until its
+    /// background work on files has finished.
     fn write_checkpoint(&mut self, host: usize) {
         let client = self.write_through_host(host);
         while self.clients[client].pending() > 0 && self.run_briefly() {}
@@ -75,7 +91,7 @@ impl Cluster {
         self.deliver_input(host, Incoming::Request(Box::new((origin, Request::Snapshot))));
 
         let give_up = self.world.time() + self.recovery_timeout();
-        // A slow event loop takes its inputs late.
+        // The member must stay idle for longer than a slow event loop can delay its inputs.
         let pause = 2 * self.world.settings.input_delay_max + 10;
         let mut idle_at = self.world.time() + pause;
         while self.world.time() < idle_at.min(give_up) && self.run_briefly() {

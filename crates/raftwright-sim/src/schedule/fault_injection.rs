@@ -1,4 +1,8 @@
-//! Causes and ends the faults that a schedule injects into the simulated cluster.
+//! Injects the faults of a run into the simulated cluster, and ends them again.
+//!
+//! Faults form a chain: each fault schedules the next one. A fault draws its kind, its victim and
+//! its parameters from a random stream that depends only on the seed and the fault's number.
+//! Skipping a fault therefore does not change the random choices of the others.
 
 use raftwright_core::{Raft, Random};
 
@@ -14,31 +18,35 @@ use crate::world::clock::ScheduledEvent;
 use crate::world::random::{choose, pick, random_stream};
 
 impl Cluster {
-    /// Draws the next fault of the schedule from the seed, causes it, and schedules the one after
-    /// it. A fault keeps its number even if it is left out or finds no victim.
+    /// Draws and injects the fault with this number, and schedules the next fault. The number is
+    /// used up even if the fault is skipped or has no victim.
     pub(crate) fn cause_next_fault(&mut self, number: u32) {
         if self.world.faults_ended {
             return;
         }
-        // Another name for this purpose would change the faults of every seed.
+        // Do not rename this stream, because that would change the faults of every seed.
         let random = &mut random_stream(self.world.plan.seed, "trouble", u64::from(number));
         let delay = 1 + random.below(2 * self.world.settings.fault_every);
         self.world.clock.schedule_after(delay, ScheduledEvent::CauseFault(number + 1));
         self.world.injected_faults.due = number + 1;
-        let fault = choose(random, &self.world.settings.faults).copied();
-        let rarity = self.world.settings.draw_rare_fault(self.world.plan.seed, number);
-        let left_out = self.world.plan.without.contains(&number);
-        let Some(fault) = rarity.or(fault).filter(|_| !left_out) else { return };
+
+        let regular = choose(random, &self.world.settings.faults).copied();
+        let rare = self.world.settings.draw_rare_fault(self.world.plan.seed, number);
+        if self.world.plan.without.contains(&number) {
+            return;
+        }
+        let Some(fault) = rare.or(regular) else { return };
         let Some(victim) = self.choose_victim(random) else { return };
         let Some(text) = self.cause_fault(number, fault, victim, random) else { return };
-        let told = || TraceEvent::Fault { number, text: format!("{} {text}", fault.name()) };
-        self.world.checkers.observer.record_event(told);
+
+        let event = || TraceEvent::Fault { number, text: format!("{} {text}", fault.name()) };
+        self.world.checkers.observer.record_event(event);
         let time = self.world.time();
         self.world.injected_faults.record(number, time, fault.name(), text);
     }
 
-    /// Injects a fault of this kind into the simulated cluster. Returns a description of its victim
-    /// and extent, or `None` if there was nothing to do.
+    /// Injects one fault. Returns a description of its victim and parameters for the trace, or
+    /// `None` if the fault had no effect.
     fn cause_fault(
         &mut self,
         number: u32,
@@ -83,13 +91,13 @@ impl Cluster {
                 return self.add_link_faults(number, shape, victim, limit, random);
             }
             FaultKind::Flap(shape) => return self.flap_links(number, shape, victim, random),
-            FaultKind::Loose => return Some(self.disturb_messages(number, random)),
+            FaultKind::UnreliableMessages => return Some(self.disturb_messages(number, random)),
             FaultKind::Corrupt => {
                 let (wire, end) = self.choose_wire(random)?;
                 let done = self.world.network.corrupt_next_frame(wire, end);
                 return done.then(|| format!("on {wire:?}"));
             }
-            FaultKind::Snap => {
+            FaultKind::BrokenConnection => {
                 let (wire, _) = self.choose_wire(random)?;
                 self.break_connection(wire);
                 return Some(format!("{wire:?}"));
@@ -110,7 +118,8 @@ impl Cluster {
         Some(name)
     }
 
-    /// Injects a fault that most simulation runs do not have, or damages a disk.
+    /// Injects a rare fault or a disk fault. Some rare faults do not happen immediately, but wait
+    /// for a trigger.
     fn cause_rare_fault(
         &mut self,
         number: u32,
@@ -137,6 +146,7 @@ impl Cluster {
         Some(self.wait_for_trigger(number, trigger, random))
     }
 
+    /// Restarts `victim`, and makes the other servers' connection attempts to it fail for a while.
     fn restart_with_wrong_name(
         &mut self,
         number: u32,
@@ -156,10 +166,10 @@ impl Cluster {
         world.network.remove_link_faults(&mut world.clock, number);
     }
 
-    /// Returns the host of the Raft leader with the newest term, if there is a leader.
+    /// Returns the host of the leader with the highest term, or `None` if there is no leader.
     pub(crate) fn current_leader(&self) -> Option<usize> {
         let leaders = self.hosts.iter().filter(|host| host.is_leader());
-        // A leader that was cut off may still regard itself as leader: the newest term counts.
+        // There can be several, because a partitioned leader may not know that it was deposed.
         Some(leaders.max_by_key(|host| host.raft().map(Raft::term))?.index)
     }
 
@@ -178,7 +188,7 @@ impl Cluster {
         }
     }
 
-    /// Suspends the process of a simulated server, which does not notice it.
+    /// Suspends a server's process for `pause` milliseconds, without notifying it.
     pub(crate) fn pause_process(&mut self, host: usize, pause: u64) {
         let until = self.world.clock.now() + pause;
         let paused = &mut self.hosts[host].paused_until;
@@ -186,51 +196,56 @@ impl Cluster {
         self.world.mark_wake_time_changed(Participant::Host(host));
     }
 
-    /// Kills a simulated server, or cuts the power of its machine if `dark`. Returns `false` if it
-    /// did not run.
-    pub(crate) fn stop_server(&mut self, host: usize, dark: bool) -> bool {
+    /// Kills a server's process, and also cuts its machine's power if `is_power_cut` is set.
+    /// Returns `false` if the server was not running.
+    pub(crate) fn stop_server(&mut self, host: usize, is_power_cut: bool) -> bool {
         let runs = self.hosts[host].process.is_some();
         if runs {
             self.world.set_current_actor(Participant::Host(host));
-            self.hosts[host].stop_server(&mut self.world, dark);
+            self.hosts[host].stop_server(&mut self.world, is_power_cut);
         }
         runs
     }
 
-    /// Cuts the power of all servers at once; returns the number of those that ran.
+    /// Cuts the power of all servers at once. Returns how many of them were running.
     pub(crate) fn blackout(&mut self) -> usize {
-        (0..self.hosts.len()).map(|host| usize::from(self.stop_server(host, true))).sum()
+        let mut stopped = 0;
+        for host in 0..self.hosts.len() {
+            if self.stop_server(host, true) {
+                stopped += 1;
+            }
+        }
+        stopped
     }
 
-    /// Stops a simulated server and starts it again at once, with a crash point during the start or
-    /// soon after.
+    /// Stops a server and restarts it soon, with a crash point that makes it crash again during
+    /// startup or shortly after.
     fn start_crash_loop(&mut self, victim: usize, random: &mut Random) {
-        let dark = random.below(2) == 0;
-        self.stop_server(victim, dark);
+        let is_power_cut = random.below(2) == 0;
+        self.stop_server(victim, is_power_cut);
         self.hosts[victim].sim_disk.set_crash_point(random.below(40), FailureMode::Stop);
         self.start_soon(victim, random);
     }
 
-    /// Starts a stopped server again, mostly before there is another leader.
+    /// Schedules the restart of a stopped server, usually before a new leader has been elected.
     pub(crate) fn start_soon(&mut self, host: usize, random: &mut Random) {
         let delay = 1 + random.below(self.world.settings.t / 5);
         self.world.clock.schedule_after(delay, ScheduledEvent::Start { host });
     }
 
-    /// Makes the disk of the victim hang, or those of a minority of the followers, depending on the
-    /// schedule.
+    /// Makes the victim's disk hang or, if the schedule targets followers, the disks of a minority
+    /// of the followers.
     fn hang_disks(&mut self, victim: usize, random: &mut Random) -> Option<String> {
         let mut victims = vec![victim];
         if self.world.settings.victims != Victims::Follower {
             self.replace_hung_disks(random);
         } else {
-            // A healthy leader can do without this many followers.
+            // The leader still has a quorum without this many followers.
             let many = (self.hosts.len() - 1) / 2;
             let leader = self.current_leader()?;
             let others = (0..self.hosts.len()).map(|step| (victim + step) % self.hosts.len());
             victims = others.filter(|host| *host != leader).collect();
-            // Disks that hang already come first, so that no more than this number hang at any
-            // time.
+            // Prefer disks that are already hanging, so that the total never exceeds that number.
             victims.sort_by_key(|host| self.world.disk_hangs_until(*host).is_none());
             victims.truncate(many);
         }
@@ -238,18 +253,19 @@ impl Cluster {
         let hang = 2 * t + random.below(6 * t);
         let for_good = random.below(4) == 0;
         for host in &victims {
-            match for_good {
-                true => self.world.hang_disk_for_good(*host),
-                false => self.world.hang_disk(*host, hang),
+            if for_good {
+                self.world.hang_disk_for_good(*host);
+            } else {
+                self.world.hang_disk(*host, hang);
             }
         }
-        let time = if for_good { "good".to_owned() } else { format!("{hang} ms") };
+        let time = if for_good { "permanently".to_owned() } else { format!("for {hang} ms") };
         let names: Vec<String> = victims.into_iter().map(address).collect();
-        Some(format!("{} for {time}", names.join(" ")))
+        Some(format!("{} {time}", names.join(" ")))
     }
 
-    /// Replaces the disk that hangs for good, because only one may do so at a time: its machine is
-    /// switched off, and soon starts again with a working disk.
+    /// Replaces a disk that hangs permanently, because only one such disk may exist at a time. Its
+    /// machine is powered off, and soon restarts with a working disk.
     fn replace_hung_disks(&mut self, random: &mut Random) {
         for host in 0..self.hosts.len() {
             if self.world.disk_hangs_for_good(host) && self.stop_server(host, true) {
@@ -259,8 +275,8 @@ impl Cluster {
         }
     }
 
-    /// Disturbs the links that a partition of this shape would cut, for a random time: cuts them,
-    /// silences them or slows them down.
+    /// Applies `link_fault` for a random time to all links that a partition of this shape would
+    /// cut. Returns `None` if there are no such links.
     fn add_link_faults(
         &mut self,
         number: u32,
@@ -277,18 +293,20 @@ impl Cluster {
         let limit = pick(random, [t / 2, 2 * t, 6 * t]);
         let time = 20 + random.below(limit);
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-        let text = || format!("{shape:?} {}, {} ways, {time} ms", address(one), pairs.len());
-        (!pairs.is_empty()).then(text)
+        if pairs.is_empty() {
+            return None;
+        }
+        Some(format!("{shape:?} {}, {} links, for {time} ms", address(one), pairs.len()))
     }
 
-    /// Disturbs the links between a host and all other hosts.
+    /// Applies `fault` to the links between `host` and all other hosts.
     pub(crate) fn disturb_all_links(&mut self, number: u32, host: usize, fault: LinkFault) {
         for other in 0..self.hosts.len() {
             self.world.network.link_faults.add_between_hosts(number, host, other, fault);
         }
     }
 
-    /// Lets nothing pass from the clients to the servers, except from the client `spared`.
+    /// Blocks all traffic from the clients to the servers, except from the client `spared`.
     pub(super) fn silence_clients(&mut self, number: u32, spared: Option<usize>) {
         for client in (0..self.clients.len()).filter(|client| Some(*client) != spared) {
             for host in 0..self.hosts.len() {
@@ -298,7 +316,7 @@ impl Cluster {
         }
     }
 
-    /// Begins a network partition that is cut and restored in quick succession.
+    /// Starts a flapping partition, which repeatedly appears and heals in quick succession.
     fn flap_links(
         &mut self,
         number: u32,
@@ -310,19 +328,21 @@ impl Cluster {
         let t = self.world.settings.t;
         let limit = pick(random, [t / 2, 2 * t, 6 * t]);
         let time = t / 2 + random.below(limit);
-        let text = format!("{shape:?} {}, {} ways, {time} ms", address(one), pairs.len());
-        let flapping = !pairs.is_empty();
-        if flapping {
-            let random = Random::new(random.next_u64());
-            let flap = FlappingLinks { random, pairs, is_cut: false };
-            self.world.injected_faults.flaps.insert(number, flap);
-            self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-            self.toggle_flapping_links(number);
+        if pairs.is_empty() {
+            return None;
         }
-        flapping.then_some(text)
+
+        let text = format!("{shape:?} {}, {} links, for {time} ms", address(one), pairs.len());
+        let random = Random::new(random.next_u64());
+        let flap = FlappingLinks { random, pairs, is_cut: false };
+        self.world.injected_faults.flaps.insert(number, flap);
+        self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
+        self.toggle_flapping_links(number);
+        Some(text)
     }
 
-    /// Cuts or restores the links of a flapping network partition, alternately.
+    /// Cuts the links of a flapping partition if they are up, or restores them if they are cut.
+    /// Then schedules the next toggle.
     pub(crate) fn toggle_flapping_links(&mut self, number: u32) {
         let world = &mut self.world;
         let Some(flap) = world.injected_faults.flaps.get_mut(&number) else { return };
@@ -341,15 +361,15 @@ impl Cluster {
         world.clock.schedule_after(delay, ScheduledEvent::Flap(number));
     }
 
-    /// Begins to lose, duplicate and reorder random consensus messages, for a random time.
+    /// Starts to lose, duplicate and reorder random consensus messages, for a random time.
     fn disturb_messages(&mut self, number: u32, random: &mut Random) -> String {
         let mut one_in = || pick(random, [0, 3, 20]);
-        let loose = MessageFaults { lost: one_in(), duplicated: one_in(), reordered: one_in() };
+        let faults = MessageFaults { lost: one_in(), duplicated: one_in(), reordered: one_in() };
         let t = self.world.settings.t;
         let time = t / 5 + random.below(3 * t);
-        self.world.network.link_faults.add_message_faults(number, loose);
+        self.world.network.link_faults.add_message_faults(number, faults);
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-        format!("{loose:?} for {time} ms")
+        format!("{faults:?} for {time} ms")
     }
 
     /// Returns a random open connection of the simulated network, and one of its ends.
@@ -358,7 +378,8 @@ impl Cluster {
         Some((wire, if random.below(4) == 0 { WireEnd::Listener } else { WireEnd::Dialler }))
     }
 
-    /// Blocks a sender for a while, as if the buffer of its socket were full.
+    /// Blocks a sender for `pause` milliseconds, as if its socket's send buffer were full. Returns
+    /// `true` if the sender was blocked.
     pub(crate) fn block_sender(&mut self, wire: WireId, end: WireEnd, pause: u64) -> bool {
         let stalled = self.world.network.block_sender(wire, end);
         if stalled {

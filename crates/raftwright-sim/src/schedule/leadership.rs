@@ -1,7 +1,12 @@
-//! Checks what two schedules promise about leadership (rule R15). If a leader whose disk hangs gives
-//! up leadership, another server soon
-//! takes over. A leader with a healthy disk stays, whatever the disks of a few followers do. In
-//! these schedules only disks fail, and other servers are able to lead.
+//! Checks how leadership reacts to hung disks (rule R15 in `docs/learn/paper-to-code.md`).
+//!
+//! - With the schedule `slow-leader-disk`, the leader's disk hangs. If the leader steps down,
+//!   another server must take over soon.
+//! - With the schedule `full-window`, the disks of a minority of the followers hang. The leader
+//!   must keep its leadership.
+//!
+//! These schedules inject only disk hangs, and always leave other servers that can become the
+//! leader.
 
 use raftwright_core::Term;
 
@@ -11,18 +16,19 @@ use crate::plan::Storage;
 use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
-/// Last observation of the simulated cluster's leadership.
+/// The state of the cluster's leadership when it was last checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LeadershipWatch {
-    /// Leader, its term, and the time since it leads.
+    /// The leader's host, its term, and the time at which it was first seen as the leader, in
+    /// milliseconds.
     leads: Option<(usize, Term, u64)>,
-    /// Time since there is no leader.
+    /// The time since which there has been no leader, in milliseconds.
     nobody_since: Option<u64>,
 }
 
 impl Cluster {
-    /// Checks that leaders with hung disks resign and that healthy leaders stay, if the fault
-    /// schedule promises this.
+    /// Runs the leadership check of the run's schedule, if it has one, and schedules the next
+    /// check.
     pub(crate) fn check_leadership(&mut self) {
         let is_promised = self.world.settings.storage == Storage::Tolerated;
         if self.world.faults_ended || self.hosts.len() < 3 || !is_promised {
@@ -37,10 +43,12 @@ impl Cluster {
         self.world.clock.schedule_after(pause, ScheduledEvent::Watch);
     }
 
-    /// Checks that another server takes over from a leader with a hung disk.
+    /// Checks that the cluster does not stay without a leader for long when the leader's disk
+    /// hangs.
     fn watch_slow_leader(&mut self) {
         let (now, t) = (self.world.time().0, self.world.settings.t);
-        // Timeouts are up to 2 T, and a vote may be split.
+        // Allow for several elections, because each timeout can be up to twice `t`, and a vote can
+        // be split.
         let election_max = 8 * t;
         for host in 0..self.hosts.len() {
             let leads = self.hosts[host].is_leader();
@@ -50,7 +58,9 @@ impl Cluster {
         if self.current_leader().is_some() {
             self.watch.nobody_since = None;
         } else if now > *self.watch.nobody_since.get_or_insert(now) + election_max {
-            self.world.checkers.fail("slow disk", "one disk hangs, and nobody leads".into());
+            self.world
+                .checkers
+                .fail("slow disk", "no leader was elected, although only one disk hangs".into());
         }
     }
 
@@ -62,11 +72,11 @@ impl Cluster {
             self.current_leader().and_then(|host| Some((host, self.hosts[host].raft()?.term())));
         match (self.watch.leads, leads) {
             (Some((host, term, since)), leads) if leads != Some((host, term)) => {
-                // Elections may go on until all servers have connected.
+                // Leadership may change early in the run, until all servers have connected.
                 if now > 4 * self.world.settings.t {
                     let what = format!(
-                        "host {host} led term {term} since {since}, and now {leads:?} does: only \
-                         disks of others hang"
+                        "host {host}, the leader of term {term} since {since} ms, lost leadership \
+                         although only followers' disks hang; the leader is now {leads:?}"
                     );
                     self.world.checkers.fail("full window", what);
                 }

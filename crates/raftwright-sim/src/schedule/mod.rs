@@ -1,6 +1,8 @@
-//! Schedules: they select the faults of a run and their times. A schedule draws its faults one
-//! after another. Each has its own number and its own random numbers, so that it can be left out
-//! without changing the others.
+//! Fault schedules, which decide which faults a simulation run injects, and when.
+//!
+//! A schedule draws its faults one after another. Each fault has its own number and its own random
+//! stream, so that it can be skipped without changing the others. This is what allows a failed run
+//! to be shrunk.
 
 mod fault_injection;
 mod injected_faults;
@@ -26,29 +28,30 @@ named_enum! {
         /// Any fault, at any time, on any server.
         #[default]
         Random = "random",
-        /// One server after another is cut off from all others.
+        /// One server at a time is partitioned from all others.
         IsolateOne = "isolate-one",
-        /// The servers are split into two halves that share one member.
+        /// The servers are split into two halves, and only one server can reach both.
         Bridge = "bridge",
-        /// Each server reaches only its neighbours, or a majority that differs from all others.
+        /// Each server can reach only its neighbors in a ring, or each server can reach a different
+        /// majority.
         Ring = "ring",
         /// Connections are cut and restored in quick succession.
         Flap = "flap",
-        /// The leader is killed, stopped, or cut off.
+        /// The leader is repeatedly killed, stopped, paused or partitioned.
         ChaseTheLeader = "chase-the-leader",
-        /// All power is cut at once, again and again, during writes.
+        /// All servers repeatedly lose power at the same time, during writes.
         CrashAll = "crash-all",
         /// Members are added and removed while leadership is transferred.
         ChurnWhileTransferring = "churn-while-transferring",
-        /// The leader is paused for a while, and continues as if it were still the leader.
+        /// The leader is paused for a while, and then resumes as if it were still the leader.
         PauseTheLeader = "pause-the-leader",
-        /// The leader's disk hangs: another server must become leader in time.
+        /// The leader's disk hangs. Another server must become the leader in time.
         SlowLeaderDisk = "slow-leader-disk",
-        /// The disks of a few followers hang until nothing more can be sent to them: a healthy
-        /// leader must stay.
+        /// The disks of a minority of the followers hang until their replication windows are full.
+        /// The leader must keep its leadership.
         FullWindow = "full-window",
-        /// All disks, links or name lookups are slow, or a member cannot be dialled: the cluster must form, keep its
-        /// leader, and take a member back.
+        /// All disks, links or DNS lookups are slow, or connection attempts to or from one member
+        /// fail. The cluster must bootstrap, keep its leader, and let a restarted member catch up.
         SlowNotDown = "slow-not-down",
     }
 }

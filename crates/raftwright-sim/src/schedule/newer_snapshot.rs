@@ -1,4 +1,11 @@
-//! A follower is offered a newer snapshot while its disk still works on the one before.
+//! A fault in several steps that makes a leader offer a follower a newer snapshot while the
+//! follower is still writing the previous one to disk.
+//!
+//! 1. Partition a follower until the leader has compacted the entries that it needs.
+//! 2. Reconnect the follower, so that the leader offers it a snapshot.
+//! 3. Slow down the follower's snapshot jobs.
+//! 4. Partition the follower again during the transfer. By the time it is reconnected, the leader
+//!    may have a newer snapshot.
 
 use raftwright_core::Random;
 use raftwright_server::storage::snapshots::SnapshotJob;
@@ -12,7 +19,7 @@ use crate::probes::Probe;
 use crate::world::clock::ScheduledEvent;
 
 impl Cluster {
-    /// Cuts a follower off from the other servers until it lags so far behind that it needs a
+    /// Partitions a random follower from the other servers, and starts to wait until it needs a
     /// snapshot.
     pub(super) fn isolate_until_snapshot_needed(
         &mut self,
@@ -22,14 +29,16 @@ impl Cluster {
         let leader = self.current_leader()?;
         let others = self.hosts.len() as u64 - 1;
         let follower = (leader + 1 + random.below(others.max(1)) as usize) % self.hosts.len();
-        self.hosts[follower].member().filter(|_| follower != leader)?;
+        if self.hosts[follower].member().is_none() || follower == leader {
+            return None;
+        }
         self.isolate_host(number, follower);
         let text = self.wait_for_trigger(number, FaultTrigger::Behind(follower), random);
-        Some(format!("for {}, which is cut off, {text}", address(follower)))
+        Some(format!("for {}, which is partitioned, {text}", address(follower)))
     }
 
-    /// Reconnects an isolated follower once the leader has removed the log entries that the
-    /// follower lacks.
+    /// Reconnects the partitioned follower once the leader has compacted entries that the follower
+    /// lacks.
     pub(super) fn reconnect_follower(
         &mut self,
         number: u32,
@@ -45,7 +54,7 @@ impl Cluster {
         Some((text, Some(FaultTrigger::SnapshotOffered(follower))))
     }
 
-    /// Delays the snapshot work of a follower once its leader has offered it a snapshot.
+    /// Delays the follower's snapshot jobs once the leader has offered it a snapshot.
     pub(super) fn delay_snapshot_job(&mut self, follower: usize) -> Option<TriggerResult> {
         let SnapshotJob::Begin { .. } = self.hosts[follower].current_snapshot_job()? else {
             return None;
@@ -56,8 +65,8 @@ impl Cluster {
         Some((text, Some(FaultTrigger::SnapshotArrives(follower))))
     }
 
-    /// Cuts a follower off while it receives a snapshot, so that the leader has a newer one when
-    /// the follower returns.
+    /// Partitions the follower while it is receiving a snapshot, so that the leader has a newer
+    /// snapshot when the follower returns.
     pub(super) fn interrupt_snapshot(&mut self, number: u32, follower: usize) -> Option<String> {
         let SnapshotJob::Add { .. } = self.hosts[follower].current_snapshot_job()? else {
             return None;
@@ -66,7 +75,7 @@ impl Cluster {
         let time = 2 * self.world.settings.t;
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
         self.world.checkers.probe(Probe::SnapshotInterrupted);
-        Some(format!("{} is cut off for {time} ms, in the middle of it", address(follower)))
+        Some(format!("{} is partitioned for {time} ms during the transfer", address(follower)))
     }
 
     /// Cuts all network links between a host and the other hosts, and breaks their connections.

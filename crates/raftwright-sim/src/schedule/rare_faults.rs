@@ -1,26 +1,31 @@
-//! Rare faults, each in place of another one. They are drawn separately from all others: a run
-//! without any of them is the same as if they did not exist.
+//! Rare faults, and settings that focus a run on a rare situation.
+//!
+//! A rare fault replaces one of the schedule's regular faults. Rare faults are drawn from their own
+//! random streams, so they have no effect on a run in which none of them is drawn.
 
 use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN};
 use crate::network::Delays;
 use crate::schedule::{PartitionShape, Schedule};
 use crate::world::random::{pick, random_stream};
 
-/// Rare faults to choose from. `LeaverLeads` is there twice, because it seldom has an effect.
+/// The rare faults to choose from. `LeaverLeads` is listed twice, because it seldom has an effect.
 const RARITIES: [FaultKind; 3] =
     [FaultKind::NewcomerDies, FaultKind::LeaverLeads, FaultKind::LeaverLeads];
 
-/// In runs with rare faults, one fault in this many is a foreign server.
+/// In runs with rare faults, one fault in this many is a connection from a server outside the
+/// cluster.
 const UNKNOWN_PEERS_ONE_IN: u64 = 12;
 
-/// Faults that keep all holders from renewing their leases, while there is a leader.
+/// Faults that prevent all clients from renewing their leases, although there is a leader.
 const OUTAGES: [FaultKind; 3] =
     [FaultKind::AllDisksFull, FaultKind::MostDisksHang, FaultKind::Pause];
 
-/// In runs of the schedule `Random` with leases, there is an outage once in this many election timeouts.
+/// Average time between two [`OUTAGES`], in election timeouts. Only runs with leases and
+/// [`Schedule::Random`] have outages.
 const OUTAGE_EVERY: u64 = 4;
 
-/// Events that seldom coincide with another one by chance, and are harmful only together with it.
+/// Faults that are harmful only in combination with a second event, and that seldom coincide with
+/// that event by chance.
 const PAIRS: [FaultKind; 4] = [
     FaultKind::SnapshotUnread,
     FaultKind::CommitForgotten,
@@ -28,13 +33,14 @@ const PAIRS: [FaultKind; 4] = [
     FaultKind::NewerSnapshot,
 ];
 
-/// One run in this many of the schedule `Random` is about such a pair of events.
+/// With [`Schedule::Random`], one run in this many injects only one of the [`PAIRS`].
 const PAIRS_ONE_IN: u64 = 6;
 
-/// In runs with wrong states, a state becomes wrong once in this many election timeouts.
+/// Average time between two [`FaultKind::WrongState`] faults in the runs that have them, in
+/// election timeouts.
 const WRONG_STATE_EVERY: u64 = 4;
 
-/// Faults of a run that is about the files of the store.
+/// The faults of a run that focuses on the files of the key-value store.
 const FILE_FAULTS: [FaultKind; 10] = [
     FaultKind::StateRot,
     FaultKind::StateRot,
@@ -48,13 +54,17 @@ const FILE_FAULTS: [FaultKind; 10] = [
     FaultKind::Partition(PartitionShape::Alone),
 ];
 
-/// One run in this many with files and the schedule `Random` has only those faults.
+/// Among the runs with [`Schedule::Random`] whose stores use files, one in this many injects only
+/// the [`FILE_FAULTS`].
 const FILE_FAULTS_ONE_IN: u64 = 4;
 
 impl RunSettings {
-    /// Draws if states become wrong. That is mostly in runs whose leaders compare them while other faults go on.
+    /// Decides whether the run injects [`FaultKind::WrongState`]. This is much more likely if the
+    /// leader compares the members' state hashes periodically, so that a mismatch is detected while
+    /// other faults are still active.
     pub(crate) fn draw_wrong_states(&mut self, seed: u64) {
-        // These schedules define what must happen to leaders.
+        // These schedules check exactly what happens to the leader, and a wrong state would
+        // interfere with that.
         let is_exact = matches!(
             self.schedule,
             Schedule::SlowLeaderDisk | Schedule::FullWindow | Schedule::SlowNotDown
@@ -64,8 +74,8 @@ impl RunSettings {
             !is_exact && random_stream(seed, "wrong states", 0).below(one_in) == 0;
     }
 
-    /// Limits some simulation runs to a single rare combination of events, without other faults
-    /// that could interfere.
+    /// Limits some runs to one of the [`PAIRS`], and disables other faults that could interfere
+    /// with it.
     pub(crate) fn limit_to_rare_combination(&mut self, seed: u64) {
         let random = &mut random_stream(seed, "pairs", 0);
         if self.schedule != Schedule::Random || random.below(PAIRS_ONE_IN) > 0 {
@@ -76,7 +86,7 @@ impl RunSettings {
         (self.fault_every, self.fault_phase) = (2 * t, self.fault_phase + 8 * t);
         (self.rare_one_in, self.overlap_one_in, self.shared_rot_one_in) = (0, 0, 0);
         self.initial_members = self.initial_members.max(3);
-        // Writes are so frequent that the last one is usually recent.
+        // Write so often that the latest write is usually recent.
         (self.clients, self.think_every) = (4, t / 5);
         (self.change_every, self.byzantine) = (0, None);
         (self.sync, self.sync_hangs_one_in) = (self.sync.min(10), 0);
@@ -85,14 +95,14 @@ impl RunSettings {
         if let Some(snapshots) = &mut self.snapshots {
             snapshots.entries = snapshots.entries.min(20);
             if self.faults == [FaultKind::NewerSnapshot] {
-                // A follower that was cut off soon needs a snapshot.
+                // Retain little log, so that a partitioned follower soon needs a snapshot.
                 (snapshots.keep_bytes, self.segment_bytes_max) = (0, SEGMENT_BYTES_MIN);
             }
         }
     }
 
-    /// Limits some runs with files to faults that concern those. The cluster then makes enough progress to have files
-    /// that can be damaged, and that are read.
+    /// Limits some runs whose stores use files to the [`FILE_FAULTS`]. With fewer other faults, the
+    /// cluster makes enough progress to write files, which can then be corrupted and read.
     pub(crate) fn limit_to_file_faults(&mut self, seed: u64) {
         let random = &mut random_stream(seed, "file faults", 0);
         let is_free = self.schedule == Schedule::Random && self.rare_one_in > 0;
@@ -106,7 +116,7 @@ impl RunSettings {
         (self.clients, self.think_every) = (4, t / 5);
     }
 
-    /// Draws the time that the state machine takes for its work. In most runs it takes none.
+    /// Draws the maximum duration of a state machine job. In most runs, jobs take no time.
     pub(crate) fn draw_machine_delay(&mut self, seed: u64) {
         let random = &mut random_stream(seed, "state machine", 0);
         if self.schedule == Schedule::Random {
@@ -114,13 +124,13 @@ impl RunSettings {
         }
     }
 
-    /// Returns `true` if the run has leases, and faults that keep their holders from renewing them.
+    /// Returns `true` if the run uses leases and injects [`OUTAGES`].
     fn has_outages(&self) -> bool {
         self.has_leases && self.schedule == Schedule::Random && self.rare_one_in > 0
     }
 
-    /// Gives half of the runs with outages a slow state machine and few other faults, so that leases are
-    /// granted at all and their renewals wait.
+    /// Gives half of the runs with outages a slow state machine, so that lease renewals have to
+    /// wait. These runs also get fewer other faults, so that leases are granted in the first place.
     pub(crate) fn slow_down_machine_for_leases(&mut self, seed: u64) {
         let random = &mut random_stream(seed, "slow leases", 0);
         if self.has_outages() && random.below(2) == 0 {
@@ -130,8 +140,8 @@ impl RunSettings {
         }
     }
 
-    /// Returns the rare fault that replaces the fault with this number, if any. It has its own
-    /// random numbers, so that all other faults stay the same.
+    /// Returns the rare fault that replaces the fault with this number, if any. Each decision uses
+    /// its own random stream, so it does not affect any other fault.
     pub(crate) fn draw_rare_fault(&self, seed: u64, number: u32) -> Option<FaultKind> {
         let random = &mut random_stream(seed, "wrong state", u64::from(number));
         if self.has_wrong_states && random.below(WRONG_STATE_EVERY * self.t) < self.fault_every {
@@ -154,7 +164,9 @@ impl RunSettings {
             return Some(FaultKind::UnknownPeer);
         }
         let random = &mut random_stream(seed, "rarity", u64::from(number));
-        let comes = self.rare_one_in > 0 && random.below(self.rare_one_in) == 0;
-        comes.then(|| pick(random, RARITIES))
+        if self.rare_one_in > 0 && random.below(self.rare_one_in) == 0 {
+            return Some(pick(random, RARITIES));
+        }
+        None
     }
 }

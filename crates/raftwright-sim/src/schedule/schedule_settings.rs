@@ -1,4 +1,4 @@
-//! Adapts the random settings of a run to the aim of its schedule.
+//! Adjusts a run's random settings to the situation that its fault schedule is meant to test.
 
 use raftwright_core::Random;
 use raftwright_protocol::fill;
@@ -11,8 +11,8 @@ use crate::network::Delays;
 use crate::world::random::pick;
 
 impl RunSettings {
-    /// Adapts the random settings of a simulation run to its fault schedule, such as the kinds of
-    /// faults and the number of servers.
+    /// Adjusts the settings that the run's fault schedule depends on, such as the kinds of faults
+    /// and the number of servers.
     pub(crate) fn adapt_to_schedule(&mut self, random: &mut Random) {
         let t = self.t;
         let several = pick(random, [3, 3, 4, 5, 5, 7]);
@@ -50,7 +50,7 @@ impl RunSettings {
                 self.initial_members = pick(random, [1, 2, 3, 3, 5]);
                 self.faults = vec![FaultKind::Blackout];
                 self.fault_phase += 6 * t;
-                // There is nearly always a write to be torn.
+                // Write often and fsync slowly, so that a power cut nearly always tears a write.
                 (self.think_every, self.sync) = (30, pick(random, [10, 60]));
                 self.fault_every = pick(random, [t, 2 * t, 4 * t]);
             }
@@ -58,8 +58,12 @@ impl RunSettings {
                 (self.joiners, self.admins) = (2, 3);
                 self.change_every = pick(random, [50, 150, 400]) * t / T;
                 self.rare_one_in = 4;
-                self.faults =
-                    vec![FaultKind::Snap, FaultKind::Kill, FaultKind::Stall, FaultKind::Retire];
+                self.faults = vec![
+                    FaultKind::BrokenConnection,
+                    FaultKind::Kill,
+                    FaultKind::Stall,
+                    FaultKind::Retire,
+                ];
             }
             Schedule::PauseTheLeader => {
                 self.victims = Victims::Leader;
@@ -68,7 +72,7 @@ impl RunSettings {
             }
             Schedule::SlowNotDown => {
                 self.hang_disks(Victims::Any);
-                // The run brings its own faults.
+                // This schedule injects its faults in `run_slowly` instead.
                 self.faults.clear();
                 self.initial_members = pick(random, [1, 2, 3, 3, 3, 5]);
                 self.tight = false;
@@ -84,20 +88,22 @@ impl RunSettings {
         }
     }
 
-    /// Adapts the settings of a simulation run to a wide-area network: windows are larger, and
-    /// followers often receive snapshots that overlap with their logs.
+    /// Adjusts the settings to a wide-area network. Replication windows are larger, and followers
+    /// often receive snapshots that overlap their logs.
     pub(crate) fn adapt_to_wide_network(&mut self, random: &mut Random) {
-        // With a window of one message, only one message would be sent in a third of a second.
+        // With a window of one message, the leader could send only about three messages per second.
         let (append, tail, appends) = self.window;
         self.window = (4 * append, tail, 4 * appends);
-        let Some(snapshots) = self.snapshots.filter(|_| self.schedule == Schedule::Random) else {
+        if self.schedule != Schedule::Random {
             return;
-        };
+        }
+        let Some(snapshots) = self.snapshots else { return };
         if random.below(4) > 0 {
             self.overlap_one_in = 6;
             return;
         }
-        // Much data is in flight, and little stays in the log.
+        // Focus the run on overlapping snapshots: keep many entries in flight, and retain few in
+        // the log.
         self.overlap_one_in = 1;
         self.initial_members = self.initial_members.max(3);
         (self.tight, self.byzantine, self.sync_hangs_one_in) = (false, None, 0);
@@ -112,8 +118,8 @@ impl RunSettings {
         (self.fault_phase, self.fault_every) = (self.fault_phase + 4 * self.t, 2 * self.t);
     }
 
-    /// Returns the time before the first fault of a simulation run, in milliseconds. If the
-    /// schedule makes claims about leaders, there is a leader by then.
+    /// Returns the time of the run's first fault, in milliseconds. Schedules that target the leader
+    /// or its followers start later, so that a leader has been elected by then.
     pub(crate) const fn first_fault_time(&self) -> u64 {
         match self.victims {
             Victims::Any => self.t / 4,
@@ -121,8 +127,8 @@ impl RunSettings {
         }
     }
 
-    /// Limits the faults of a simulation run to hanging disks, because the schedule defines what
-    /// must happen then.
+    /// Makes hung disks the run's only fault, and disables other disturbances. The schedules that
+    /// use this check exactly how the cluster reacts.
     fn hang_disks(&mut self, victims: Victims) {
         self.initial_members = self.initial_members.max(3);
         (self.joiners, self.starts_within, self.initial_member_dies) = (0, self.t / 10, false);
@@ -135,7 +141,8 @@ impl RunSettings {
         self.input_delay_max = self.input_delay_max.min(5);
         self.skew = 0;
         self.byzantine = None;
-        // A member with an older program stops when it meets an upgrade. The others may be too few.
+        // A member with an older version stops when it applies the upgrade, which could leave too
+        // few members for a quorum.
         self.mixed_versions = false;
     }
 }

@@ -1,4 +1,5 @@
-//! Shapes of network partitions.
+//! The shapes of simulated network partitions, and the links that each shape cuts. Links are
+//! directed, so a partition can be asymmetric.
 
 use raftwright_core::Random;
 
@@ -8,48 +9,50 @@ use crate::world::random::{choose, shuffle};
 /// Shape of a network partition: the pattern of the links that it cuts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PartitionShape {
-    /// Two sides; each client belongs to one of them.
+    /// Each server and client is randomly assigned to one of two sides.
     Halves,
     /// One server, with some of the clients, is separated from all others.
     Alone,
-    /// One server does not reach one other, but is reached by it.
+    /// One server cannot send to one other server, but still receives from it.
     OneWay,
-    /// One server reaches all others, and none of them reaches it.
+    /// One server can send to all other servers, but receives from none of them.
     Deaf,
     /// Two halves are separated, and one server reaches both.
     Bridge,
-    /// Each server reaches only its two neighbours.
+    /// The servers form a ring, and each server can reach only its two neighbors.
     Ring,
-    /// Each server reaches a majority, and no two the same one, as far as the number allows.
+    /// Each server can reach a majority. If the cluster is large enough, that majority is different
+    /// for every server.
     MajorityRing,
 }
 
-/// Returns the pairs of sender and receiver whose messages a partition of this shape stops. `one` is the
-/// server that a partition of a single one affects.
+/// Returns the links, as pairs of sender and receiver, that a partition of this shape cuts. `one`
+/// is the affected server for the shapes that single out one server.
 pub(super) fn links_to_cut(
     shape: PartitionShape,
     (hosts, clients): (usize, usize),
     one: usize,
     random: &mut Random,
 ) -> Vec<Link> {
-    let place = Participant::Host(one);
+    let victim = Participant::Host(one);
     let others = (0..hosts).filter(|host| *host != one).map(Participant::Host);
     match shape {
         PartitionShape::Halves | PartitionShape::Alone => {
-            let side = |random: &mut Random, place| match place {
+            let side = |random: &mut Random, participant| match participant {
                 Participant::Host(host) if shape == PartitionShape::Alone => host == one,
                 _ => random.below(2) == 0,
             };
-            let places =
+            let participants =
                 (0..hosts).map(Participant::Host).chain((0..clients).map(Participant::Client));
-            let sides: Vec<_> = places.map(|place| (place, side(random, place))).collect();
+            let sides: Vec<_> =
+                participants.map(|participant| (participant, side(random, participant))).collect();
             pairs_in_both_directions(&sides, |a, b| a != b)
         }
         PartitionShape::OneWay => {
             let others: Vec<Participant> = others.collect();
-            choose(random, &others).map(|other| (place, *other)).into_iter().collect()
+            choose(random, &others).map(|other| (victim, *other)).into_iter().collect()
         }
-        PartitionShape::Deaf => others.map(|other| (other, place)).collect(),
+        PartitionShape::Deaf => others.map(|other| (other, victim)).collect(),
         PartitionShape::Bridge => {
             let seats = assign_random_seats(hosts, random);
             let half = hosts / 2;
@@ -76,12 +79,13 @@ fn ring_distance(a: usize, b: usize, seats: usize) -> usize {
     apart.min(seats - apart)
 }
 
-/// Returns all pairs of places that `apart` separates, in both directions.
+/// Returns the links in both directions between all participants for whose sides or positions
+/// `apart` returns `true`.
 fn pairs_in_both_directions<S: Copy>(
-    places: &[(Participant, S)],
+    participants: &[(Participant, S)],
     apart: impl Fn(S, S) -> bool,
 ) -> Vec<Link> {
-    let pairs = places.iter().flat_map(|a| places.iter().map(move |b| (a, b)));
+    let pairs = participants.iter().flat_map(|a| participants.iter().map(move |b| (a, b)));
     pairs.filter(|(a, b)| a.0 != b.0 && apart(a.1, b.1)).map(|(a, b)| (a.0, b.0)).collect()
 }
 

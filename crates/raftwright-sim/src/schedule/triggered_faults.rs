@@ -1,5 +1,16 @@
-//! Injected faults that wait for a trigger: a situation that seldom coincides with a fault by
-//! chance.
+//! Faults that wait for a *trigger*: a situation in the cluster that a randomly timed fault would
+//! seldom hit.
+//!
+//! The simulator polls the cluster until the trigger occurs or a time limit expires. A fault can
+//! have several steps, each with its own trigger. For example, this fault makes a leader complete
+//! its own removal:
+//!
+//! 1. Wait for [`FaultTrigger::Removal`]: the follower n3 is being removed. Pause all other
+//!    servers, so that n3 becomes the leader.
+//! 2. Wait for [`FaultTrigger::HandOver`]: n3 starts to transfer leadership to n1. Break the
+//!    connection from n3 to n1, so that n1 is not told to take over.
+//!
+//! The function for each step returns `None` if its trigger has not occurred yet.
 
 use raftwright_core::{ChangeKind, Random};
 
@@ -12,13 +23,13 @@ use crate::world::clock::ScheduledEvent;
 /// Time between two checks for a trigger, in milliseconds.
 const POLL_INTERVAL: u64 = 10;
 
-/// Result of a triggered fault: a description of what was done, and the next trigger, if the fault
-/// has several steps.
+/// The result of one step of a triggered fault: a description for the trace, and the trigger of the
+/// next step, if there is one.
 pub(super) type TriggerResult = (String, Option<FaultTrigger>);
 
 impl Cluster {
-    /// Makes an injected fault wait until its trigger occurs in the simulated cluster. Returns a
-    /// description with the time limit.
+    /// Registers a fault that waits for `trigger`, with a random time limit. Returns a description
+    /// for the trace.
     pub(super) fn wait_for_trigger(
         &mut self,
         number: u32,
@@ -35,7 +46,8 @@ impl Cluster {
         format!("if its trigger occurs within {time_limit} ms")
     }
 
-    /// Checks if the trigger of a waiting fault has occurred, and causes the fault if so.
+    /// Runs the next step of a waiting fault if its trigger has occurred, and schedules the next
+    /// check. Abandons the fault if its time limit has expired.
     pub(crate) fn check_trigger(&mut self, number: u32) {
         let waiting = &mut self.world.injected_faults.triggered_faults;
         let Some(mut fault) = waiting.remove(&number) else { return };
@@ -45,6 +57,7 @@ impl Cluster {
             }
             return;
         }
+
         let random = &mut fault.random;
         let last = |text| (text, None);
         let result = match fault.trigger {
@@ -72,8 +85,9 @@ impl Cluster {
                 self.read_old_leader(transfer, writer).map(last)
             }
         };
+
         if let Some((text, next)) = result {
-            self.world.trace(format_args!("fault {number} happens: {text}"));
+            self.world.trace(format_args!("fault {number} is triggered: {text}"));
             let Some(next) = next else { return };
             let time_limit = 8 * self.world.settings.t;
             (fault.trigger, fault.until) = (next, self.world.time() + time_limit);
@@ -83,10 +97,13 @@ impl Cluster {
         self.world.clock.schedule_after(pause, ScheduledEvent::CheckTrigger(number));
     }
 
-    /// Stops a server for good while it is being added to the cluster and does not vote yet.
+    /// Permanently stops a server that is being added to the cluster and is not a voter yet.
     fn stop_joining_server(&mut self, random: &mut Random) -> Option<String> {
         let membership = self.hosts[self.current_leader()?].raft()?.membership();
-        let pending = membership.pending_change.as_ref().filter(|_| !membership.is_joint())?;
+        if membership.is_joint() {
+            return None;
+        }
+        let pending = membership.pending_change.as_ref()?;
         let ChangeKind::Promote(id) = pending.kind else { return None };
         let host = self.host_at(&membership.members.get(&id)?.address)?;
         if self.dead.insert(host) {
@@ -104,10 +121,10 @@ impl Cluster {
         for host in (0..self.hosts.len()).filter(|host| *host != leaving) {
             self.pause_process(host, pause);
         }
-        Some(format!("all but {} stand still for {pause} ms", address(leaving)))
+        Some(format!("all servers except {} are paused for {pause} ms", address(leaving)))
     }
 
-    /// Breaks the connections on which a leader that is being removed orders its successor to take
+    /// Breaks the connections on which a leader that is being removed tells its successor to take
     /// over. The leader then has to complete its own removal.
     fn interrupt_leadership_transfer(&mut self) -> Option<String> {
         let leaving = (0..self.hosts.len()).find(|host| self.is_leaving_member(*host, true))?;
@@ -119,8 +136,8 @@ impl Cluster {
     /// Breaks all connections that the host `dialler` opened to the host `listener`.
     pub(super) fn break_connections_between(&mut self, dialler: usize, listener: usize) {
         for wire in self.world.network.wires() {
-            let place = |end| self.world.network.participant_at(wire, end);
-            if [place(WireEnd::Dialler), place(WireEnd::Listener)]
+            let participant = |end| self.world.network.participant_at(wire, end);
+            if [participant(WireEnd::Dialler), participant(WireEnd::Listener)]
                 == [dialler, listener].map(|host| Some(Participant::Host(host)))
             {
                 self.break_connection(wire);
@@ -128,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// Drops the acknowledgements of one follower, which continues to receive entries from its
+    /// Drops the acknowledgments of one follower, which continues to receive entries from its
     /// leader.
     fn block_acknowledgements(
         &mut self,
@@ -138,21 +155,23 @@ impl Cluster {
         let leader = self.current_leader()?;
         let others: Vec<usize> =
             self.voting_hosts(leader)?.filter(|host| *host != leader).collect();
-        // A leader with a single follower that is silent loses its leadership.
+        // If its only follower were silent, the leader would step down.
         if others.len() < 2 {
             return None;
         }
         let follower = others[random.below(others.len() as u64) as usize];
         let (from, to) = (Participant::Host(follower), Participant::Host(leader));
         self.world.network.link_faults.add_fault(number, (from, to), LinkFault::DropMessages);
-        let text = format!("{} does not hear {}", address(leader), address(follower));
+        let text = format!("{} receives no messages from {}", address(leader), address(follower));
         Some((text, Some(FaultTrigger::Lagging(leader, follower))))
     }
 
-    /// Makes a leader send a snapshot to a follower that has the entries already. The leader has
-    /// compacted entries without knowing that this follower has them. The snapshot ends within the
-    /// follower's log, above its commit index. Connections between the two break, and clients are
-    /// silenced, so that nothing else happens until the snapshot has arrived.
+    /// Makes a leader send a snapshot to a follower that already has the snapshot's entries.
+    ///
+    /// Waits until the leader has compacted entries without knowing that the follower has them, and
+    /// the snapshot's last entry is in the follower's log, above its commit index. Then breaks the
+    /// connections between the two and blocks the clients, so that nothing else happens until the
+    /// snapshot has arrived.
     fn force_unneeded_snapshot(
         &mut self,
         number: u32,
@@ -178,11 +197,16 @@ impl Cluster {
         self.break_connections_between(follower, leader);
         let time = 4 * self.world.settings.t;
         self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
-        Some(format!("{} needs no snapshot of {at} from {}", address(follower), address(leader)))
+        Some(format!(
+            "{} gets an unneeded snapshot at {at} from {}",
+            address(follower),
+            address(leader)
+        ))
     }
 
-    /// Returns `true` if a host's member votes in the old half of its joint configuration but not
-    /// in the new one, and its leadership matches `leads`.
+    /// Returns `true` if the member on `host` is a voter in the old half of its joint configuration
+    /// but not in the new half. The member must be the leader if `leads` is `true`, and must not be
+    /// otherwise.
     fn is_leaving_member(&self, host: usize, leads: bool) -> bool {
         self.hosts[host].raft().is_some_and(|raft| {
             let (id, membership) = (raft.id(), raft.membership());
@@ -191,14 +215,14 @@ impl Cluster {
         })
     }
 
-    /// Returns the hosts of the voters in the configuration that a host's member uses.
+    /// Returns the hosts of the voters in the configuration that the member on `host` uses.
     pub(super) fn voting_hosts(&self, host: usize) -> Option<impl Iterator<Item = usize>> {
         let membership = self.hosts[host].raft()?.membership();
         let voters = membership.voters.iter().filter_map(|id| membership.members.get(id));
         Some(voters.filter_map(|member| self.host_at(&member.address)))
     }
 
-    /// Returns the host to which a leader is handing over.
+    /// Returns the host to which `leader` is transferring leadership, if any.
     pub(super) fn transfer_target(&self, leader: usize) -> Option<usize> {
         let raft = self.hosts[leader].raft()?;
         self.host_at(&raft.membership().members.get(&raft.handing_over()?)?.address)

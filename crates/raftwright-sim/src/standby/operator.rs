@@ -1,4 +1,9 @@
-//! One command of an operator: its options, its machine, and the promises about the pause that it causes.
+//! Simulates the environment of an operator's command in a standby run: its options, the stop
+//! command for the source, and the probes of the source's addresses.
+//!
+//! This module also checks the guarantees about the *pause*, the time during which a cutover has
+//! *fenced* the source so that it rejects writes. The pause may start only when the replication lag
+//! is small, and the cutover must lift the fence if it cannot proceed within the maximum pause.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,17 +17,21 @@ use raftwright_store::standby::{Phase, Step};
 use super::process::{Process, THEIRS, WRITE};
 use super::world::World;
 
-/// The options of a command, and what it has done.
+/// The options of one command, and what the checkers have observed of it so far.
 #[derive(Default)]
 pub(super) struct Invocation {
     max_pause_ms: u64,
     has_checked_servers: Cell<bool>,
-    /// Time at which each life of the source was first seen with each revision.
+    /// When the command first saw each revision of the source, in milliseconds. The key is the
+    /// index of the source's life (which changes when the source is wiped or restored) and the
+    /// revision.
     written_ms: RefCell<BTreeMap<(usize, u64), u64>>,
-    /// Id and time of its fence, until it lifts that or sends the step `Stop`.
+    /// The ID of the command's fence and the time at which it was set. Cleared when the command
+    /// lifts the fence or sends [`Step::Stop`].
     fence: Cell<Option<(u64, u64)>>,
-    /// Time at which its stop command ends, and how.
+    /// The time at which the command that stops the source finishes, and its result.
     stop: RefCell<Option<(u64, StopCommand)>>,
+    /// Whether this command aborted a cutover in [`Phase::Stopping`].
     has_aborted_stopping: Rc<Cell<bool>>,
 }
 
@@ -35,7 +44,8 @@ impl Invocation {
 }
 
 impl Process<'_> {
-    /// Runs a cutover, and watches its pause.
+    /// Runs the cutover `work`, and checks that it neither exceeds the maximum pause nor aborts
+    /// while the source may already be stopping.
     pub(super) async fn watch_pause<T>(
         self,
         work: impl Future<Output = Result<T, Error>>,
@@ -48,14 +58,14 @@ impl Process<'_> {
             own.written_ms.borrow_mut().entry(newest).or_insert(world.now);
             let is_over =
                 own.fence.get().is_some_and(|(_, since)| world.now > since + own.max_pause_ms);
-            world.require(!is_over, "standby pause", "writes pause for longer than the maximum");
+            world.require(!is_over, "standby pause", "the cutover exceeded the maximum pause");
             drop(world);
             work.as_mut().poll(context)
         });
         let result = watched.await;
         let world = &mut *self.world();
         let is_spoilt = matches!(result, Err(Error::FenceLifted | Error::UsersChanged));
-        let what = "it aborts although the source may be stopping";
+        let what = "the cutover aborted although the source may already be stopping";
         world.require(is_spoilt || !own.has_aborted_stopping.get(), "standby pause", what);
         if matches!(result, Err(Error::PauseTooLong(_))) {
             *world.report.probes.entry("pause too long").or_default() += 1;
@@ -63,7 +73,7 @@ impl Process<'_> {
         result
     }
 
-    /// Waits as long as a message to the standby takes on a congested link.
+    /// Delays a message to the standby by a random time if the link is congested.
     pub(super) async fn cross_link(self) {
         let until = self.world().congested_until;
         if self.date_ms() < until {
@@ -72,7 +82,7 @@ impl Process<'_> {
         }
     }
 
-    /// Checks a fence that this command is about to set.
+    /// Checks that this command may set the fence `id` now, and starts to time the pause.
     pub(super) fn begin_pause(self, id: u64) {
         let own = self.invocation;
         let world = &mut *self.world();
@@ -80,10 +90,18 @@ impl Process<'_> {
         let oldest_missing =
             written_ms.range((self.connection.1, world.standby.revision() + 1)..).next();
         let lag_ms = oldest_missing.map_or(0, |(_, since)| world.now - since);
-        world.require(lag_ms <= own.max_pause_ms / 5, "standby pause", "it fences at a large lag");
-        world.require(own.has_checked_servers.get(), "standby fence", "the servers are unchecked");
+        world.require(
+            lag_ms <= own.max_pause_ms / 5,
+            "standby pause",
+            "the source was fenced while the replication lag was too high",
+        );
+        world.require(
+            own.has_checked_servers.get(),
+            "standby fence",
+            "the source was fenced without checking the standby's servers",
+        );
         own.fence.set(Some((id, world.now)));
-        // No check can foresee what happens in this last moment.
+        // Inject faults after the command's last checks, which cannot anticipate them.
         congest(world);
         if world.fault("users changed", 16) {
             world.source.users += 1;
@@ -91,12 +109,14 @@ impl Process<'_> {
         }
     }
 
-    /// Returns `true` if this command has set a fence, and has neither lifted it nor relied on it so far.
+    /// Stops timing the pause. Returns `true` if `id` is the fence that this command has set, and
+    /// the command has neither lifted it nor sent [`Step::Stop`] for it yet.
     pub(super) fn take_fence(self, id: u64) -> bool {
         self.invocation.fence.take().is_some_and(|(own, _)| own == id)
     }
 
-    /// Checks a step that is about to be sent. Returns the check for the moment before its effect.
+    /// Checks a step that is about to be sent to the standby. Returns a second check, which the
+    /// caller must run just before the step is applied.
     pub(super) fn watch_step(self, step: &Step) -> impl FnOnce(&World, &Step) + use<> {
         let world = &mut *self.world();
         match step {
@@ -104,7 +124,7 @@ impl Process<'_> {
                 world.require(
                     self.take_fence(*epoch),
                     "standby fence",
-                    "it relies on a lifted fence",
+                    "the cutover sent the step Stop for a fence that it does not hold",
                 );
             }
             Step::Fence { .. } => congest(world),
@@ -112,7 +132,7 @@ impl Process<'_> {
                 world.require(
                     !answers(world),
                     "standby alone",
-                    "a source that answers is given up",
+                    "the promotion was forced although the source still responds",
                 );
             }
             _ => {}
@@ -127,26 +147,32 @@ impl Process<'_> {
     }
 }
 
-/// May let clients write more than the link to the standby carries.
+/// Randomly injects a burst of client writes that congests the link to the standby.
 fn congest(world: &mut World) {
     if world.fault("link congested", 8) {
         world.congested_until = world.now + world.below(1000);
-        (0..4).for_each(|_| world.run_client());
+        for _ in 0..4 {
+            world.run_client();
+        }
     }
 }
 
-/// Returns `true` if a member of the source runs. It may have no quorum, or refuse the standby's login.
+/// Returns `true` if any member of the source is running, even if the source has no quorum or
+/// rejects the standby's credentials.
 fn answers(world: &World) -> bool {
     !world.is_lost && world.is_up.contains(&true)
 }
 
-/// Lets members of the source stop. Returns the time at which the command for that ends, and how.
+/// Simulates the command that stops the source. During the fault phase, it may stop only some
+/// members. Returns the time at which the command finishes, and its result.
 fn start_stop_command(world: &mut World) -> (u64, StopCommand) {
-    for member in 0..if world.has_faults { world.below(6).min(3) } else { 3 } as usize {
+    let stopping = if world.has_faults { world.below(6).min(3) } else { 3 };
+    for member in 0..stopping as usize {
         let ms = world.below(30) + world.delay("member stops slowly", 3);
         world.after(ms, move |world| world.is_up[member] = false);
     }
-    // However it ends, even after the faults, a source that has stopped must be replaced.
+    // The result is random even after the faults have ended, because a cutover must complete once
+    // the source has stopped, whatever the stop command reports.
     match world.below(4) {
         0 => (0, StopCommand::Manual),
         1 => (world.now + world.below(60), StopCommand::Succeeded),
@@ -163,10 +189,13 @@ impl Operator for Process<'_> {
     }
 
     async fn probe(&self, address: &str) -> Probe {
-        let member: usize = address.parse().expect("a member");
+        let member: usize = address.parse().expect("a simulated address is a member index");
         let is_open = move |world: &mut World| Some(world.is_up[member] || world.is_held[member]);
-        let answer = |is_open| if is_open { Probe::Accepts } else { Probe::Refuses };
-        self.call(THEIRS, WRITE, is_open).await.map_or(Probe::Unknown("timeout".into()), answer)
+        match self.call(THEIRS, WRITE, is_open).await {
+            Ok(true) => Probe::Accepts,
+            Ok(false) => Probe::Refuses,
+            Err(_) => Probe::Unknown("timeout".into()),
+        }
     }
 
     fn max_pause_ms(&self) -> u64 {

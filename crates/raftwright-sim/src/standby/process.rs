@@ -1,4 +1,8 @@
-//! The world as the code of a standby reaches it. Each call can have each fault.
+//! Implements the I/O traits of `raftwright_migrate` for the simulated standby and its source
+//! cluster.
+//!
+//! Every request passes through [`Process::call`], which can delay it, lose it, lose its response,
+//! or kill the calling task.
 
 use std::{cell::Cell, cell::RefCell, cell::RefMut, future::poll_fn, rc::Rc, task::Poll};
 
@@ -12,43 +16,53 @@ use super::life::contents;
 use super::operator::Invocation;
 use super::world::{SOURCE, World, apply};
 
-/// A side: its error, and the names of its faults.
+/// The cluster that a request is sent to: the constructor of its errors, and the names of its three
+/// kinds of request faults.
 type Side = (fn(String) -> Error, [&'static str; 3]);
 
+/// Requests to the standby.
 const OURS: Side = (Error::Cluster, ["request lost", "request unanswered", "request late"]);
+/// Requests to the source.
 pub(super) const THEIRS: Side = (Error::Source, ["call lost", "call unanswered", "call late"]);
 
-/// Rarity of the faults of a read, of a follower's write, and of a command's.
+/// Each kind of fault affects about one read in this many.
 const READ: u64 = 800;
+/// Each kind of fault affects about one write in this many, if the replication task sends it.
 pub(super) const WRITE: u64 = 100;
+/// Each kind of fault affects about one write in this many, if an operator's command sends it.
 const COMMAND: u64 = 12;
 
-/// A leader of the standby or a command, and its connection to a member of the source.
+/// The handle through which a simulated task does its I/O. The task is either the replication task
+/// on the standby's leader, or an operator's command.
 #[derive(Clone, Copy)]
 pub(super) struct Process<'a> {
     pub world: &'a RefCell<World>,
+    /// `true` for the replication task, `false` for a command.
     pub is_follower: bool,
     pub invocation: &'a Invocation,
-    /// The member, the number of the source's life, and the rarity of faults.
+    /// The connection to the source: the member's index, the index of the source's life (which
+    /// changes when the source is wiped or restored), and the rarity of faults.
     pub connection: (usize, usize, u64),
 }
 
-/// A snapshot of a life of the source.
+/// A snapshot that was downloaded from the source.
 struct Download<'a> {
     process: Process<'a>,
     life: usize,
     compacted: u64,
     records: Option<Vec<Record>>,
     users: u64,
-    /// [`World::users_copies`] before the download.
+    /// The value of [`World::users_copies`] before the download.
     users_copies: u64,
 }
 
+/// A watch on all keys of the source.
 struct Watch<'a> {
     process: Process<'a>,
-    /// The last revision that it has sent.
+    /// The last revision that the watch has delivered.
     after: u64,
-    /// It gets each change at once, so compactions do not matter.
+    /// Whether the watch has caught up. It then receives each change immediately, so history
+    /// compaction does not affect it.
     is_synced: bool,
 }
 
@@ -57,11 +71,16 @@ impl<'a> Process<'a> {
         self.world.borrow_mut()
     }
 
+    /// Waits until the condition `holds` is true.
     pub(super) async fn until(self, holds: impl Fn(&World) -> bool) {
         poll_fn(|_| if holds(&self.world()) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Makes a call. It has its effect even if this process is killed meanwhile.
+    /// Sends a request, which runs `effect` when it arrives, and waits for the response. Each kind
+    /// of fault affects about one request in `rarity`.
+    ///
+    /// The request takes effect even if the calling task is killed in the meantime. If `effect`
+    /// returns `None`, the request fails as if there were no response.
     pub(super) async fn call<T: 'static>(
         self,
         (error, [lost, unanswered, late]): Side,
@@ -69,7 +88,8 @@ impl<'a> Process<'a> {
         effect: impl FnOnce(&mut World) -> Option<T> + 'static,
     ) -> Result<T, Error> {
         let (answer, world) = (Rc::new(Cell::new(None)), || self.world());
-        let [there, back] = [(); 2].map(|()| world().delay("slow", 30)).map(|ms| ms + 1);
+        let there = 1 + world().delay("slow", 30);
+        let back = 1 + world().delay("slow", 30);
         let (late, sender) = (world().delay(late, rarity), Rc::clone(&answer));
         if !world().fault(lost, rarity) {
             world().after(there + late, move |world| sender.set(effect(world)));
@@ -78,16 +98,21 @@ impl<'a> Process<'a> {
         let is_killed = world().fault(killed, 2 * rarity);
         world().is_task_killed |= is_killed;
         self.sleep(there + back).await;
-        let answer = answer.take().filter(|_| !world().fault(unanswered, rarity));
-        answer.ok_or_else(|| error("no answer".into()))
+        match answer.take() {
+            Some(answer) if !world().fault(unanswered, rarity) => Ok(answer),
+            _ => Err(error("no answer".into())),
+        }
     }
 
+    /// Connects to a random member of the source. Returns a handle that uses the new connection.
     pub(super) async fn connect(self) -> Result<Self, Error> {
         let open = |world: &mut World| Some((world.below(3) as usize, world.earlier.len(), READ));
         Ok(Self { connection: self.call(THEIRS, READ, open).await?, ..self })
     }
 
-    /// Makes a call on the connection to the source.
+    /// Sends a request on the connection to the source. The request fails if the member is down,
+    /// the source has no quorum or rejects the credentials, or the source has been replaced since
+    /// the connection was opened (unless a proxy hides that).
     async fn ask<T: 'static>(self, f: impl FnOnce(&mut World) -> T + 'static) -> Result<T, Error> {
         let (member, life, rarity) = self.connection;
         let serves = move |it: &World| {
@@ -107,14 +132,17 @@ impl Cluster for Process<'_> {
     const COMPARE_PAUSES_MS: [u64; 2] = [500, 3000];
 
     async fn write(&self, command: Bytes) -> Result<Bytes, Error> {
-        let Ok(Command::Standby(step)) = Command::decode(&command) else { panic!("no step") };
+        let Ok(Command::Standby(step)) = Command::decode(&command) else {
+            panic!("the command is not a standby step")
+        };
         let rarity = if self.is_follower { WRITE } else { COMMAND };
         let watch = self.watch_step(&step);
         if matches!(step, Step::Fence { .. }) {
             self.cross_link().await;
         }
         if matches!(step, Step::Stop { .. }) && self.world().fault("request late", 16) {
-            // It races with the abort that follows this error.
+            // Fail at once, but apply the step a moment later, so that it races with the abort that
+            // follows the error.
             let ms = self.world().below(5);
             self.world().after(ms, move |world| _ = world.write(&step));
             return Err(Error::Cluster("no answer".into()));
@@ -132,6 +160,7 @@ impl Cluster for Process<'_> {
 
     async fn sleep(&self, ms: u64) {
         let end = self.date_ms() + ms;
+        // Schedule an empty event, so that the clock stops at the deadline.
         self.world().after(ms, |_| {});
         self.until(|world| world.now >= end).await;
     }
@@ -150,8 +179,8 @@ impl Source for Process<'_> {
         let users_copies = self.call(OURS, READ, |world| Some(world.users_copies)).await?;
         let take = |world: &mut World| {
             let oldest = world.source.compacted;
-            let mut records =
-                contents(&world.source.store, oldest, oldest, u64::MAX).expect("a history");
+            let mut records = contents(&world.source.store, oldest, oldest, u64::MAX)
+                .expect("the source keeps its whole history");
             records.sort_by_key(Record::mod_revision);
             (oldest, records, world.source.users, world.earlier.len())
         };
@@ -178,10 +207,9 @@ impl Source for Process<'_> {
 
     async fn range(&self, keys: Keys, revision: u64, limit: u64) -> Result<Vec<Record>, Error> {
         let query = Query::Range(Range { revision, limit, ..Range::of(keys) });
-        match self
-            .ask(move |world| (world.source.store.ask(&query), world.source.compacted))
-            .await?
-        {
+        let read =
+            move |world: &mut World| (world.source.store.ask(&query), world.source.compacted);
+        match self.ask(read).await? {
             (_, oldest) if revision < oldest => Err(Error::Compacted),
             (Answer::Range { found, .. }, _) => Ok(found.records),
             _ => Err(Error::Source("a future revision".into())),
@@ -215,7 +243,11 @@ impl Source for Process<'_> {
         let ((member, life, _), epoch) = (self.connection, self.world().state().epoch);
         let is_own =
             !self.is_follower && id != SOURCE && (is_on || self.take_fence(id) || id < epoch);
-        self.world().require(is_own, "standby fence", "it may not change this fence");
+        self.world().require(
+            is_own,
+            "standby fence",
+            "a task changed a fence that it does not own",
+        );
         if is_on {
             self.world().require_fit(life, "the place");
             self.begin_pause(id);
@@ -245,10 +277,12 @@ impl Snapshot for Download<'_> {
         let Self { life, users, users_copies, .. } = *self;
         let replace = move |world: &mut World| {
             world.require_fit(life, "the users");
-            (world.users_copies == users_copies).then(|| {
-                world.users = Some(users);
-                world.users_copies += 1;
-            })
+            if world.users_copies != users_copies {
+                return None;
+            }
+            world.users = Some(users);
+            world.users_copies += 1;
+            Some(())
         };
         self.process.call(OURS, WRITE, replace).await
     }
@@ -275,6 +309,6 @@ impl Records for Watch<'_> {
         self.after = through;
         self.is_synced = true;
         let records = Vec::from_iter(changes.into_iter().map(|change| change.record));
-        Ok(Some(records).filter(|records| !records.is_empty()))
+        Ok(if records.is_empty() { None } else { Some(records) })
     }
 }

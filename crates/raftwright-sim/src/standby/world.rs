@@ -1,4 +1,22 @@
-//! The two sides, what happens to them, and the promises of the standby.
+//! The state of a simulated standby and its source cluster, the faults that affect them, and the
+//! checks of the standby's guarantees.
+//!
+//! The standby changes only by applying a [`Step`], and [`World::write`] checks it after each one.
+//! The main guarantees, by checker name, are:
+//!
+//! - `standby copy`: the standby's keys and history are an exact copy of the source's.
+//! - `standby protected`: the standby keeps its data if the source loses data. For example, if the
+//!   standby is at revision 20 and the source is restored to revision 12, the standby must take
+//!   nothing from the restored source until an operator requests a reimport.
+//! - `standby complete`: after a cutover, the standby has all of the source's writes, leases and
+//!   users.
+//! - `standby alone`: the standby is promoted only after the source has stopped, and no other
+//!   standby takes over as well.
+//! - `standby closed`: the standby rejects client writes exactly until it is promoted.
+//! - `standby final`: no step takes effect after the promotion.
+//!
+//! A *fence* makes the source reject writes during a cutover. Its ID is the cutover's *epoch*. A
+//! *life* of the source lasts until the source is wiped or restored.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -13,81 +31,100 @@ use crate::trace::{TraceEvent, TraceLine};
 use crate::world::random::{pick, random_stream};
 use crate::{InjectedFault, Plan, RunReport, Violation, hash::TraceHash};
 
-/// Cluster id of the source, and id of the fence of another standby.
+/// The source's initial cluster ID. It is also used as the ID of the fence that another standby
+/// sets.
 pub(super) const SOURCE: u64 = 7;
 
-/// Names of the steps, by the second byte of their encoding.
-const STEPS: &str = "begin,seen,stage,publish,import,compact,leases,users,problem,diverged,fence,stop,hold,promote,\
-                     promote alone,abort,lifted,reimport";
+/// The names of the steps, indexed by the second byte of their encoding.
+const STEPS: &str = "begin,seen,stage,publish,import,compact,leases,users,problem,diverged,fence,\
+                     stop,hold,promote,promote alone,abort,lifted,reimport";
 
+/// A scheduled change to the world, such as the arrival of a request.
 type Effect = Box<dyn FnOnce(&mut World)>;
 
-/// What most faults of a run are for. With all of them at once, the standby seldom follows in peace, and few cutovers get
-/// as far as their fence.
+/// What a run concentrates its faults on. If all faults were equally active in every run, the
+/// standby would seldom replicate undisturbed, and few cutovers would get as far as fencing the
+/// source.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Aim {
+    /// All faults have their normal frequency.
     #[default]
     All,
+    /// Most faults happen during a cutover.
     Cutover,
-    /// The source loses its past. Nobody takes over meanwhile.
+    /// The source is often wiped or restored. No cutover runs during the fault phase.
     Source,
 }
 
+/// The complete state of a standby run.
 #[derive(Default)]
 pub(super) struct World {
     plan: Plan,
+    /// State of the random number generator.
     random: u64,
     is_tracing: bool,
     pub aim: Aim,
+    /// The scheduled effects, keyed by time and sequence number.
     effects: BTreeMap<[u64; 2], Effect>,
     pub report: RunReport,
     pub hash: TraceHash,
     pub violation: Option<Violation>,
     pub has_faults: bool,
+    /// Simulation time in milliseconds.
     pub now: u64,
-    /// Time at which the last call ends that a fault has delayed.
+    /// The time by which all requests that a fault has delayed will have finished.
     pub busy_ms: u64,
+    /// Set by a fault to kill the task that is being polled.
     pub is_task_killed: bool,
+    /// Sequence number of the operator's latest command.
     pub commands: u64,
     pub standby: Store,
-    /// Version of the standby's users, and the number of times that they were replaced.
+    /// Version of the standby's users and roles.
     pub users: Option<u64>,
+    /// How many times the standby's users and roles have been replaced.
     pub users_copies: u64,
-    /// The cluster at the source's addresses, those that were there before, and a backup of one of them.
+    /// The current life of the source.
     pub source: Life,
+    /// The previous lives of the source, oldest first.
     pub earlier: Vec<Life>,
+    /// A backup of the source, from which a fault can restore it.
     backup: Option<Life>,
-    /// The last epoch whose fence a command has read. If that is disarmed, nothing is promised.
+    /// The latest epoch whose fence a command has read from the source. No fault disarms this
+    /// fence, because nothing is guaranteed in that case.
     pub checked_fence: u64,
-    /// Which members of the source run, and which of their addresses the standby has bound.
+    /// Which members of the source are running.
     pub is_up: [bool; 3],
+    /// Which of the source's addresses the standby has bound.
     pub is_held: [bool; 3],
-    /// Steps that are delayed until the next cutover stops the source.
+    /// [`Step::Hold`] steps that are delayed until the next cutover sends [`Step::Stop`].
     late_holds: Vec<Step>,
+    /// Whether the source has failed permanently.
     pub is_lost: bool,
-    /// Until this time, the source serves its clients, but refuses the login of the standby.
+    /// Until this time, the source serves its clients but rejects the standby's credentials.
     pub refuses_until: u64,
     /// Until this time, the link to the standby is slow.
     pub congested_until: u64,
-    /// A proxy has kept all connections and watches open while the source was replaced. The copy can then get wrong
-    /// changes. It must get no wrong users, and the difference must be reported.
+    /// Whether a proxy kept all connections and watches open while the source was replaced. The
+    /// standby may then copy wrong changes. It must still not copy wrong users, and it must report
+    /// the difference.
     pub is_hidden: bool,
-    /// Number of uploads that have begun since an operator asked for a new import, until that has ended.
+    /// How many uploads have started since an operator requested a reimport. `None` if no reimport
+    /// is pending.
     uploads_since_request: Option<u64>,
 }
 
-/// Applies a command, and ends the leases that are due.
+/// Applies a command to a store at the time `time_ms`, and then expires the leases that are due.
 pub(super) fn apply(store: &mut Store, time_ms: u64, command: impl Into<Command>) -> Answer {
     let (id, output) = (LogId::new(1, 1), &mut Output::default());
     let mut entry = Entry::new(id, command.into().encode(), output);
     (entry.time_ms, entry.date_ms) = (time_ms, time_ms);
-    let response = store.apply(entry).expect("a known command");
+    let response = store.apply(entry).expect("the store knows the command");
     if store.next_wake().is_some_and(|due| due <= time_ms) {
         let mut entry = Entry::new(id, (), output);
         entry.time_ms = time_ms;
-        store.wake(entry).expect("no error");
+        store.wake(entry).expect("expiring leases does not fail");
     }
-    Answer::decode(&response).expect("an answer")
+    Answer::decode(&response).expect("the store returns a valid response")
 }
 
 impl World {
@@ -98,19 +135,27 @@ impl World {
         world.source = Life { has_fitted: true, users: world.below(20), ..Life::empty(SOURCE) };
         apply(&mut world.standby, 1, Command::Standby(Step::Begin));
         if world.below(4) > 0 {
-            // No client changes this key, so only a comparison can find a difference in it.
+            // No client changes this key, so only a full comparison of the keys can detect a
+            // difference in it.
             apply(&mut world.source.store, 0, Txn::put("still", "old"));
         }
-        (0..world.below(30)).for_each(|_| world.run_client());
+        for _ in 0..world.below(30) {
+            world.run_client();
+        }
         world
     }
 
+    /// Returns a random number below `bound`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.random = Random::new(self.random).next_u64();
         self.random % bound
     }
 
-    /// Decides if a fault happens now. Each run lacks some kinds, and has others more often than once in `rarity`.
+    /// Decides whether to inject a fault of this kind now, and records the fault if so.
+    ///
+    /// The base probability is 1 in `rarity`, adjusted for the run's [`Aim`]. It is multiplied by a
+    /// weight of 0, 1 or 4 that the seed chooses for each kind, so each run omits some kinds and
+    /// emphasizes others.
     pub(super) fn fault(&mut self, kind: &'static str, rarity: u64) -> bool {
         let phase = self.state().phase;
         let often = rarity.min(8 + rarity / 8);
@@ -128,29 +173,43 @@ impl World {
         let weight = |seed| pick(&mut random_stream(seed, kind, 0), [0, 0, 1, 1, 4]);
         let (drawn, number, time) = (self.below(rarity), self.report.due, self.now);
         let is_due = self.has_faults && drawn < 4 && drawn < weight(self.plan.seed);
-        self.report.due += u32::from(is_due);
-        is_due && !self.plan.without.contains(&number) && {
-            self.report.faults.push(InjectedFault { number, time, kind, text: String::new() });
-            *self.report.kinds.entry(kind).or_default() += 1;
-            self.note(format_args!("fault {number}: {kind}"));
-            true
+        if !is_due {
+            return false;
         }
+        self.report.due += 1;
+        if self.plan.without.contains(&number) {
+            return false;
+        }
+
+        self.report.faults.push(InjectedFault { number, time, kind, text: String::new() });
+        *self.report.kinds.entry(kind).or_default() += 1;
+        self.note(format_args!("fault {number}: {kind}"));
+        true
     }
 
-    /// Returns the delay that a fault causes, or 0.
+    /// Decides whether to inject a delay of this kind. Returns the delay in milliseconds, or 0.
     pub(super) fn delay(&mut self, kind: &'static str, rarity: u64) -> u64 {
-        let most = if self.fault(kind, rarity) { 16 << self.below(9) } else { return 0 };
+        if !self.fault(kind, rarity) {
+            return 0;
+        }
+        let most = 16 << self.below(9);
         let ms = 4 + self.below(most);
         self.busy_ms = self.busy_ms.max(self.now + 2 * ms);
         ms
     }
 
+    /// Adds a line to the trace and to the trace hash. Changing the text therefore changes the hash
+    /// of a run.
     pub(super) fn note(&mut self, text: fmt::Arguments<'_>) {
         self.hash.text(format_args!("{} {text}", self.now));
-        let line = || TraceLine { at: Time(self.now), what: TraceEvent::Told(text.to_string()) };
-        self.report.trace.extend(self.is_tracing.then(line));
+        if self.is_tracing {
+            let what = TraceEvent::Told(text.to_string());
+            self.report.trace.push(TraceLine { at: Time(self.now), what });
+        }
     }
 
+    /// Reports a violation with the message `otherwise` unless `holds` is true. Only the first
+    /// violation is kept.
     pub(super) fn require(&mut self, holds: bool, checker: &'static str, otherwise: &str) {
         if !holds && self.violation.is_none() {
             self.violation = Some(Violation { checker, what: otherwise.into() });
@@ -158,31 +217,42 @@ impl World {
     }
 
     pub(super) fn state(&self) -> &Standby {
-        self.standby.standby().expect("a standby")
+        self.standby.standby().expect("the store was created as a standby")
     }
 
     pub(super) fn has_quorum(&self) -> bool {
         self.is_up.iter().filter(|is_up| **is_up).count() >= 2
     }
 
+    /// Schedules `effect` to run after `ms` milliseconds.
     pub(super) fn after(&mut self, ms: u64, effect: impl FnOnce(&mut Self) + 'static) {
         self.report.events += 1;
         self.effects.insert([self.now + ms, self.report.events], Box::new(effect));
     }
 
-    /// Goes to the next effect, but not beyond a time. Returns the time.
+    /// Advances the clock to the next scheduled effect and runs it, or to `limit` if no effect is
+    /// due before then. Returns the new time.
     pub(super) fn advance(&mut self, limit: u64) -> u64 {
-        let next = self.effects.first_entry().filter(|next| next.key()[0] < limit);
-        self.now = next.as_ref().map_or(limit, |next| next.key()[0]);
-        next.map(|next| next.remove()).into_iter().for_each(|effect| effect(self));
+        if let Some(next) = self.effects.first_entry()
+            && next.key()[0] < limit
+        {
+            let ([time, _], effect) = next.remove_entry();
+            self.now = time;
+            effect(self);
+        } else {
+            self.now = limit;
+        }
         self.now
     }
 
-    /// Lets clients, machines and other operators act. Returns the time until they act again.
+    /// Simulates the environment for one tick: a client's command, and random events such as member
+    /// failures and the actions of other operators. Returns the milliseconds until the next tick.
     pub(super) fn tick(&mut self) -> u64 {
         self.run_client();
         let (member, &Standby { phase, epoch, .. }) = (self.below(3) as usize, self.state());
-        // No member starts once the source was to be stopped, unless that was aborted.
+        // Kill or restart one member of the source. Once a cutover has begun to stop the source, no
+        // member restarts unless the cutover is aborted. The standby binds the addresses of the
+        // stopped members instead.
         if self.fault("member killed", 150) {
             self.is_up[member] = false;
         } else if !matches!(phase, Phase::Stopping | Phase::Promoted) {
@@ -198,6 +268,8 @@ impl World {
             }
             self.is_held[member] = true;
         }
+
+        // Set or lift another standby's fence, or disarm this standby's fence.
         let is_fenced = self.source.store.fences().any(|id| id == epoch);
         if !is_fenced {
             self.source.users_at_fence = self.source.users;
@@ -208,6 +280,7 @@ impl World {
             let id = if disarms { epoch } else { SOURCE };
             apply(&mut self.source.store, self.now, Command::SetFence { id, is_on });
         }
+
         if self.fault("login refused", 2000) {
             self.refuses_until = self.now + self.below(5000);
             self.busy_ms = self.busy_ms.max(self.refuses_until);
@@ -224,7 +297,8 @@ impl World {
         1 + self.below(40)
     }
 
-    /// Takes a backup of the source now and then, and lets it lose its past.
+    /// Occasionally takes a backup of the source. As a fault, replaces the source with a new life
+    /// that has lost data, for example by restoring that backup.
     fn replace_source(&mut self) {
         if self.below(20) == 0 {
             self.backup = Some(self.source.backup());
@@ -249,9 +323,11 @@ impl World {
             next.compacted = next.store.revision();
         }
         self.earlier.push(std::mem::replace(&mut self.source, next));
-        // Clients may reach it long before the standby does.
+        // Clients may write to the new source for a long time before the standby reaches it.
         let most = 1 << self.below(16).saturating_sub(7);
-        (0..self.below(most)).for_each(|_| self.run_client());
+        for _ in 0..self.below(most) {
+            self.run_client();
+        }
         let is_following =
             self.state().phase == Phase::Following && self.uploads_since_request.is_none();
         if is_following && self.fault("hidden by a proxy", 4) {
@@ -260,22 +336,22 @@ impl World {
         }
     }
 
-    /// Returns the lives of the source from which the standby may have something.
+    /// Returns the lives of the source from which the standby is allowed to have data.
     fn fitting(&self) -> impl Iterator<Item = &Life> {
         self.earlier.iter().chain([&self.source]).filter(|life| life.has_fitted)
     }
 
-    /// Checks that the standby may take something from the life with this number.
+    /// Checks that the standby is allowed to take `what` from the life with this index.
     pub(super) fn require_fit(&mut self, life: usize, what: &str) {
         let has_fitted = self.earlier.get(life).unwrap_or(&self.source).has_fitted;
         self.require(
             has_fitted,
             "standby protected",
-            &format!("it takes {what} of a source with another past"),
+            &format!("the standby took {what} of a source with a diverged history"),
         );
     }
 
-    /// Sends a command of a client to both sides.
+    /// Sends a random client command to both the standby and the source.
     pub(super) fn run_client(&mut self) {
         let (id, size, first) = (1 + self.below(4), self.below(6).pow(3) as usize, self.below(6));
         let value = Bytes::from(format!("{:size$}", self.now));
@@ -291,8 +367,13 @@ impl World {
         };
         let answer = apply(&mut self.standby, self.now, command.clone());
         let is_right = (answer == Answer::Refused(Refusal::Standby)) == self.standby.is_standby();
-        self.require(is_right, "standby closed", "it serves clients too early, or too late");
-        // Further writes would soon reveal a hidden source, or wipe out the difference.
+        self.require(
+            is_right,
+            "standby closed",
+            "the standby accepted a write before its promotion, or rejected one after it",
+        );
+        // Send no more writes to a source that a proxy hides, because they would soon reveal the
+        // replacement or erase the difference.
         if self.has_quorum() && !self.is_lost && !self.is_hidden {
             let answer = apply(&mut self.source.store, self.now, command);
             self.report.acknowledged += usize::from(!matches!(answer, Answer::Refused(_)));
@@ -305,7 +386,7 @@ impl World {
         }
     }
 
-    /// Applies a step at the standby, and checks the result.
+    /// Applies a step to the standby, and checks the standby's guarantees afterwards.
     pub(super) fn write(&mut self, step: &Step) -> Answer {
         let (phase, before) = (self.state().phase, self.standby.revision());
         let keys_before = keys_at(&self.standby, before);
@@ -315,38 +396,48 @@ impl World {
         *self.report.probes.entry(name).or_default() += 1;
         self.note(format_args!("{name}: {step}"));
         self.report.committed += 1;
+
+        // Check promotions, and that no step is applied after a promotion.
         let (oldest, revision) = (self.standby.oldest_revision(), self.standby.revision());
         match step {
             _ if name == "refusal" => return answer,
-            _ if phase == Phase::Promoted => self.require(false, "standby final", "a late step"),
+            _ if phase == Phase::Promoted => {
+                self.require(false, "standby final", "a step was applied after the promotion")
+            }
             Step::PromoteAlone => {
                 let originals =
                     self.fitting().filter(|life| keys_at(&life.store, before) == keys_before);
                 let has_jumped = originals
                     .map(|life| life.store.revision())
                     .any(|last| revision > last + 1_000_000);
-                self.require(has_jumped, "standby complete", "revisions are used twice");
+                self.require(
+                    has_jumped,
+                    "standby complete",
+                    "the forced promotion may reuse revisions of the source",
+                );
                 return answer;
             }
             Step::Promote { epoch } => self.check_promotion(*epoch),
             _ => {}
         }
         if matches!(name, "publish" | "import" | "users") {
-            self.earlier
-                .iter_mut()
-                .chain([&mut self.source])
-                .for_each(|life| life.note_fit(&self.standby));
+            for life in self.earlier.iter_mut().chain([&mut self.source]) {
+                life.note_fit(&self.standby);
+            }
         }
         let may_replace = self.track_permission(step) || phase == Phase::Importing;
         self.require(
             may_replace || name != "import",
             "standby protected",
-            "it imports again by itself",
+            "the standby reimported without an operator's request",
         );
         if self.is_hidden {
             return answer;
         }
-        // Most steps can only add to the history. Two lives may have come to the same keys in different ways.
+
+        // Compare the standby with every life from which it may have data. Most steps only append
+        // to the history, so only the new revisions are compared. The whole history cannot always
+        // be compared, because two lives may have reached the same keys through different changes.
         let is_whole =
             name == "import" || matches!(name, "compact" | "promote") && self.earlier.is_empty();
         let known = if is_whole { oldest } else { before };
@@ -356,13 +447,25 @@ impl World {
         let is_copy = !originals.is_empty() && self.fitting().any(|life| oldest <= life.compacted);
         let continues = revision >= before
             && originals.iter().any(|life| keys_at(&life.store, before) == keys_before);
-        self.require(is_copy, "standby copy", "it differs from the source");
-        self.require(continues || may_replace, "standby protected", "its copy is replaced");
+        self.require(is_copy, "standby copy", "the standby differs from the source");
+        self.require(
+            continues || may_replace,
+            "standby protected",
+            "the standby's data was replaced",
+        );
         let is_false_alarm = self.state().has_diverged && self.earlier.is_empty();
-        self.require(!is_false_alarm, "standby copy", "it refuses a source that has lost nothing");
+        self.require(
+            !is_false_alarm,
+            "standby copy",
+            "the standby reports a divergence, but the source has lost no data",
+        );
         if let Step::Stop { epoch, .. } = step {
             let is_second = self.fenced(*epoch).store.fences().any(|id| id == SOURCE);
-            self.require(!is_second, "standby alone", "another standby takes over, too");
+            self.require(
+                !is_second,
+                "standby alone",
+                "the cutover proceeded although another standby has fenced the source",
+            );
             for hold in std::mem::take(&mut self.late_holds) {
                 self.after(0, move |world| _ = world.write(&hold));
             }
@@ -370,12 +473,15 @@ impl World {
         answer
     }
 
-    /// Returns `true` for the one import that an operator has asked for.
+    /// Tracks the operator's permission to reimport. Returns `true` if `step` is the single import
+    /// that this permission covers.
     fn track_permission(&mut self, step: &Step) -> bool {
         match step {
             Step::Reimport { .. } => self.uploads_since_request = Some(0),
             Step::Stage { after: 0, .. } => {
-                self.uploads_since_request.iter_mut().for_each(|count| *count += 1)
+                if let Some(count) = &mut self.uploads_since_request {
+                    *count += 1;
+                }
             }
             Step::Abort { .. } | Step::Problem(_) => self.uploads_since_request = None,
             Step::Import { .. } => return self.uploads_since_request.take() == Some(1),
@@ -384,17 +490,20 @@ impl World {
         false
     }
 
-    /// Returns the life of the source that a cutover has fenced.
+    /// Returns the life of the source that the cutover with this epoch has fenced, or the current
+    /// life if no earlier one has that fence.
     fn fenced(&self, epoch: u64) -> &Life {
         let is_fenced = |life: &&Life| life.store.fences().any(|id| id == epoch);
         self.earlier.iter().find(is_fenced).unwrap_or(&self.source)
     }
 
+    /// Checks that the source has stopped, and that the promoted standby has all of its writes,
+    /// users and leases. Each lease must have its full TTL.
     fn check_promotion(&mut self, epoch: u64) {
         self.require(
             self.is_up == [false; 3],
             "standby alone",
-            "a member of the source still serves",
+            "the standby was promoted while a member of the source is running",
         );
         let source = self.fenced(epoch);
         let leases = Vec::from_iter(source.store.map_view().leases());
@@ -403,8 +512,8 @@ impl World {
         let has_writes =
             self.standby.revision() == source.store.revision() && source.has_keys_of(&self.standby);
         let has_users = self.users >= Some(source.users_at_fence);
-        self.require(has_leases, "standby complete", "the leases differ");
-        self.require(has_writes, "standby complete", "a write is lost");
-        self.require(has_users, "standby complete", "the users are old");
+        self.require(has_leases, "standby complete", "the promoted standby's leases differ");
+        self.require(has_writes, "standby complete", "the cutover lost a write");
+        self.require(has_users, "standby complete", "the promoted standby has outdated users");
     }
 }

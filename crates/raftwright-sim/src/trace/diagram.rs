@@ -1,5 +1,14 @@
-//! A part of a trace as a sequence diagram, in plain text or for Mermaid. Servers and clients are
-//! columns, and events are rows. An arrow shows when a message arrived.
+//! Draws part of a simulation trace as a sequence diagram, in plain text or in Mermaid syntax.
+//!
+//! Each server and client is a column, and each event is a row. A message is drawn at the time of
+//! its arrival:
+//!
+//! ```text
+//!       ms    n1 (:7001)                 n2 (:7002)
+//!      812    │───RequestVote t3 7@2────▶│
+//!      815    │◀────vote granted, t3─────│
+//!      815    ● leader, term 3           │
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,7 +18,8 @@ use raftwright_core::NodeId;
 use crate::network::Participant;
 use crate::trace::{TraceEvent, TraceLine};
 
-/// Maximum number of rows, unless the period has a start time. The last ones are kept.
+/// Maximum number of rows. Only the last rows are drawn, unless the period has a start time, in
+/// which case there is no limit.
 const ROWS_MAX: usize = 60;
 /// Distance between the lines of two columns, in characters.
 const COLUMN: usize = 27;
@@ -18,12 +28,12 @@ const MARGIN: usize = 12;
 /// Maximum length of the text of an event, in characters.
 const WORDS_MAX: usize = 40;
 
-/// Part of a run, in virtual milliseconds. The default is the whole run.
+/// A time range of a run, in virtual milliseconds. The default covers the whole run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Period {
-    /// First millisecond.
+    /// Start of the range, inclusive. `None` means the start of the run.
     pub from: Option<u64>,
-    /// Last millisecond.
+    /// End of the range, inclusive. `None` means the end of the run.
     pub to: Option<u64>,
 }
 
@@ -39,16 +49,18 @@ impl Period {
 struct Diagram<'a> {
     rows: Vec<&'a TraceLine>,
     columns: Vec<(Participant, String)>,
+    /// Number of earlier rows that were omitted because of [`ROWS_MAX`].
     left_out: usize,
 }
 
-/// Draws a period of a trace as a sequence diagram in plain text.
+/// Draws the events of `trace` within `period` as a plain-text sequence diagram. If the period has
+/// no start time, only the last 60 rows are drawn.
 #[must_use]
 pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
     let diagram = Diagram::new(trace, period);
     let mut out = match diagram.left_out {
         0 => String::new(),
-        count => format!("({count} rows before these are left out)\n"),
+        count => format!("({count} earlier rows omitted)\n"),
     };
     out.push_str(&diagram.title_row());
     for line in &diagram.rows {
@@ -57,13 +69,13 @@ pub fn draw_text(trace: &[TraceLine], period: Period) -> String {
     out
 }
 
-/// Draws a period of a trace as a sequence diagram for Mermaid.
+/// Draws the same diagram as [`draw_text`], in Mermaid syntax.
 #[must_use]
 pub fn draw_mermaid(trace: &[TraceLine], period: Period) -> String {
     let diagram = Diagram::new(trace, period);
     let mut out = "sequenceDiagram\n".to_owned();
-    for (place, title) in &diagram.columns {
-        let _ = writeln!(out, "    participant {} as {title}", mermaid_name(*place));
+    for (participant, title) in &diagram.columns {
+        let _ = writeln!(out, "    participant {} as {title}", mermaid_name(*participant));
     }
     for line in &diagram.rows {
         let _ = writeln!(out, "    {}", diagram.mermaid_statement(line));
@@ -77,51 +89,54 @@ impl<'a> Diagram<'a> {
             .iter()
             .filter(|line| is_in_diagram(&line.what) && period.contains(line.at.0))
             .collect();
-        let mut said: BTreeMap<(Participant, Participant), &str> = BTreeMap::new();
+        let mut last_frames: BTreeMap<(Participant, Participant), &str> = BTreeMap::new();
         rows.retain(|line| match &line.what {
-            // Repeated frames are left out, such as equal answers to heartbeats.
+            // Omit a frame that repeats the previous frame on the same link, such as identical
+            // heartbeat responses.
             TraceEvent::Frame { from, to, brief, .. } => {
-                said.insert((*from, *to), brief) != Some(brief)
+                last_frames.insert((*from, *to), brief) != Some(brief)
             }
             _ => true,
         });
         let left_out = if period.from.is_some() { 0 } else { rows.len().saturating_sub(ROWS_MAX) };
         rows.drain(..left_out);
+
         let mut ids: BTreeMap<usize, NodeId> = BTreeMap::new();
         for line in trace {
             if let TraceEvent::Started { host, id } = &line.what {
                 ids.insert(*host, *id);
             }
         }
-        let mut places: BTreeSet<Participant> = BTreeSet::new();
+        let mut participants: BTreeSet<Participant> = BTreeSet::new();
         for line in &rows {
             match &line.what {
-                TraceEvent::Frame { from, to, .. } => places.extend([from, to]),
-                what => places.extend(what.participant()),
+                TraceEvent::Frame { from, to, .. } => participants.extend([from, to]),
+                what => participants.extend(what.participant()),
             }
         }
-        let title = |place: Participant| match place {
+        let title = |participant: Participant| match participant {
             Participant::Host(host) if ids.contains_key(&host) => {
-                format!("{} ({place})", ids[&host])
+                format!("{} ({participant})", ids[&host])
             }
             Participant::Client(client) => format!("client {client}"),
-            _ => place.to_string(),
+            _ => participant.to_string(),
         };
-        let columns = places.into_iter().map(|place| (place, title(place))).collect();
+        let columns =
+            participants.into_iter().map(|participant| (participant, title(participant))).collect();
         Self { rows, columns, left_out }
     }
 
     /// Returns the position of a column's line, in characters.
-    fn position(&self, place: Participant) -> usize {
-        let column = self.columns.iter().position(|(known, _)| *known == place);
+    fn position(&self, participant: Participant) -> usize {
+        let column = self.columns.iter().position(|(known, _)| *known == participant);
         MARGIN + column.unwrap_or_default() * COLUMN
     }
 
     /// Returns the row with the names of all servers and clients.
     fn title_row(&self) -> String {
         let mut canvas = TextRow::new("ms");
-        for (place, title) in &self.columns {
-            canvas.write_at(self.position(*place), title);
+        for (participant, title) in &self.columns {
+            canvas.write_at(self.position(*participant), title);
         }
         canvas.into_text() + "\n"
     }
@@ -139,13 +154,13 @@ impl<'a> Diagram<'a> {
             canvas.write_at(MARGIN, &whole);
             return canvas.into_text();
         }
-        for (place, _) in &self.columns {
-            canvas.write_at(self.position(*place), "│");
+        for (participant, _) in &self.columns {
+            canvas.write_at(self.position(*participant), "│");
         }
         if let TraceEvent::Frame { from, to, brief, .. } = &line.what {
             canvas.draw_arrow(self.position(*from), self.position(*to), brief);
-        } else if let Some(place) = line.what.participant() {
-            canvas.write_at(self.position(place), &format!("● {}", short_text(&line.what)));
+        } else if let Some(participant) = line.what.participant() {
+            canvas.write_at(self.position(participant), &format!("● {}", short_text(&line.what)));
         }
         canvas.into_text()
     }
@@ -153,8 +168,12 @@ impl<'a> Diagram<'a> {
     /// Returns the Mermaid statement that shows an event.
     fn mermaid_statement(&self, line: &TraceLine) -> String {
         let at = line.at.0;
-        let first = self.columns.first().map_or("all".into(), |(place, _)| mermaid_name(*place));
-        let last = self.columns.last().map_or("all".into(), |(place, _)| mermaid_name(*place));
+        let first = self
+            .columns
+            .first()
+            .map_or("all".into(), |(participant, _)| mermaid_name(*participant));
+        let last =
+            self.columns.last().map_or("all".into(), |(participant, _)| mermaid_name(*participant));
         if let TraceEvent::Frame { from, to, brief, .. } = &line.what {
             let (from, to) = (mermaid_name(*from), mermaid_name(*to));
             return format!("{from}->>{to}: {at} {}", escape_for_mermaid(brief));
@@ -173,7 +192,7 @@ const fn is_in_diagram(what: &TraceEvent) -> bool {
     }
 }
 
-/// Describes an event, and cuts off what is too long for the diagram.
+/// Describes an event, truncated to [`WORDS_MAX`] characters.
 fn short_text(what: &TraceEvent) -> String {
     let text = what.describe();
     if text.chars().count() <= WORDS_MAX {
@@ -183,15 +202,15 @@ fn short_text(what: &TraceEvent) -> String {
 }
 
 /// Returns the name of a server or client in a Mermaid diagram.
-fn mermaid_name(place: Participant) -> String {
-    match place {
+fn mermaid_name(participant: Participant) -> String {
+    match participant {
         Participant::Host(host) => format!("server{host}"),
         Participant::Client(client) => format!("client{client}"),
         Participant::UnknownPeer(number) => format!("unknown{number}"),
     }
 }
 
-/// Replaces characters that would end a statement in Mermaid.
+/// Replaces the characters that would end a Mermaid statement.
 fn escape_for_mermaid(text: &str) -> String {
     text.replace([';', '\n'], ",").replace('#', "no. ")
 }
@@ -204,13 +223,13 @@ impl TextRow {
         Self(format!("{time:>8}").chars().collect())
     }
 
-    /// Writes a text into the row, from this column on.
+    /// Writes `text` into the row, starting at the character position `at`.
     fn write_at(&mut self, at: usize, text: &str) {
-        for (place, character) in (at..).zip(text.chars()) {
-            if place >= self.0.len() {
-                self.0.resize(place + 1, ' ');
+        for (index, character) in (at..).zip(text.chars()) {
+            if index >= self.0.len() {
+                self.0.resize(index + 1, ' ');
             }
-            self.0[place] = character;
+            self.0[index] = character;
         }
     }
 

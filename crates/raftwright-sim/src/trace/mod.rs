@@ -1,4 +1,5 @@
-//! The trace of a run, line by line: for a person who replays the run, and for the diagram.
+//! The trace of a simulation run: the list of its events, which is printed when a run is replayed
+//! and from which sequence diagrams are drawn.
 
 pub mod diagram;
 pub mod hash;
@@ -16,7 +17,7 @@ use crate::story::Sentence;
 #[derive(Clone, Debug, derive_more::Display)]
 #[display("{:>7} {what}", at.0)]
 pub struct TraceLine {
-    /// True time of the event.
+    /// Simulation time of the event, unaffected by the drift of any machine's clock.
     pub at: Time,
     /// The event.
     pub what: TraceEvent,
@@ -25,15 +26,15 @@ pub struct TraceLine {
 /// An event of a simulated run, such as a crash or an election.
 #[derive(Clone, Debug)]
 pub enum TraceEvent {
-    /// Free text, which diagrams leave out.
+    /// Free-form text. Diagrams omit it.
     Told(String),
-    /// An event in words, with the rule that caused it.
+    /// A sentence that explains an event, with the Raft rule that caused it.
     Story(Sentence),
     /// A server started as a member.
     Started {
         /// Index of the host.
         host: usize,
-        /// Id of the member.
+        /// ID of the member.
         id: NodeId,
     },
     /// A server or client did something, such as `votes n2, term 3`.
@@ -48,10 +49,10 @@ pub enum TraceEvent {
         text: String,
         /// Short description for a diagram.
         brief: String,
-        /// `true` for heartbeats, handshakes and other frames that diagrams leave out.
+        /// `true` for heartbeats, handshakes and other routine frames, which diagrams omit.
         idle: bool,
     },
-    /// A fault began.
+    /// A fault was injected.
     Fault {
         /// Number of the fault.
         number: u32,
@@ -81,7 +82,7 @@ impl fmt::Display for TraceEvent {
             Self::Frame { from, to, text, .. } => write!(f, "{from} -> {to}: {text}"),
             Self::Fault { number, text } => write!(f, "fault {number}: {text}"),
             other => match other.participant() {
-                Some(place) => write!(f, "{place} {}", other.describe()),
+                Some(participant) => write!(f, "{participant} {}", other.describe()),
                 None => f.write_str(&other.describe()),
             },
         }
@@ -89,7 +90,7 @@ impl fmt::Display for TraceEvent {
 }
 
 impl TraceEvent {
-    /// Returns the server or client of a trace event, if it concerns a single one.
+    /// Returns the server or client that the event is about, if it is about exactly one.
     #[must_use]
     pub const fn participant(&self) -> Option<Participant> {
         match self {
@@ -113,7 +114,8 @@ impl TraceEvent {
     }
 }
 
-/// Describes the messages, the write and the replies of a replica's step, for the trace.
+/// Returns one trace line for each message, log write and reply that a replica produced in one
+/// step.
 #[must_use]
 pub fn describe_ready(ready: &Ready) -> Vec<String> {
     let send = |sent: &OutgoingMessage| {
@@ -121,7 +123,7 @@ pub fn describe_ready(ready: &Ready) -> Vec<String> {
     };
     let write = |(write_id, write): &(WriteId, Write)| {
         format!(
-            "write {write_id}: {:?}, cut from {:?}, {} entries from {}",
+            "write {write_id}: {:?}, truncate from {:?}, {} entries from {}",
             write.hard_state, write.truncate_from, write.count, write.first
         )
     };

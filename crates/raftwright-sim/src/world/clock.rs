@@ -1,5 +1,10 @@
-//! Simulated time, and the queue of scheduled events. Events that are due at the same time happen
-//! in the order in which they were scheduled.
+//! Simulated time and the queue of scheduled events.
+//!
+//! [`EventQueue`] holds the *true time*, which only the simulator can read. Each host has a
+//! [`HostClock`] that drifts from the true time. For example, a clock with a skew of +50 runs 5 %
+//! fast, so a timer of 1050 ms on that host fires after 1000 ms of true time.
+//!
+//! Events that are due at the same time run in the order in which they were scheduled.
 
 use std::collections::BTreeMap;
 
@@ -9,42 +14,43 @@ use raftwright_server::replica::LogRead;
 
 use crate::network::{DialResult, Participant, WireEnd, WireId};
 
-/// The simulated time, and the queue of scheduled events.
+/// The true simulated time, and the queue of scheduled events.
 #[derive(Debug, Default)]
 pub(crate) struct EventQueue {
     now: Time,
+    /// Sequence number of the most recently scheduled event.
     next: u64,
-    /// Events by their time and their sequence number.
+    /// Pending events, ordered by due time and then by sequence number.
     queue: BTreeMap<(Time, u64), ScheduledEvent>,
 }
 
-/// Clock of one simulated machine. It never goes back, but it may run fast or slow, and it may jump
-/// ahead as after a suspend.
+/// The clock of one simulated machine. It never goes backward, but it may run fast or slow, and it
+/// may jump ahead as it would after a suspend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HostClock {
-    /// Time that the clock showed at `at`.
+    /// The clock's reading at the true time `at`, in milliseconds.
     shown: u64,
-    /// True time to which `shown` belongs.
+    /// True time of the last jump, or 0 if the clock has never jumped.
     at: u64,
-    /// Milliseconds by which the clock advances in a true second.
+    /// Milliseconds by which the clock advances in one second of true time.
     rate: u64,
 }
 
-/// Rate of an exact clock.
+/// The rate of a clock without drift.
 const TRUE_RATE: u64 = 1000;
 
 impl HostClock {
-    /// Creates a clock that is `skew` thousandths fast, or slow if negative.
+    /// Creates a clock that runs fast by `skew` parts per thousand, or slow if `skew` is negative.
     pub(crate) const fn new(skew: i64) -> Self {
         Self { shown: 0, at: 0, rate: TRUE_RATE.saturating_add_signed(skew) }
     }
 
-    /// Returns the time that the machine's clock shows at a true time.
+    /// Returns the clock's reading at the true time `at`.
     pub(crate) const fn local_time_at(&self, at: Time) -> Time {
         Time(self.shown + at.0.saturating_sub(self.at) * self.rate / TRUE_RATE)
     }
 
-    /// Returns the first true time at which the machine's clock shows `shown`.
+    /// Returns the earliest true time at which the clock has reached the reading `shown`.
     pub(crate) const fn true_time_when(&self, shown: Time) -> Time {
         Time(self.at + (shown.0.saturating_sub(self.shown) * TRUE_RATE).div_ceil(self.rate))
     }
@@ -56,77 +62,79 @@ impl HostClock {
     }
 }
 
-/// An event in the event queue of the simulation.
+/// An event in the simulator's queue. A *wire* is a simulated TCP connection.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
-    /// Bytes reach an end of a wire.
+    /// Bytes arrive at one end of a wire.
     Bytes { wire: WireId, end: WireEnd, bytes: Bytes },
-    /// This end of a wire is notified that the other end was closed.
+    /// This end of a wire learns that the other end was closed.
     Hangup { wire: WireId, end: WireEnd },
     /// A wire breaks, and all data in flight is lost.
     Snap(WireId),
-    /// The full socket of the sender at this end takes bytes again.
+    /// The send buffer at this end, which was full, accepts bytes again.
     Drained { wire: WireId, end: WireEnd },
-    /// A dial reaches the machine at an address. The dialler has chosen its number.
-    Knock { from: Participant, address: String, dial: u64 },
-    /// The result of a dial reaches the dialler.
+    /// A connection attempt arrives at `address`. `dial` is the caller's ID for the attempt.
+    DialArrives { from: Participant, address: String, dial: u64 },
+    /// The result of a connection attempt arrives back at the caller.
     Dialled { to: Participant, dial: u64, result: DialResult },
-    /// Work of a server is due. It is dropped if this start of the server has ended.
+    /// A server's background work is due. `start` identifies the server instance that scheduled the
+    /// work. If that instance no longer runs, the event is ignored.
     Work { host: usize, start: u64, work: Work },
     /// A host starts its server.
     Start { host: usize },
     /// A client chooses its next operation.
-    Think { client: usize },
-    /// The fault with this number is due.
+    NextOperation { client: usize },
+    /// The fault with this number is injected.
     CauseFault(u32),
-    /// The link faults of the fault with this number are removed.
+    /// The fault with this number ends, which removes the link faults that it caused.
     EndFault(u32),
-    /// The flapping connections of the fault with this number are cut, or restored.
+    /// The flapping partition with this fault number goes down or comes back up.
     Flap(u32),
-    /// The fault with this number checks whether the state that it waits for has come.
+    /// The fault with this number checks whether the condition that triggers it holds yet.
     CheckTrigger(u32),
-    /// The socket of the sender at this end is full for a while.
+    /// The send buffer at this end fills up, and stays full until `until`.
     Filled { wire: WireId, end: WireEnd, until: Time },
-    /// A full disk has room again.
+    /// A full disk has free space again.
     RoomAgain { host: usize },
-    /// The leadership is checked, where the schedule guarantees something about it.
+    /// The simulator checks leadership, in fault schedules that make a guarantee about it.
     Watch,
     /// All disks are checked in the state in which a power cut would leave them.
     Inspect,
 }
 
-/// Work of a server's disk or helper threads that takes time.
+/// Work that a real server does on a background thread. It takes simulated time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Work {
     /// The disk finishes a log write.
     LogWrite,
-    /// The timer of the log thread expires.
+    /// The timer of the WAL thread expires.
     LogTimer,
-    /// Old log entries are read for a request of the replica.
+    /// Old log entries that the replica requested are read from disk.
     LogRead(LogRead),
-    /// A snapshot job is finished.
+    /// A snapshot job finishes.
     Snapshot,
-    /// Background work on the files of the store is finished.
+    /// A job of LSM compaction or value-log GC finishes.
     Files,
-    /// A spare segment is made, if one is needed.
+    /// A spare WAL segment is preallocated, if one is needed.
     Spare,
     /// The free space of the disk is measured.
     FreeSpace,
     /// The state machine finishes a job.
     Machine,
-    /// The uploader of the backup goes on.
+    /// The backup uploader runs its next step.
     Backup,
 }
 
 impl ScheduledEvent {
-    /// Returns a number for the trace hash, made of the kind of event and the id of its subject.
+    /// Returns the number that represents this event in the trace hash. It combines the kind of
+    /// event with the ID of its subject, such as a wire or a host.
     pub(crate) fn trace_number(&self) -> u64 {
         let (kind, of) = match self {
             Self::Bytes { wire, .. } => (1, wire.0),
             Self::Hangup { wire, .. } => (2, wire.0),
             Self::Snap(wire) => (3, wire.0),
             Self::Drained { wire, .. } => (4, wire.0),
-            Self::Knock { dial, .. } => (5, *dial),
+            Self::DialArrives { dial, .. } => (5, *dial),
             Self::Dialled { dial, .. } => (6, *dial),
             Self::Work { host, work, .. } => match work {
                 Work::FreeSpace => (7, *host as u64),
@@ -140,7 +148,7 @@ impl ScheduledEvent {
                 Work::Files => (24, *host as u64),
             },
             Self::Start { host } => (13, *host as u64),
-            Self::Think { client } => (14, *client as u64),
+            Self::NextOperation { client } => (14, *client as u64),
             Self::CauseFault(number) => (15, u64::from(*number)),
             Self::EndFault(number) => (17, u64::from(*number)),
             Self::Flap(number) => (18, u64::from(*number)),
@@ -171,15 +179,20 @@ impl EventQueue {
         self.queue.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Moves simulated time forward to `now`. No event may be due by then.
+    /// Moves the true time forward to `now`. No event may be due before then.
     pub(crate) fn advance_to(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
-    /// Moves simulated time forward to `now`, and removes the first event that is due by then.
+    /// Moves the true time forward to `now`, then removes and returns the first event that is due.
     pub(crate) fn take_due_event(&mut self, now: Time) -> Option<ScheduledEvent> {
         self.advance_to(now);
-        Some(self.queue.first_entry().filter(|first| first.key().0 <= self.now)?.remove())
+        let first = self.queue.first_entry()?;
+        let (due, _) = *first.key();
+        if due > self.now {
+            return None;
+        }
+        Some(first.remove())
     }
 }
 

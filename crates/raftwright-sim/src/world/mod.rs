@@ -1,5 +1,9 @@
-//! The environment that all servers and clients of a simulation share: time, random numbers, the
-//! network, and the checkers that observe everything.
+//! The environment that all simulated servers and clients share: time, random numbers, the network,
+//! and the checkers that verify invariants.
+//!
+//! The simulation runs on one thread, so only one participant runs at any moment. That participant
+//! is the *current actor*. [`World::set_current_actor`] switches to the actor's own random stream
+//! and clock, much like a context switch.
 
 pub(crate) mod clock;
 pub(crate) mod random;
@@ -28,65 +32,67 @@ use crate::trace::TraceEvent;
 use crate::world::clock::{EventQueue, HostClock, ScheduledEvent};
 use crate::world::random::{pick, random_stream};
 
-/// Environment that all simulated servers and clients share: time, random numbers, network and
-/// checkers.
+/// The environment that all simulated servers and clients share.
 #[derive(Debug)]
 pub(crate) struct World {
     /// The true time, and the queue of scheduled events.
     pub clock: EventQueue,
-    /// Random numbers of the current actor: see [`World::set_current_actor`].
+    /// The random stream of the current actor. See [`World::set_current_actor`].
     pub random: Random,
     /// The simulated network.
     pub network: Network,
-    /// Checkers for everything that must never happen.
+    /// The checkers, which observe the run and report violated invariants.
     pub checkers: Checkers,
-    /// Plan of the run.
+    /// The seed and options that define the run.
     pub plan: Plan,
     /// Settings that were drawn for this run.
     pub settings: RunSettings,
     /// The continuous backup, if the plan has one.
     pub(crate) backup: Option<Backup>,
-    /// Hosts whose disks may be damaged.
+    /// The hosts whose disks the simulator may corrupt.
     pub damage_plan: DamagePlan,
-    /// Faults of the run.
+    /// The faults that are injected during the run.
     pub injected_faults: InjectedFaults,
-    /// Number of events so far: wakes of servers and clients, and scheduled events.
+    /// Number of events so far, counting both scheduled events and wake-ups of servers and clients.
     pub events: u64,
-    /// `true` after the end of all faults.
+    /// `true` once the fault phase is over and the cluster is expected to recover.
     pub faults_ended: bool,
-    /// Limits for the stores of the servers.
+    /// Size and history limits for the servers' stores.
     pub(crate) store_limits: StoreLimits,
-    /// Operations of clients that run inside a server, on their way there, and results on their way back.
+    /// Operations of in-process clients that have not been passed to their server yet.
     pub(crate) local_calls: Vec<(LocalCaller, OpId, Op)>,
+    /// Results that have not been passed back to their in-process client yet.
     pub(crate) local_results: Vec<LocalResult>,
-    /// Server, client or unknown peer that acts at the moment.
+    /// The server, client or unknown peer that is currently running.
     actor: Option<Participant>,
-    /// Places whose next wake time may have changed.
+    /// Participants whose next wake-up time may have changed.
     pub touched: Vec<Participant>,
-    /// Random numbers of all actors. The entry of the current actor is out of date.
+    /// The saved random stream of each actor. The entry of the current actor is stale, because its
+    /// live stream is in `random`.
     random_streams: BTreeMap<Option<Participant>, Random>,
-    /// Clocks of the hosts.
+    /// The clock of each host, by host index.
     clocks: Vec<HostClock>,
+    /// The disk activity of each host, by host index.
     disks: BTreeMap<usize, DiskActivity>,
 }
 
-/// Hangs and current log write of a simulated machine's disk.
+/// Tracks whether a host's disk hangs, and how long Raft has been waiting for it.
 #[derive(Clone, Copy, Debug, Default)]
 struct DiskActivity {
-    /// End of the current hang, or of the last one.
+    /// The time at which the current or most recent hang ends.
     hangs_until: Time,
-    /// Time since which Raft waits for the log write that is in progress.
+    /// The time at which Raft began to wait for the log write in progress.
     writes_since: Option<Time>,
 }
 
-/// End of a hang that lasts until the machine is switched off.
-const FOR_GOOD: Time = Time(u64::MAX);
+/// The value of `hangs_until` for a hang that lasts until the machine is switched off.
+const FOREVER: Time = Time(u64::MAX);
 
 impl World {
     /// Creates the environment of a simulation run, at time zero.
     pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
-        // A member that sends false messages and damaged disks together can be more than a
-        // minority.
+        // A run with a Byzantine member has no disk corruption. Together, the two faults could
+        // affect more than a minority of the members.
         let damage_plan = match settings.byzantine {
             Some(_) => DamagePlan::default(),
             None => {
@@ -98,7 +104,8 @@ impl World {
         let short = |revisions, age_ms| Retention { revisions, age_ms, ..Retention::DEFAULT };
         let policies = [short(3, 0), short(20, settings.t), Retention::DEFAULT];
         let history = pick(&mut random_stream(plan.seed, "history", 0), policies);
-        // The checkers tell commands apart by their bytes, so either the clients compact or the leader does.
+        // The checkers identify a command by its bytes, and a client and the leader could propose
+        // identical history compactions. Only one of the two may compact.
         let history = if settings.has_compactions { Retention::MANUAL } else { history };
         let mut checkers = Checkers::new(&settings, history);
         checkers.observer.trace = traced.then(Vec::new);
@@ -135,45 +142,53 @@ impl World {
         }
     }
 
-    /// Returns the limits for the state machine of a server. Size limits may differ between
-    /// servers, because only those of the leader apply.
+    /// Returns the limits for the store on `host`. Every third host keeps the default size limits.
+    /// Servers may have different size limits, because only the leader's limits apply.
     pub(crate) fn store_limits(&self, host: usize) -> StoreLimits {
-        let own = self.store_limits.clone();
-        if host % 3 == 2 { StoreLimits { size_limits: Default::default(), ..own } } else { own }
+        let mut limits = self.store_limits.clone();
+        if host % 3 == 2 {
+            limits.size_limits = Default::default();
+        }
+        limits
     }
 
-    /// Returns `true` if a client belongs to the user with limited rights. It is the first one.
+    /// Returns `true` if `client` authenticates as the user with limited permissions. In runs that
+    /// have such a user, this is client 0.
     pub(crate) const fn is_limited(&self, client: usize) -> bool {
         self.settings.has_users && client == 0
     }
 
-    /// Returns the index of the first greedy client, if the run has one.
+    /// Returns the index of the greedy client, which floods the servers with reads. It comes after
+    /// all other clients, and not every run has one.
     pub(crate) const fn first_greedy(&self) -> usize {
         self.settings.clients + self.settings.admins
     }
 
-    /// Makes `actor` the current actor: [`World::random`] becomes its own stream of random numbers,
-    /// and [`World::now`] returns the time on its clock.
+    /// Makes `actor` the current actor. Afterward, [`World::random`] is the actor's own random
+    /// stream, and [`World::now`] reads the actor's clock.
     pub(crate) fn set_current_actor(&mut self, actor: Participant) {
         self.mark_wake_time_changed(actor);
         if self.actor == Some(actor) {
             return;
         }
-        let (purpose, place) = match actor {
+        let (purpose, index) = match actor {
             Participant::Host(host) => ("host", host),
             Participant::Client(client) => ("client", client),
             Participant::UnknownPeer(number) => ("unknown peer", number as usize),
         };
-        let own = self.random_streams.get(&Some(actor)).cloned();
-        let own = own.unwrap_or_else(|| random_stream(self.plan.seed, purpose, place as u64));
-        let other = std::mem::replace(&mut self.random, own);
-        self.random_streams.insert(self.actor.replace(actor), other);
+        let stream = match self.random_streams.get(&Some(actor)) {
+            Some(saved) => saved.clone(),
+            None => random_stream(self.plan.seed, purpose, index as u64),
+        };
+        let previous_stream = std::mem::replace(&mut self.random, stream);
+        let previous_actor = self.actor.replace(actor);
+        self.random_streams.insert(previous_actor, previous_stream);
     }
 
-    /// Records that the next wake time of a server or client may have changed.
-    pub(crate) fn mark_wake_time_changed(&mut self, place: Participant) {
-        if !self.touched.contains(&place) {
-            self.touched.push(place);
+    /// Records that the next wake-up time of a server or client may have changed.
+    pub(crate) fn mark_wake_time_changed(&mut self, participant: Participant) {
+        if !self.touched.contains(&participant) {
+            self.touched.push(participant);
         }
     }
 
@@ -219,17 +234,17 @@ impl World {
         disk.hangs_until = disk.hangs_until.max(until);
     }
 
-    /// Makes a simulated disk hang until its machine is switched off: a write to it never ends.
+    /// Makes a host's disk hang until the machine is switched off. Writes to it never complete.
     pub(crate) fn hang_disk_for_good(&mut self, host: usize) {
-        self.disks.entry(host).or_default().hangs_until = FOR_GOOD;
+        self.disks.entry(host).or_default().hangs_until = FOREVER;
     }
 
     /// Returns `true` if a disk hangs until its machine is switched off.
     pub(crate) fn disk_hangs_for_good(&self, host: usize) -> bool {
-        self.disks.get(&host).is_some_and(|disk| disk.hangs_until == FOR_GOOD)
+        self.disks.get(&host).is_some_and(|disk| disk.hangs_until == FOREVER)
     }
 
-    /// Records that a simulated machine is switched off. A disk that hung until then works again.
+    /// Records that a machine was switched off, which ends a permanent hang of its disk.
     pub(crate) fn switch_off(&mut self, host: usize) {
         if self.disk_hangs_for_good(host) {
             self.checkers.probe_if(self.log_write_start(host).is_some(), Probe::WriteWithoutEnd);
@@ -237,19 +252,23 @@ impl World {
         }
     }
 
-    /// Returns the time until which a simulated disk hangs, if it does.
+    /// Returns the time at which the current hang of a host's disk ends, or `None` if the disk is
+    /// not hanging.
     pub(crate) fn disk_hangs_until(&self, host: usize) -> Option<Time> {
         let until = self.disks.get(&host)?.hangs_until;
         (until > self.time() && !self.faults_ended).then_some(until)
     }
 
-    /// Records that Raft waits for the log write that is in progress, unless it did already.
+    /// Records that Raft is waiting for the log write in progress. If Raft was already waiting, the
+    /// earlier start time is kept.
     pub(crate) fn wait_for_sync(&mut self, host: usize) {
         let now = self.time();
         self.disks.entry(host).or_default().writes_since.get_or_insert(now);
     }
 
-    /// Draws the duration of a log write in milliseconds, if the disk does not hang.
+    /// Draws the duration of a log write, including its fsync, in milliseconds. In some runs, an
+    /// occasional write takes up to three election timeouts. Hangs from [`World::hang_disk`] are
+    /// not included.
     pub(crate) fn sync_time(&mut self) -> u64 {
         let hangs = self.settings.sync_hangs_one_in;
         if !self.faults_ended && hangs > 0 && self.random.below(hangs) == 0 {
@@ -261,12 +280,12 @@ impl World {
         1 + self.settings.sync_min + self.random.below(self.settings.sync)
     }
 
-    /// Records the end of a simulated log write, which is complete or was abandoned.
+    /// Records that the log write on `host` has completed or was abandoned.
     pub(crate) fn end_sync(&mut self, host: usize) {
         self.disks.entry(host).or_default().writes_since = None;
     }
 
-    /// Returns the time since which Raft waits for the log write that is in progress on a host.
+    /// Returns the time at which Raft began to wait for the log write in progress on `host`.
     pub(crate) fn log_write_start(&self, host: usize) -> Option<Time> {
         self.disks.get(&host)?.writes_since
     }
@@ -284,7 +303,7 @@ impl World {
         self.clock.schedule_after(delay, what);
     }
 
-    /// Adds a line of text to the trace of the simulation run.
+    /// Adds a line to the human-readable trace of the run. The line is not part of the trace hash.
     pub(crate) fn trace(&mut self, line: fmt::Arguments<'_>) {
         self.checkers.observer.record_event(|| TraceEvent::Told(line.to_string()));
     }
@@ -298,7 +317,8 @@ impl World {
         observer.hash.number(number);
     }
 
-    /// Returns the trace hash of all events so far, and of the state of all random number streams.
+    /// Returns the trace hash, which covers all events so far and the state of all random streams.
+    /// Two runs with the same plan must produce the same hash.
     pub(crate) fn trace_hash(&mut self) -> u128 {
         let hash = &mut self.checkers.observer.hash;
         let others = self.random_streams.iter().filter(|(of, _)| **of != self.actor);
@@ -314,18 +334,20 @@ impl World {
         self.network.close_end(&mut self.clock, wire, end, false);
     }
 
-    /// Sends a frame from one end of a simulated connection. A byzantine member may send a false
-    /// message instead.
+    /// Sends a frame from one end of a connection. A Byzantine member may send a forged message
+    /// instead.
     pub(crate) fn send(&mut self, from: (WireId, WireEnd), frame: EncodedFrame) {
         let frame = self.false_message(from, &frame).unwrap_or(frame);
         let hash = &mut self.checkers.observer.hash;
         hash.number(from.0.0);
-        frame.slices().for_each(|part| hash.bytes(part));
+        for part in frame.slices() {
+            hash.bytes(part);
+        }
         self.network.send(&mut self.clock, from, frame);
     }
 
-    /// Returns the false message that a byzantine member sends instead of this frame, if it does so
-    /// now.
+    /// Decides whether the sender forges this frame, and if so returns the forged message. During
+    /// the fault phase, the Byzantine member forges about one in six of its Raft messages.
     fn false_message(
         &mut self,
         (wire, end): (WireId, WireEnd),
@@ -341,13 +363,13 @@ impl World {
             return None;
         };
         let known = self.checkers.last_commit_known_to(receiver);
-        let said = byzantine::false_message_for(frame, known, &mut self.random)?;
+        let forged = byzantine::false_message_for(frame, known, &mut self.random)?;
         self.checkers.probe(Probe::ProtocolErrorSent);
-        Some(said)
+        Some(forged)
     }
 
-    /// Passes received bytes to one end of a simulated connection, and returns the frames that are
-    /// complete now. There are none if the end is closed.
+    /// Passes received bytes to one end of a connection, and returns the frames that they complete.
+    /// Returns no frames if that end is closed.
     pub(crate) fn receive(&mut self, wire: WireId, end: WireEnd, bytes: &[u8]) -> Received {
         self.checkers.observer.hash.bytes(bytes);
         let received = self.network.receive(wire, end, bytes);
@@ -361,12 +383,13 @@ impl World {
         received
     }
 
-    /// Starts a dial in the simulated network, which reaches the other machine after a random
-    /// delay.
+    /// Starts a connection attempt, which reaches `address` after a random delay.
     pub(crate) fn start_dial(&mut self, from: Participant, address: String, dial: u64) {
-        let delay = self.network.delays.draw(&mut self.random);
-        let looks_up = matches!(from, Participant::Host(_)) && !self.faults_ended;
-        let delay = delay + if looks_up { self.settings.lookup_time } else { 0 };
-        self.schedule_after(delay, ScheduledEvent::Knock { from, address, dial });
+        let mut delay = self.network.delays.draw(&mut self.random);
+        if matches!(from, Participant::Host(_)) && !self.faults_ended {
+            // Servers first have to resolve the host name.
+            delay += self.settings.lookup_time;
+        }
+        self.schedule_after(delay, ScheduledEvent::DialArrives { from, address, dial });
     }
 }

@@ -1,37 +1,42 @@
-//! Random numbers come in streams, one for each purpose and place. An additional draw from one
-//! stream does not change the others. So a run without one of its faults is the same run
-//! otherwise.
+//! Independent streams of random numbers, all derived from the seed of a run.
+//!
+//! With a single generator, one extra draw would change every later random decision. Instead, each
+//! purpose has a stream of its own, and so does each host, client and connection. An extra draw
+//! from one stream does not affect the other streams. Removing one fault from a run therefore
+//! leaves the rest of the run's random numbers unchanged.
 
 use raftwright_core::Random;
 use raftwright_protocol::credential::incarnation_of_key;
 
-/// Returns the random number generator for one purpose (`"wire"`, `"clock"`) and place in the run
-/// of a seed. Additional draws from one generator do not change the others.
+/// Returns the random stream for a `purpose`, such as `"wire"` or `"clock"`, in the run with this
+/// `seed`. `index` distinguishes streams with the same purpose, for example by host.
 #[must_use]
-pub(crate) fn random_stream(seed: u64, purpose: &str, place: u64) -> Random {
+pub(crate) fn random_stream(seed: u64, purpose: &str, index: u64) -> Random {
     let mix = |mixed: u64, next: u64| Random::new(mixed ^ next).next_u64();
     let purpose = purpose.bytes().fold(seed, |mixed, byte| mix(mixed, u64::from(byte)));
-    Random::new(mix(purpose, place))
+    Random::new(mix(purpose, index))
 }
 
-/// Returns the random incarnation of a data directory that has a key.
+/// Draws the incarnation (the unique ID) of a new data directory that has a key pair.
 pub(crate) fn new_incarnation(random: &mut Random) -> u128 {
     let mut hash = [0; 32];
-    hash.chunks_mut(8).for_each(|part| part.copy_from_slice(&random.next_u64().to_le_bytes()));
+    for part in hash.chunks_mut(8) {
+        part.copy_from_slice(&random.next_u64().to_le_bytes());
+    }
     incarnation_of_key(&hash)
 }
 
-/// Returns one of the values at random.
+/// Picks one of the values at random.
 pub(crate) fn pick<V: Copy, const N: usize>(random: &mut Random, values: [V; N]) -> V {
     values[random.below(N as u64) as usize]
 }
 
-/// Returns one of the values at random; `None` if there are none.
+/// Picks one of the values at random. Returns `None` if the slice is empty.
 pub(crate) fn choose<'a, V>(random: &mut Random, values: &'a [V]) -> Option<&'a V> {
     values.get(random.below(values.len() as u64) as usize)
 }
 
-/// Puts the values into a random order.
+/// Shuffles the values with the Fisher-Yates algorithm.
 pub(crate) fn shuffle<V>(random: &mut Random, values: &mut [V]) {
     for last in (1..values.len()).rev() {
         values.swap(last, random.below(last as u64 + 1) as usize);

@@ -21,8 +21,7 @@ fn document() -> PathBuf {
 
 /// The rows of the table, with the results of the searches.
 pub(crate) fn rows(mutants: &[Mutant], hunts: &[Hunt]) -> String {
-    let head =
-        "| fault | it escaped from | caught by | runs | seconds |\n|---|---|---|---:|---:|\n";
+    let head = "| mutant | origin | caught by | runs | seconds |\n|---|---|---|---:|---:|\n";
     let mut text = head.to_owned();
     for (mutant, hunt) in mutants.iter().zip(hunts) {
         let found = match &hunt.caught {

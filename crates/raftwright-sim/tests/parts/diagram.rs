@@ -70,6 +70,6 @@ fn only_the_last_rows_are_drawn() {
     let many: Vec<TraceLine> = (0..20).flat_map(|_| trace()).collect();
     let text = draw_text(&many, Period::default());
     // Repeated frames are drawn only once.
-    assert!(text.starts_with("(63 rows before these are left out)\n"), "{text}");
+    assert!(text.starts_with("(63 earlier rows omitted)\n"), "{text}");
     assert_eq!(text.lines().count(), 2 + 60);
 }

@@ -1,4 +1,4 @@
-//! List that grows at its end, such as a log whose answers are places.
+//! Model of an append-only list, such as a log that returns the index of each appended entry.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -6,11 +6,14 @@ use std::fmt::Display;
 use super::{HistoryOf, Model, keep, marks};
 use crate::linear::history::{Operation, OperationOutcome};
 
-/// List that is empty at first.
+/// An append-only list that is initially empty.
 #[derive(Clone, Debug)]
 pub struct List<V> {
-    /// Longest list that any answer contains. As long as the current list is not longer, it must be
-    /// a prefix of this one, so its length identifies it. No answer contains a longer list.
+    /// The longest list in any response of the history.
+    ///
+    /// Every state of the list up to that length must be a prefix of this one, and no response
+    /// reveals the contents beyond it. The search therefore needs to track only the list's length,
+    /// not its contents.
     longest: Vec<V>,
 }
 
@@ -23,10 +26,12 @@ pub enum ListInput<V> {
     Read,
 }
 
-/// Answer of a list: the known properties of the place where the operation took effect.
+/// The output of a list operation: whatever the response reveals about the list just after the
+/// operation took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place<V> {
-    /// Number of the place. It rises from append to append, perhaps with gaps. A read has none.
+    /// Position of an append, such as its log index. Positions increase with each append, but may
+    /// have gaps. A read has no position.
     pub at: Option<u64>,
     /// Number of values in the list.
     pub count: Option<u64>,
@@ -48,7 +53,7 @@ impl<V> Default for Place<V> {
     }
 }
 
-/// End of a list: the number of values, and the place of the last one.
+/// The state of a list: its length, and the last position that an append reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListEnd {
     count: u64,
@@ -94,9 +99,11 @@ impl<V: Ord + Clone + Display> Model for List<V> {
         matches!(input, Read)
     }
 
-    /// Removes a value from all appends and from every list that was read. Reduces each count by
-    /// the removed appends that surely came before it. Drops a count if their number is not
-    /// certain.
+    /// Removes all appends of the affected values, and removes those values from every list that
+    /// was read.
+    ///
+    /// Each count is reduced by the number of removed appends that preceded it. If that number is
+    /// uncertain, the count is dropped.
     fn without(&self, history: &HistoryOf<Self>, gone: &[usize]) -> HistoryOf<Self> {
         let operations = history.operations();
         let mut gone = marks(operations.len(), gone);
@@ -162,8 +169,8 @@ const fn appended_value<V>(one: &Operation<ListInput<V>, Place<V>>) -> Option<&V
     }
 }
 
-/// Returns the number of list values without the appends in `lost` that came before place `at`, or
-/// `None` if their number is not certain.
+/// Returns `count` minus the number of appends in `lost` that precede position `at`, or `None` if
+/// that number is uncertain.
 fn count_without<V>(
     count: u64,
     at: Option<u64>,
@@ -176,6 +183,6 @@ fn count_without<V>(
         }
         less += u64::from(one.answer()?.1.at? < at?);
     }
-    // A count that is too small already is wrong, and stays wrong.
+    // Saturate, because a count that is too small was already wrong and only needs to stay wrong.
     Some(count.saturating_sub(less))
 }

@@ -1,4 +1,5 @@
-//! Sequential models: the answers of a single copy that does one operation after another.
+//! Sequential models for the linearizability checker. A model specifies the responses that a single
+//! copy of the data would give if it executed one operation at a time.
 
 mod list;
 mod register;
@@ -11,20 +12,20 @@ use super::history::History;
 /// History of the inputs and outputs of a model.
 pub type HistoryOf<M> = History<<M as Model>::Input, <M as Model>::Output>;
 
-/// Sequential model that does one operation after another.
+/// The sequential specification of a data type.
 pub trait Model: Clone {
     /// State between two operations.
     type State: Clone + Ord;
-    /// Operation that a client asks for.
+    /// An operation that a client requests.
     type Input: Clone + Ord;
-    /// Answer to an operation.
+    /// The response to an operation.
     type Output: Clone;
 
     /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
-    /// Returns the state after this operation, or `None` if it cannot have this output.
-    /// Without an output, any answer is possible.
+    /// Returns the state after this operation, or `None` if the operation cannot produce `output`
+    /// in this state. If `output` is `None`, the outcome is unknown and any response is acceptable.
     fn step(
         &self,
         state: &Self::State,
@@ -32,21 +33,26 @@ pub trait Model: Clone {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Returns `true` if this operation changes no state. The search need not try such an operation
-    /// at more than one place.
+    /// Returns `true` if this operation never changes the state. The search does not need to try
+    /// such an operation at more than one position.
     fn is_read(&self, input: &Self::Input) -> bool;
 
-    /// Returns the history without the operations in `gone`. Also removes operations that are tied
-    /// to them, and keeps those that the rest depends on. If the whole history is linearizable, the
-    /// result must be too. For example, a write can be removed only if its value was never read.
+    /// Returns the history without the operations whose numbers are in `gone`. This is used to
+    /// shrink a counterexample.
+    ///
+    /// If the original history is linearizable, the result must be linearizable too. To ensure
+    /// that, an implementation may remove additional operations, or keep some of those in `gone`.
+    /// For example, a write can be removed only if its value was never read.
     fn without(&self, history: &HistoryOf<Self>, gone: &[usize]) -> HistoryOf<Self>;
 
-    /// Describes an operation in a few characters.
+    /// Returns a short label for an operation, for use in a timeline.
     fn describe(&self, input: &Self::Input, output: Option<&Self::Output>) -> String;
 
-    /// Returns this model with knowledge of all answers in the history. It may refuse a step at
-    /// once that would turn out wrong only much later, and drop state that no later answer depends
-    /// on. The search uses this model.
+    /// Returns a version of this model that is specialized to the responses in `history`. The
+    /// search runs on the returned model.
+    ///
+    /// This is an optimization. The specialized model may immediately reject a step that would fail
+    /// only much later, and may omit state that no later response depends on.
     #[must_use]
     fn foreseeing(&self, history: &HistoryOf<Self>) -> Self {
         let _ = history;
@@ -60,7 +66,7 @@ fn keep<I: Clone, O: Clone>(history: &History<I, O>, gone: &[bool]) -> History<I
     History::of(numbered.filter(|(_, gone)| !**gone).map(|(one, _)| one.clone()).collect())
 }
 
-/// Returns `count` marks, and sets those with these numbers.
+/// Returns `count` flags, of which those at the indexes in `numbers` are `true`.
 fn marks(count: usize, numbers: &[usize]) -> Vec<bool> {
     let mut marks = vec![false; count];
     for number in numbers {

@@ -1,4 +1,4 @@
-//! Register with one value: read, write, compare and swap.
+//! Model of a register that holds one value and supports read, write and compare-and-swap.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use super::{HistoryOf, Model, keep, marks};
 use crate::linear::history::{Operation, OperationOutcome};
 
-/// Register that is empty at first.
+/// A register that is initially empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register<V>(PhantomData<V>);
 
@@ -18,7 +18,7 @@ pub enum RegisterInput<V> {
     Read,
     /// Writes a value.
     Write(V),
-    /// Compares and swaps: writes `to` if the value is `from`.
+    /// Compare-and-swap: writes `to` if the current value is `from`.
     Cas {
         /// Expected value.
         from: V,
@@ -27,14 +27,14 @@ pub enum RegisterInput<V> {
     },
 }
 
-/// Answer of a register.
+/// The response to a register operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterOutput<V> {
-    /// Value that a read returned.
+    /// The value that a read returned, or `None` if the register was empty.
     Value(Option<V>),
-    /// Answer to a write.
+    /// The response to a write.
     Written,
-    /// Answer to a compare and swap: `true` if the register had the expected value.
+    /// The response to a compare-and-swap: `true` if the register had the expected value.
     Swapped(bool),
 }
 
@@ -73,30 +73,33 @@ impl<V: Ord + Clone + Display> Model for Register<V> {
         *input == Read
     }
 
-    /// Removes a write only if no operation saw its value: then no operation saw the register until
-    /// the next write either. A write whose value was seen stays even if it surely failed, because
-    /// it explains the counter-example.
+    /// Removes a write only if no remaining operation observed its value, because only then is the
+    /// write invisible to the rest of the history. A write whose value was observed is kept even if
+    /// it failed, because it explains the counterexample.
     fn without(&self, history: &HistoryOf<Self>, gone: &[usize]) -> HistoryOf<Self> {
         let operations = history.operations();
         let mut gone = marks(operations.len(), gone);
+        // Keeping an operation can make further writes necessary, so repeat until nothing changes.
         loop {
             let stays = || operations.iter().zip(&gone).filter(|(_, gone)| !**gone);
             let seen: BTreeSet<&V> = stays().filter_map(|(one, _)| value_seen(one)).collect();
-            let unequal = stays().any(|(one, _)| is_failed_swap(one));
-            let missed = |one: &Operation<_, _>| {
-                !one.has_failed() && unequal
-                    || value_written(&one.input).is_some_and(|v| seen.contains(v))
-            };
-            let missed = |(number, gone): (usize, &bool)| {
-                let one = &operations[number];
-                (*gone && !is_failed_swap(one) && one.input != Read && missed(one))
-                    .then_some(number)
-            };
-            let back: Vec<usize> = gone.iter().enumerate().filter_map(missed).collect();
-            if back.is_empty() {
+            // A failed comparison does not reveal the value that it saw, so it may depend on any
+            // write that could have taken effect.
+            let has_failed_swap = stays().any(|(one, _)| is_failed_swap(one));
+
+            let mut needed = Vec::new();
+            for (number, one) in operations.iter().enumerate() {
+                let is_write = one.input != Read && !is_failed_swap(one);
+                let may_be_observed = (has_failed_swap && !one.has_failed())
+                    || value_written(&one.input).is_some_and(|value| seen.contains(value));
+                if gone[number] && is_write && may_be_observed {
+                    needed.push(number);
+                }
+            }
+            if needed.is_empty() {
                 return keep(history, &gone);
             }
-            for number in back {
+            for number in needed {
                 gone[number] = false;
             }
         }
@@ -118,7 +121,7 @@ impl<V: Ord + Clone + Display> Model for Register<V> {
 
 type RegisterOperation<V> = Operation<RegisterInput<V>, RegisterOutput<V>>;
 
-/// Returns the register value that an operation found, or needs to find.
+/// Returns the value that an operation observed in the register, or that it depends on.
 fn value_seen<V>(one: &RegisterOperation<V>) -> Option<&V> {
     match (&one.input, &one.outcome) {
         (Read, OperationOutcome::Ok { output: Value(value), .. }) => value.as_ref(),
@@ -127,7 +130,7 @@ fn value_seen<V>(one: &RegisterOperation<V>) -> Option<&V> {
     }
 }
 
-/// Returns `true` for a compare and swap that found another value than expected.
+/// Returns `true` for a compare-and-swap whose comparison failed.
 const fn is_failed_swap<V>(one: &RegisterOperation<V>) -> bool {
     matches!(
         (&one.input, &one.outcome),
