@@ -1,10 +1,13 @@
-//! `raft bench`: measures how fast a cluster appends, puts and gets, and the work of the servers
-//! for it.
+//! `raft bench`: measures the throughput and latency of a cluster, and the resources that its
+//! servers use per operation.
 //!
-//! The requests are ordinary ones: a write is synced on a majority before it is answered. The
-//! servers' counters come from their status, as the difference between two status requests. They
-//! are divided by the entries committed between these requests, so that the servers need not be
-//! asked at the same instant; or by the answers, if there are gets.
+//! The benchmark sends ordinary requests (appends, puts or gets), so every write is fsynced on a
+//! majority before it is acknowledged.
+//!
+//! To measure resource usage, it reads each server's counters before and after the measurement. The
+//! difference is divided by the number of entries that the same server committed in between, so the
+//! servers do not have to be queried at the same instant. Gets commit no entries, so workloads with
+//! gets divide by the number of successful requests instead.
 
 mod cost;
 mod load;
@@ -39,9 +42,10 @@ use report::BenchReport;
 use requests::Requests;
 use tally::{Summary, Tally};
 
+/// Number of servers that `--local` starts.
 const LOCAL_SERVERS: usize = 3;
 
-/// Maximum time until a new cluster has its first leader.
+/// How long to wait for a new local cluster to elect its first leader.
 const READY_MAX: Duration = Duration::from_secs(20);
 
 /// Interval between updates of the progress line.
@@ -49,10 +53,10 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct BenchArgs {
-    /// Start three servers for the measurement, instead of using --endpoints
+    /// Start a local cluster of three servers and benchmark it, instead of using --endpoints
     #[arg(long)]
     local: bool,
-    /// With --local: data directory of these servers [default: a fresh temporary directory]
+    /// With --local: data directory for the servers [default: a new temporary directory]
     #[arg(long, value_name = "DIR", requires = "local")]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -64,20 +68,22 @@ pub(crate) struct BenchArgs {
 impl BenchArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let (mut config, output) = (self.client.load(context)?, &context.output);
-        let cluster = match self.local {
-            true => Some(BackgroundCluster::start(self.dir.as_deref(), LOCAL_SERVERS, output)?),
-            false => None,
+        let cluster = if self.local {
+            Some(BackgroundCluster::start(self.dir.as_deref(), LOCAL_SERVERS, output)?)
+        } else {
+            None
         };
         if let Some(cluster) = &cluster {
             config.endpoints = cluster.addresses();
             if datadir::is_in_memory(cluster.dir()) {
                 output.write_note(&format!(
-                "warning: {} is in memory (tmpfs), where syncs are free; for realistic results, \
-                 use a directory on a disk: --dir DIR",
-                cluster.dir().display()
-            ));
+                    "warning: {} is in memory (tmpfs), where fsync costs nothing; for realistic \
+                     results, use a directory on a disk: --dir DIR",
+                    cluster.dir().display()
+                ));
             }
         }
+
         let (sender, stop) = mpsc::channel();
         stop_on_signal(move || sender.send(()).is_ok())?;
         let view = ask_members_when_ready(&config, self.local)?;
@@ -87,8 +93,8 @@ impl BenchArgs {
     }
 }
 
-/// Returns the members of the cluster to be measured. A new local cluster first needs time to elect
-/// a leader.
+/// Returns the members of the cluster to benchmark. For a new local cluster, the default timeout is
+/// raised to [`READY_MAX`], because the cluster must elect a leader first.
 fn ask_members_when_ready(config: &ClientConfig, local: bool) -> Result<MembersView, Problem> {
     let client = match config.timeout {
         None if local => config.with_timeout(READY_MAX).client_without_notices()?,
@@ -102,8 +108,8 @@ fn addresses_leader_first(view: &MembersView) -> Vec<Address> {
     leader.iter().chain(&others).filter_map(|row| address(&row.address).ok()).collect()
 }
 
-/// Runs the benchmark's load, and reads the servers' status at the beginning and the end of the
-/// measurement.
+/// Runs the warm-up and the measurement, and reads each server's counters before and after the
+/// measurement. A message on `stop` ends the benchmark early.
 fn run_load_and_measure(
     load: &Load,
     config: &ClientConfig,
@@ -117,44 +123,50 @@ fn run_load_and_measure(
         load::write_all_keys(load, &requests, &target)
             .map_err(|error| config.problem(&error, "prepared"))?;
     }
-    // Waiting for a silent member under load would add work to the others' counters that was not measured.
-    let looked_at: Vec<_> =
+
+    // Find the members that respond, before the load starts. Waiting for an unresponsive member
+    // under load would add work from outside the measurement to the other members' counters.
+    let responsive: Vec<_> =
         request_statuses(config, &members)?.into_iter().map(|(at, _)| at).collect();
+
     let tally = Arc::new(Tally::new());
     let generator = load::start(load, requests, target, Arc::clone(&tally))
         .map_err(|error| Problem::of_thread(&error))?;
     let begin = Instant::now();
     let mut interrupted = wait_until(begin + load.warm_up, stop, &tally, "warm-up");
-    let before = request_statuses(config, &looked_at)?;
-    let worked = machine::processor_time();
+
+    let before = request_statuses(config, &responsive)?;
+    let cpu_time_before = machine::processor_time();
     tally.measure_from_now();
     let until = Instant::now() + load.duration;
     interrupted = interrupted || wait_until(until, stop, &tally, "measuring");
     tally.end_now();
-    let worked = machine::processor_time() - worked;
-    let after = request_statuses(config, &looked_at)?;
+    let cpu_time = machine::processor_time() - cpu_time_before;
+    let after = request_statuses(config, &responsive)?;
     show_progress("");
-    // Waits for the last answers. The thread itself has reported a panic.
+
+    // Wait for the outstanding responses. If the thread panicked, it has already printed the panic.
     let _ended = generator.join();
     let summary = tally.summary();
     if summary.done == 0 {
-        let what = summary.first_failure.unwrap_or_else(|| "no request was answered".into());
+        let what = summary.first_failure.unwrap_or_else(|| "no request completed".into());
         return Err(Problem::new(Exit::NotSent, format!("nothing was measured: {what}")));
     }
     if interrupted {
-        output.write_note("interrupted: these are the results until then");
+        output.write_note("interrupted: showing the results so far");
     }
     let answers = load.work.gets().then_some(summary.done);
     Ok(BenchReport {
         load: load.clone(),
-        asked: members.first().map(ToString::to_string).unwrap_or_default(),
+        leader: members.first().map(ToString::to_string).unwrap_or_default(),
         costs: server_costs(view, &before, &after, answers),
-        worked,
+        cpu_time,
         summary,
     })
 }
 
-/// Shows the benchmark's progress until `until`. Returns `true` if it was interrupted.
+/// Updates the progress line until the time `until`. Returns `true` if a signal interrupted the
+/// wait.
 fn wait_until(until: Instant, stop: &Receiver<()>, tally: &Tally, what: &str) -> bool {
     let left = || until.saturating_duration_since(Instant::now());
     while !left().is_zero() {

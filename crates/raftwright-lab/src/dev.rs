@@ -98,7 +98,7 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
             }
         };
         output.write_note(&format!(
-            "warning: this system does not tell which user connects, so {result}"
+            "warning: this system cannot identify the connecting user, so {result}"
         ));
     }
     if datadir::is_in_memory(&cluster_dir.dir) {

@@ -1,4 +1,5 @@
-//! Subcommands of `raft` to try, measure and learn Raft. No server and no operator needs them.
+//! The `raft` subcommands for trying out, benchmarking, testing and learning Raft: `dev`, `bench`,
+//! `sim` and `learn`. None of them is needed to run or operate a cluster.
 
 mod bench;
 mod dev;
@@ -12,17 +13,17 @@ use raftwright_cli::{Context, MoreCommands};
 
 pub use dev::control::{ControlRequest, ServerName};
 
-/// The subcommands of this crate, in the order of the help.
+/// The subcommands of this crate, in the order in which the help lists them.
 #[derive(Debug, PartialEq, Subcommand)]
 #[expect(private_interfaces, reason = "only the parser creates the arguments")]
 pub enum LabCommands {
     /// Run a test cluster on this machine
     Dev(dev::DevArgs),
-    /// Learn Raft in a browser: replay runs of this program, with an explanation of each event
+    /// Learn Raft in a browser: replay simulated runs, with an explanation of each event
     Learn(learn::LearnArgs),
     /// Measure the throughput and latency of a cluster
     Bench(bench::BenchArgs),
-    /// Test simulated clusters with random faults; exit code 1 if a run fails
+    /// Test simulated clusters with random faults; exits with code 1 if a run fails
     Sim(sim::args::SimArgs),
 }
 

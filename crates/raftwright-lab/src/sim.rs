@@ -1,9 +1,9 @@
-//! `raft sim`: simulates whole clusters in this process, with all kinds of faults. Each run follows
-//! from one number, its seed.
+//! `raft sim`: runs the deterministic simulator, which tests whole clusters under random faults
+//! inside this process. A run is fully determined by its seed and the command-line options.
 //!
-//! Runs are independent of each other, and each thread executes one at a time. The first failure
-//! ends all of them. That run is then reduced to the smallest one that still fails, and shown as a
-//! diagram.
+//! Runs are independent, and each thread executes one run at a time. After the first failure, no
+//! new runs are started. The failed run is then shrunk to the smallest run found that still fails,
+//! which is printed as a sequence diagram.
 
 pub(crate) mod args;
 mod seed_runner;
@@ -31,7 +31,7 @@ use shrunk_failure::ShrunkFailure;
 use summary::SimulationSummary;
 use views::Views;
 
-/// Default seeds.
+/// The seeds to run if the command line selects none.
 const SEEDS: Seeds = Seeds { from: 0, to: Some(100) };
 
 impl SimArgs {
@@ -55,6 +55,7 @@ impl SimArgs {
         if let Some(views) = Views::of(args)? {
             return replay_seed(&plan, args, &views, &stop, output);
         }
+
         let runner = SeedRunner {
             seeds: select_seeds(args)?,
             time_limit: args.minutes,
@@ -63,19 +64,20 @@ impl SimArgs {
         };
         let (summary, failed) = runner.run(&stop, output)?;
         if stop.load(Ordering::Relaxed) {
-            output.write_note("interrupted: these are the results until then");
+            output.write_note("interrupted: showing the results so far");
         }
         let Some((plan, failure)) = failed else {
             summary.write(args.probes, Map::new(), output)?;
             return check_simulation_coverage(&summary, args);
         };
+
         if output.format.is_json() {
             let found = ShrunkFailure::of(&plan, *failure, &stop);
             let more = Map::from_iter([("failure".to_owned(), found.object())]);
             summary.write(args.probes, more, output)?;
             return Err(found.problem());
         }
-        // The search for a smaller run takes a while, so the summary comes first.
+        // Shrinking takes a while, so print the summary first.
         summary.write(args.probes, Map::new(), output)?;
         let found = ShrunkFailure::of(&plan, *failure, &stop);
         found.write(args.mermaid, output)?;
@@ -83,7 +85,7 @@ impl SimArgs {
     }
 }
 
-/// Runs the simulation with one seed, and shows its events.
+/// Runs a single seed with tracing enabled, and prints the requested views of its trace.
 fn replay_seed(
     plan: &Plan,
     args: &SimArgs,
@@ -95,7 +97,7 @@ fn replay_seed(
     let begin = Instant::now();
     let ran = seed_runner::run_plan(plan, true);
     let mut summary = SimulationSummary::new(1);
-    (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
+    (summary.took, summary.cpu_time) = (begin.elapsed(), machine::processor_time());
     let trace = match &ran {
         Ok(report) => &report.trace,
         Err(failure) => &failure.trace,
@@ -104,9 +106,11 @@ fn replay_seed(
     match ran {
         Ok(report) => {
             summary.add(plan.seed, &report);
-            // The diagram alone is a document for other programs.
-            let alone = views.is_only_mermaid() && !output.format.is_json();
-            if alone { Ok(()) } else { summary.write(args.probes, more, output) }
+            // Print no summary after a lone Mermaid diagram, so that the output is valid Mermaid.
+            if views.is_only_mermaid() && !output.format.is_json() {
+                return Ok(());
+            }
+            summary.write(args.probes, more, output)
         }
         Err(failure) => {
             let found = ShrunkFailure::of(plan, *failure, stop);
@@ -121,17 +125,19 @@ fn replay_seed(
     }
 }
 
-/// Returns an error if the simulated runs did too little to be a test.
+/// Returns an error if the runs passed but tested too little: they acknowledged almost no writes,
+/// or missed probes that the command line requires. A probe is a rare situation that the simulator
+/// counts.
 fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Result<(), Problem> {
     let (missed, reached) = (summary.missed_probes(), summary.reached_probe_count());
     let (what, hint) = if let Some(why) = summary.find_insufficient_work() {
-        let what = format!("these runs test too little: {why}");
+        let what = format!("the runs did too little work to be a useful test: {why}");
         (what, "use longer runs, or other options: raft sim -h")
     } else if args.probes_all && !missed.is_empty() {
         let what = format!("{} probes were not reached: {}", missed.len(), missed.join("; "));
         (what, "run more seeds, or other schedules")
     } else if let Some(wanted) = args.probes_min.filter(|wanted| reached < *wanted) {
-        let what = format!("{reached} probes were reached, fewer than {wanted}");
+        let what = format!("only {reached} probes were reached, fewer than {wanted}");
         (what, "to list them: raft sim --probes")
     } else {
         return Ok(());
@@ -139,12 +145,13 @@ fn check_simulation_coverage(summary: &SimulationSummary, args: &SimArgs) -> Res
     Err(Problem::failed_check(Exit::Refused, what).hint(hint))
 }
 
+/// Returns the range of seeds that `--seed`, `--seeds` and `--minutes` select.
 fn select_seeds(args: &SimArgs) -> Result<Seeds, Problem> {
     match (args.seed, args.seeds, args.minutes) {
         (Some(seed), ..) => Ok(Seeds { from: seed, to: Some(seed + 1) }),
         (None, Some(Seeds { from, to: None }), None) => {
             Err(Problem::usage(format!("--seeds {from}.. has no end"))
-                .hint("give an end (0..100), or a time limit: --minutes 5"))
+                .hint("specify an end, as in 0..100, or a time limit, as in --minutes 5"))
         }
         (None, Some(seeds), _) => Ok(seeds),
         (None, None, Some(_)) => Ok(Seeds { from: new_first_seed(), to: None }),
@@ -152,8 +159,8 @@ fn select_seeds(args: &SimArgs) -> Result<Seeds, Problem> {
     }
 }
 
-/// Returns a first seed for the simulator that was probably never used, and is short enough to
-/// type.
+/// Derives a first seed from the current time. The seed has probably never been run before, and has
+/// at most 12 digits, so it is easy to type.
 fn new_first_seed() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     now.as_secs().wrapping_mul(1_000_000) % 1_000_000_000_000

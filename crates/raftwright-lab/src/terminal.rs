@@ -1,12 +1,13 @@
-//! The line of progress of commands that run for a while.
+//! The progress line that long-running commands show on the terminal.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 
-/// Replaces the line of progress, if standard error is a terminal.
+/// Overwrites the progress line with `text`. An empty text clears the line. Does nothing unless
+/// standard error is a terminal.
 pub(crate) fn show_progress(text: impl fmt::Display) {
     if io::stderr().is_terminal() {
-        // Standard error may be closed.
+        // Ignore errors, because standard error may have been closed.
         let _ = write!(io::stderr(), "\r\x1b[K{text}");
     }
 }

@@ -1,4 +1,5 @@
-//! Work of the servers for each committed entry, or for each answer.
+//! Computes the resources that each server used per operation during `raft bench`, from the
+//! counters in its status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,29 +11,30 @@ use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{Address, MembersView, NodeStatus};
 use serde::Serialize;
 
-/// Timeout for a status request, so that a silent server does not delay the rest for long.
+/// Timeout for a status request. It limits how long an unresponsive server can delay the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Servers, each with its status at one moment of the benchmark.
+/// The status of each server at one point in the benchmark.
 type Statuses = Vec<(Address, NodeStatus)>;
 
-/// Resources that one server used during the benchmark's measurement, such as processor time and
-/// syncs.
+/// The resources that one server used during the measurement, such as CPU time and fsyncs.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct ServerCost {
     address: String,
     role: &'static str,
-    /// Entries that this server committed, or answers of all servers together.
+    /// The number by which the counters are divided: the entries that this server committed or, if
+    /// the workload has gets, the successful requests to the whole cluster.
     operations: u64,
-    /// Increase of each of [`COUNTERS`], by its key.
+    /// How much each of the [`COUNTERS`] increased, by JSON key.
     counts: BTreeMap<&'static str, u64>,
     sync_p50_us: u64,
     sync_p99_us: u64,
 }
 
-/// Counter: its heading, its key in JSON, and the function that reads it.
+/// A counter to report: its column heading, its JSON key, and a function that reads it.
 type CostCounter = (&'static str, &'static str, fn(&Stats) -> u64);
 
+/// JSON key of the CPU time counter.
 const PROCESSOR: &str = "processor_us";
 
 const COUNTERS: [CostCounter; 8] = [
@@ -46,24 +48,33 @@ const COUNTERS: [CostCounter; 8] = [
     ("CPU us", PROCESSOR, |stats| stats.processor_us),
 ];
 
-/// Returns the status of all servers that answer.
+/// Requests the status of all `members` concurrently. Members that do not respond are omitted from
+/// the result.
 pub(super) fn request_statuses(
     config: &ClientConfig,
     members: &[Address],
 ) -> Result<Statuses, Problem> {
-    let mut asked = Vec::new();
+    let mut pending = Vec::new();
     for member in members {
-        let one = config.with_endpoints(vec![member.clone()]).with_timeout(TIMEOUT);
-        let client = one.client_without_notices()?;
-        asked.push((member.clone(), client.status(), client));
+        let member_config = config.with_endpoints(vec![member.clone()]).with_timeout(TIMEOUT);
+        let client = member_config.client_without_notices()?;
+        pending.push((member.clone(), client.status(), client));
     }
-    let answers =
-        asked.into_iter().filter_map(|(at, status, _client)| Some((at, status.wait().ok()?)));
-    Ok(answers.collect())
+
+    let mut statuses = Vec::new();
+    for (address, response, _client) in pending {
+        if let Ok(status) = response.wait() {
+            statuses.push((address, status));
+        }
+    }
+    Ok(statuses)
 }
 
-/// Returns the resources that each server used between `before` and `after`. Leaves out servers
-/// that are missing in one of them, or that restarted in between.
+/// Returns the resources that each server used between `before` and `after`.
+///
+/// A server is omitted if it is missing from either list, or if one of its counters decreased,
+/// which means that it restarted. If `answers` is set, it replaces the number of committed entries
+/// as the number of operations.
 pub(super) fn server_costs(
     view: &MembersView,
     before: &Statuses,
@@ -90,19 +101,19 @@ pub(super) fn server_costs(
 }
 
 impl ServerCost {
-    /// Returns the increase of a server's counter for each operation of the benchmark.
+    /// Returns the average increase of the counter `key` per operation.
     fn per_operation(&self, key: &str) -> f64 {
         let count = self.counts.get(key).copied().unwrap_or_default();
         count as f64 / self.operations.max(1) as f64
     }
 
-    /// Returns the microseconds of a server's processor time for each operation of the benchmark.
+    /// Returns the server's CPU time per operation, in microseconds.
     pub(super) fn processor_us(&self) -> f64 {
         self.per_operation(PROCESSOR)
     }
 }
 
-/// Returns a table of the resources that each server used, with one row for each.
+/// Returns a table with one row per server that shows its resource usage per operation.
 pub(super) fn cost_table(costs: &[ServerCost]) -> Table {
     let mut headings = vec!["server", "role"];
     headings.extend(COUNTERS.iter().map(|(heading, _, _)| *heading));

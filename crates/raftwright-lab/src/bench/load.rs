@@ -1,9 +1,14 @@
-//! Load generator. All clients share one thread, so that they take as little processor time as
-//! possible.
+//! The load generator of `raft bench`. All clients share one thread, to leave as much CPU time as
+//! possible to the servers.
 //!
-//! *Closed*: each client sends its next request after the previous answer, so that a slow cluster
-//! receives fewer requests. *Open*: requests are due at fixed times, and latency counts from these
-//! times, so that a stall affects all requests that were due in the meantime.
+//! It has two modes:
+//!
+//! - *Closed loop* (the default): a client sends its next request when it receives a response. A
+//!   slow cluster therefore receives fewer requests.
+//! - *Open loop* (`--rate`): requests are due at fixed times, and latency is measured from the time
+//!   at which a request was due. This avoids coordinated omission. For example, at 1,000
+//!   requests/s, a stall of one second counts against all 1,000 requests that were due during the
+//!   stall, even those that could not be sent until later.
 
 use std::io;
 use std::rc::Rc;
@@ -23,17 +28,20 @@ use super::load_args::Load;
 use super::requests::Requests;
 use super::tally::Tally;
 
+/// Request timeout, unless `--timeout` sets another.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default number of connections, which is enough for any number of clients.
+/// Number of connections, unless `--connections` sets another. Clients share connections, so this
+/// works for any number of clients.
 const CONNECTIONS_MAX: u32 = 16;
 
-/// Maximum number of bytes, and of requests, in flight while keys are written before a measurement.
+/// Maximum bytes in flight while the keys are written before a measurement.
 const PREPARE_BYTES: u32 = 16 << 20;
+/// Maximum requests in flight while the keys are written before a measurement.
 const PREPARE_AT_ONCE: u32 = 256;
 
-/// Minimum sleep between requests at fixed times. Those that become due in the meantime are sent
-/// together.
+/// Minimum sleep of the pacer thread in an open loop. Requests that become due during a sleep are
+/// sent together.
 const PACE: Duration = Duration::from_micros(250);
 
 /// State shared by all requests of the benchmark.
@@ -44,7 +52,8 @@ struct LoadState {
     consistency: Consistency,
 }
 
-/// Starts the thread that generates the benchmark's load. It ends when the measurement in `tally` does.
+/// Starts the thread that generates the load. The thread exits after the measurement in `tally` has
+/// ended and all outstanding requests have finished.
 pub(super) fn start(
     load: &Load,
     requests: Requests,
@@ -58,13 +67,13 @@ pub(super) fn start(
     })
 }
 
-/// Returns the number of the benchmark's connections, which is never larger than the number of
-/// clients.
+/// Returns how many connections the benchmark opens, which is at most one per client.
 pub(super) fn connection_count(load: &Load) -> u32 {
     load.connections.unwrap_or(CONNECTIONS_MAX).min(load.clients)
 }
 
-/// Writes every key of the benchmark before the measurement, many at a time.
+/// Writes every key before the measurement, so that gets find a value. Sends many puts
+/// concurrently.
 pub(super) fn write_all_keys(
     load: &Load,
     requests: &Requests,
@@ -98,8 +107,8 @@ fn not_sent_error(error: impl ToString) -> ClientError {
     ClientError::new(Outcome::NotSent, None, error.to_string())
 }
 
-/// Returns a client with a session of its own, connected to the first member that can be reached.
-/// The task that drives it is added to `drivers`.
+/// Creates a client with its own session, which connects to the first reachable endpoint of
+/// `target`. Adds the task that performs the client's I/O to `drivers`.
 fn connect(target: &ClientConfig, drivers: &mut JoinSet<()>) -> Client {
     let timeout = target.timeout.unwrap_or(TIMEOUT);
     let options = fill!(ClientOptions { timeout, one_shot: false, ..target.store_options() });
@@ -109,7 +118,7 @@ fn connect(target: &ClientConfig, drivers: &mut JoinSet<()>) -> Client {
 }
 
 async fn end_session(client: &Client) {
-    // If this fails, the cluster ends the session later.
+    // An error can be ignored, because the cluster eventually removes the session by itself.
     let _ended = client.end_session().await;
 }
 
@@ -133,7 +142,8 @@ async fn generate_load(load: &Load, requests: Requests, target: &ClientConfig, t
     drivers.join_all().await;
 }
 
-/// Runs clients that each keep a fixed number of requests in flight, until the measurement ends.
+/// Runs the closed loop: each client keeps a fixed number of requests in flight until the
+/// measurement ends.
 async fn run_closed_loop(load: &Load, source: &Rc<LoadState>) {
     let mut tasks = JoinSet::new();
     for number in 0..load.clients {
@@ -149,8 +159,9 @@ async fn run_closed_loop(load: &Load, source: &Rc<LoadState>) {
     tasks.join_all().await;
 }
 
-/// Sends requests at a fixed rate, even if earlier ones have no answer yet. Waits only if the
-/// maximum number is in flight.
+/// Runs the open loop: sends `rate` requests per second without waiting for responses. A request is
+/// delayed only while the maximum number of requests (`--clients` times `--in-flight`) is in
+/// flight.
 async fn run_open_loop(load: &Load, rate: u32, source: &Rc<LoadState>) {
     let permits = Arc::new(Semaphore::new(load.clients as usize * load.in_flight as usize));
     let mut due = start_pacer(rate, Arc::clone(&source.tally));
@@ -173,11 +184,14 @@ async fn run_open_loop(load: &Load, rate: u32, source: &Rc<LoadState>) {
     requests.join_all().await;
 }
 
-/// Returns a channel with the times at which requests are due. A thread of its own sends them,
-/// because the runtime's timers have a resolution of milliseconds. It does not wake up for each
-/// request, because that would take processor time from the servers.
+/// Starts a thread that sends each request's due time on the returned channel when that time has
+/// come.
+///
+/// A dedicated thread is needed because the runtime's timers have only millisecond resolution. The
+/// thread sleeps for at least [`PACE`], because waking up for every request would take CPU time
+/// away from the servers.
 fn start_pacer(rate: u32, tally: Arc<Tally>) -> mpsc::UnboundedReceiver<Instant> {
-    let (tell, due) = mpsc::unbounded_channel();
+    let (sender, due) = mpsc::unbounded_channel();
     let begin = Instant::now();
     let run = move || {
         let mut number = 0_u64;
@@ -187,20 +201,21 @@ fn start_pacer(rate: u32, tally: Arc<Tally>) -> mpsc::UnboundedReceiver<Instant>
             if !early.is_zero() {
                 thread::sleep(early.max(PACE));
             }
-            if tell.send(at).is_err() {
+            if sender.send(at).is_err() {
                 return;
             }
             number += 1;
         }
     };
-    // Without the thread no request is due, and the report shows that nothing was measured.
+    // If the thread cannot be started, no request becomes due, and the command reports that nothing
+    // was measured.
     let _started = thread::Builder::new().name("pace".into()).spawn(run);
     due
 }
 
 impl LoadState {
-    /// Sends one request of the benchmark and records the result. `due` is the time at which it was
-    /// due.
+    /// Sends the next request and records its result. `number` selects the connection, and the
+    /// latency is measured from `due`.
     async fn send_and_record(&self, number: u32, due: Instant) {
         let connection = number as usize % self.connections.len().max(1);
         let Some(client) = self.connections.get(connection) else { return };

@@ -1,15 +1,17 @@
-//! Bar chart of latencies, with one bar for each range.
+//! Draws the latency histogram of `raft bench` as a text bar chart.
 
 use std::fmt::Write;
 
 use hdrhistogram::Histogram;
 
-/// End of each range, in percent of its beginning.
+/// Upper bound of each bucket as a percentage of its lower bound, so buckets grow exponentially.
 const STEP: u64 = 150;
+/// Length of the longest bar, in characters.
 const WIDTH: f64 = 40.0;
+/// The last character of a bar, indexed by its width in eighths of a character.
 const EIGHTHS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 
-/// Formats a number of microseconds.
+/// Formats a duration in microseconds as milliseconds or seconds, such as `0.42 ms`.
 pub(super) fn format_micros(micros: u64) -> String {
     match micros {
         0..10_000 => format!("{:.2} ms", micros as f64 / 1e3),
@@ -18,8 +20,10 @@ pub(super) fn format_micros(micros: u64) -> String {
     }
 }
 
-/// Returns the latency histogram as a bar chart of text, without the slowest 0.1 percent, which the
-/// quantiles show. Returns an empty string if nothing was measured.
+/// Draws the latency histogram with one line per bucket. Returns an empty string if nothing was
+/// measured.
+///
+/// The slowest 0.1% of the requests are omitted, because the report's percentiles cover them.
 pub(super) fn draw_latency_histogram(latency: &Histogram<u64>) -> String {
     let (mut from, last) = (latency.min().max(1), latency.value_at_quantile(0.999));
     let mut ranges = Vec::new();

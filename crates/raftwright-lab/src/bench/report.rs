@@ -1,4 +1,4 @@
-//! Results of a measurement, for people and for programs.
+//! Formats the results of `raft bench` as text or JSON.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use super::tally::Summary;
 /// Results of a benchmark: latencies, throughput, and the resources that the servers used.
 pub(super) struct BenchReport {
     pub(super) load: Load,
-    /// Leader at the beginning of the measurement.
-    pub(super) asked: String,
+    /// Address of the member that was the leader when the benchmark started.
+    pub(super) leader: String,
     pub(super) summary: Summary,
-    /// Processor time of this process during the measurement.
-    pub(super) worked: Duration,
+    /// CPU time that this process used during the measurement.
+    pub(super) cpu_time: Duration,
     pub(super) costs: Vec<ServerCost>,
 }
 
@@ -45,7 +45,7 @@ impl BenchReport {
         let megabytes = rate * f64::from(load.value_size) / 1e6;
         let rows = [
             ("load", describe_load(load)),
-            ("server", if load.spread { "all members in turn".into() } else { self.asked.clone() }),
+            ("server", if load.spread { "all members".into() } else { self.leader.clone() }),
             ("measured", format!("{over:.1} s after {warm_up:.1} s of warm-up")),
             ("throughput", format!("{rate:.0} ops/s, {megabytes:.1} MB/s, {done} operations")),
             ("latency", self.describe_latencies()),
@@ -70,9 +70,12 @@ impl BenchReport {
 
     fn describe_processor_time(&self) -> String {
         let servers: f64 = self.costs.iter().map(ServerCost::processor_us).sum();
-        let own = self.worked.as_micros() as f64 / self.summary.done.max(1) as f64;
-        let load = format!("{own:.1} us of this client per operation");
-        if self.costs.is_empty() { load } else { format!("{servers:.1} us of all servers, {load}") }
+        let own = self.cpu_time.as_micros() as f64 / self.summary.done.max(1) as f64;
+        if self.costs.is_empty() {
+            format!("{own:.1} us per operation in this client")
+        } else {
+            format!("{servers:.1} us per operation in all servers, {own:.1} us in this client")
+        }
     }
 
     fn describe_latencies(&self) -> String {
@@ -106,12 +109,12 @@ impl BenchReport {
             "rate": load.rate,
             "value_size": load.value_size,
             "spread": load.spread,
-            "leader": self.asked,
+            "leader": self.leader,
             "seconds": summary.over.as_secs_f64(),
             "operations": summary.done,
             "per_second": self.operations_per_second(),
             "latency_us": latencies,
-            "load_processor_us": self.worked.as_micros() as u64,
+            "load_processor_us": self.cpu_time.as_micros() as u64,
             "refused": summary.refused,
             "not_sent": summary.unsent,
             "unknown": summary.unknown,
@@ -124,13 +127,13 @@ impl BenchReport {
 
 fn describe_load(load: &Load) -> String {
     let pace = match load.rate {
-        None => "as fast as answers arrive".to_owned(),
-        Some(rate) => format!("{rate} requests per second at fixed times"),
+        None => "no rate limit".to_owned(),
+        Some(rate) => format!("fixed rate of {rate} requests/s"),
     };
     let what = match load.work {
         BenchWorkload::Append => "messages".to_owned(),
-        BenchWorkload::Put | BenchWorkload::Get => format!("values of {} keys", load.keys),
-        BenchWorkload::Mixed => format!("values of {} keys, {} % gets", load.keys, load.gets),
+        BenchWorkload::Put | BenchWorkload::Get => format!("values, {} keys", load.keys),
+        BenchWorkload::Mixed => format!("values, {} keys, {} % gets", load.keys, load.gets),
     };
     format!(
         "{}: {} clients on {} connections, {} in flight each, {}-byte {what}, {pace}",
@@ -148,16 +151,19 @@ fn option_name(value: impl ValueEnum) -> String {
 
 fn describe_failures(summary: &Summary) -> String {
     let counts = [
-        (summary.refused, "refused"),
+        (summary.refused, "rejected"),
         (summary.unsent, "not sent"),
         (summary.unknown, "with unknown outcome"),
         (summary.late, "not sent in time, so the latencies are lower bounds"),
     ];
-    let said = counts.iter().filter(|(count, _)| *count > 0);
-    let said: Vec<_> = said.map(|(count, what)| format!("{count} {what}")).collect();
-    let mut text = if said.is_empty() { "none".into() } else { said.join(", ") };
+    let parts: Vec<_> = counts
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, what)| format!("{count} {what}"))
+        .collect();
+    let mut text = if parts.is_empty() { "none".into() } else { parts.join(", ") };
     if let Some(first) = &summary.first_failure {
-        text += &format!(" (first one: {first})");
+        text += &format!(" (first error: {first})");
     }
     text
 }

@@ -1,4 +1,5 @@
-//! Requests that clients send during a measurement. The sequence is the same in every run.
+//! Generates the requests of `raft bench`. The random seed is fixed, so every run uses the same
+//! sequence of requests.
 
 use std::cell::{Cell, RefCell};
 
@@ -12,7 +13,7 @@ use super::load_args::{BenchWorkload, Load};
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// One request of the benchmark: a message, a put or a get.
+/// One request of the benchmark: an append to the message log, a put or a get.
 pub(super) enum BenchRequest {
     Append(Bytes),
     Put(Bytes, Bytes),
@@ -20,7 +21,7 @@ pub(super) enum BenchRequest {
 }
 
 impl BenchRequest {
-    /// Sends one request of the benchmark and waits for its answer.
+    /// Sends the request and waits for the response.
     pub(super) async fn send(
         self,
         client: &Client,
@@ -39,13 +40,15 @@ impl BenchRequest {
     }
 }
 
-/// Generator of the benchmark's requests, with random keys and unique values.
+/// Generates requests with random keys and numbered values.
 pub(super) struct Requests {
     work: BenchWorkload,
     keys: u64,
+    /// Percentage of gets in the mixed workload.
     gets: u64,
-    /// Value without its number.
+    /// Template for values: dots, as many as the value size.
     blank: Vec<u8>,
+    /// Number of values generated so far.
     sent: Cell<u64>,
     random: RefCell<Random>,
 }
@@ -82,7 +85,9 @@ impl Requests {
         BenchRequest::Put(key_name(number), self.next_value())
     }
 
-    /// Returns a new value for a message or a put. No two are the same, and none is a command.
+    /// Returns the next message or value: a sequence number as 16 hex digits, padded with dots to
+    /// the value size. Values of at least 16 bytes are therefore unique. No value can be mistaken
+    /// for a command.
     fn next_value(&self) -> Bytes {
         let number = self.sent.get();
         self.sent.set(number + 1);

@@ -1,4 +1,4 @@
-//! Counters and latencies of requests while the load runs.
+//! Counts the requests of `raft bench` and records their latencies while the load runs.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,34 +7,41 @@ use hdrhistogram::Histogram;
 use raftwright_protocol::Outcome;
 use raftwright_protocol::client_core::ClientError;
 
-/// Counters and latencies of the benchmark, shared by the load generator, which updates them, and
-/// the code that displays them. The throughput counts answers that arrived during the measurement.
-/// The latencies include all requests that were due during the measurement, however late their
-/// answers arrived.
+/// The benchmark's statistics. The load generator updates them, and the main thread displays them.
+///
+/// Throughput and latency count different requests. Throughput counts the responses that *arrived*
+/// during the measurement. Latency covers all requests that were *due* during the measurement, even
+/// if their responses arrived after it ended.
 pub(super) struct Tally(Mutex<TallyState>);
 
 struct TallyState {
-    /// Start and end of the measurement.
+    /// When the measurement started. `None` during the warm-up.
     from: Option<Instant>,
+    /// When the measurement ended. `None` while the load runs.
     until: Option<Instant>,
+    /// Statistics of the whole measurement.
     whole: Summary,
+    /// Statistics since the progress line was last updated, including the warm-up.
     interval: Summary,
 }
 
-/// Numbers of answered and failed requests, and their latencies.
+/// Counts of successful and failed requests, and their latencies.
 #[derive(Clone, Debug)]
 pub(super) struct Summary {
-    /// Number of successful requests, and the time over which they were counted.
+    /// Number of successful requests.
     pub(super) done: u64,
+    /// Duration of the measurement.
     pub(super) over: Duration,
     /// Latencies in microseconds.
     pub(super) latency: Histogram<u64>,
-    /// Failed requests: certainly not applied; never sent; of unknown outcome.
+    /// Number of failed requests that were definitely not applied.
     pub(super) refused: u64,
+    /// Number of failed requests that never reached a server.
     pub(super) unsent: u64,
+    /// Number of failed requests that may have been applied.
     pub(super) unknown: u64,
-    /// Requests that were due but never started, because the cluster does not keep up with the
-    /// rate.
+    /// Number of requests that were due but never started, because the cluster could not keep up
+    /// with the rate.
     pub(super) late: u64,
     /// Error of the first request that failed.
     pub(super) first_failure: Option<String>,
@@ -42,7 +49,7 @@ pub(super) struct Summary {
 
 impl Summary {
     fn new() -> Self {
-        // The range grows with the recorded values, because an outage may be long.
+        // Let the histogram resize itself, because an outage can cause very high latencies.
         let mut latency = Histogram::new(3).unwrap_or_else(|_| unreachable!("3 digits are valid"));
         latency.auto(true);
         Self {
@@ -59,7 +66,7 @@ impl Summary {
 
     fn record_latency(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        // The range grows, so that no value is too large.
+        // The histogram resizes itself, so no value is out of range.
         let _recorded = self.latency.record(micros);
     }
 
@@ -83,13 +90,13 @@ impl Tally {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the benchmark's measurement now.
+    /// Ends the warm-up and starts the measurement.
     pub(super) fn measure_from_now(&self) {
         self.lock().from = Some(Instant::now());
     }
 
-    /// Ends the benchmark's measurement: requests that are due later do not count, and no more are
-    /// started.
+    /// Ends the measurement. Requests that are due later are not counted, and the load generator
+    /// starts no more requests.
     pub(super) fn end_now(&self) {
         let mut state = self.lock();
         let now = Instant::now();
@@ -97,33 +104,38 @@ impl Tally {
         state.whole.over = now - state.from.unwrap_or(now);
     }
 
-    /// Returns `true` until the benchmark's measurement has ended, also during the warm-up.
+    /// Returns `true` during the warm-up and the measurement.
     pub(super) fn is_running(&self) -> bool {
         self.lock().until.is_none()
     }
 
-    /// Records the end of a request that was due at `due`, with its error if it failed.
+    /// Records the result of a request that was due at `due`. `failure` is `None` if the request
+    /// succeeded.
     pub(super) fn record_end_of_request(&self, due: Instant, failure: Option<&ClientError>) {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
         let was_due = state.is_due_in_measurement(due);
-        let over = state.until.is_some();
-        for (summary, counts) in [(&mut state.interval, true), (&mut state.whole, was_due)] {
-            match failure {
-                None if counts => summary.record_latency(now - due),
-                Some(error) if counts => summary.count_failure(error),
-                _ => {}
+        if let Some(error) = failure {
+            state.interval.count_failure(error);
+            if was_due {
+                state.whole.count_failure(error);
             }
+            return;
         }
-        if failure.is_none() {
-            state.interval.done += 1;
-            state.whole.done += u64::from(state.from.is_some() && !over);
+
+        state.interval.record_latency(now - due);
+        state.interval.done += 1;
+        if was_due {
+            state.whole.record_latency(now - due);
+        }
+        if state.from.is_some() && state.until.is_none() {
+            state.whole.done += 1;
         }
     }
 
-    /// Records a request of the benchmark that was due at `due` and never started. Its latency is
-    /// at least the time until now.
+    /// Records a request that was due at `due` but never started. The time since `due` is recorded
+    /// as a lower bound of its latency.
     pub(super) fn record_unsent_request(&self, due: Instant) {
         let mut state = self.lock();
         if state.is_due_in_measurement(due) {
@@ -132,12 +144,12 @@ impl Tally {
         }
     }
 
-    /// Returns the benchmark's results since the last call.
+    /// Returns the statistics since the previous call, and starts a new interval.
     pub(super) fn take_interval_summary(&self) -> Summary {
         std::mem::replace(&mut self.lock().interval, Summary::new())
     }
 
-    /// Returns the benchmark's results for the whole measurement.
+    /// Returns the statistics of the whole measurement.
     pub(super) fn summary(&self) -> Summary {
         self.lock().whole.clone()
     }
@@ -154,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_while_it_counts_is_counted_however_late() {
+    fn latency_includes_late_responses_to_requests_due_during_the_measurement() {
         let tally = Tally::new();
         let early = Instant::now();
         tally.record_end_of_request(early, None);
@@ -171,8 +183,9 @@ mod tests {
         tally.record_unsent_request(due);
         tally.record_unsent_request(Instant::now());
         let summary = tally.summary();
-        // Two answers arrived in time. Two of the requests that were due got one, the third did
-        // not.
+        // Two responses arrived during the measurement. There are three latencies: two of
+        // successful requests that were due during the measurement, and one of the request that was
+        // due but never started.
         assert_eq!((summary.done, summary.latency.len()), (2, 3));
         assert_eq!((summary.unknown, summary.late), (1, 1));
         assert_eq!(summary.first_failure.as_deref(), Some(error.to_string().as_str()));

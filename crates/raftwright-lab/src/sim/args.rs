@@ -11,7 +11,7 @@ use raftwright_sim::{Reach, Schedule, Storage};
 
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct SimArgs {
-    /// Run only this seed; the same seed always gives the same run
+    /// Run only this seed; the same seed always produces the same run
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "minutes"],
           value_parser = clap::value_parser!(u64).range(..u64::MAX))]
     pub(crate) seed: Option<u64>,
@@ -21,55 +21,58 @@ pub(crate) struct SimArgs {
     /// Run new seeds for this many minutes
     #[arg(long, value_name = "M", value_parser = parse_minutes)]
     pub(crate) minutes: Option<Duration>,
-    /// Simulate a standby, its source and cutovers instead of a cluster
+    /// Simulate a standby that replicates a source cluster, including cutovers, instead of a Raft
+    /// cluster
     #[arg(long, conflicts_with_all = ["schedule", "members", "storage", "network", "short", "probes_all"])]
     pub(crate) standby: bool,
-    /// Let the cluster write a continuous backup to a faulty target, and restore each point of it
+    /// Also write a continuous backup to a faulty backup target, and verify every restore point
     #[arg(long, conflicts_with = "standby")]
     pub(crate) backup: bool,
-    /// Schedule of the faults [default: each seed chooses]
+    /// Fault schedule, which selects the faults to inject [default: chosen by the seed]
     #[arg(long, value_name = "NAME", value_parser = one_of(&Schedule::ALL, Schedule::name))]
     pub(crate) schedule: Option<Schedule>,
-    /// Number of initial members, 1 to 7 [default: each seed chooses]
+    /// Number of initial members, 1 to 7 [default: chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=7))]
     pub(crate) members: Option<u8>,
-    /// Disk damage: up to what a cluster must survive, or more [default: each seed chooses]
+    /// Amount of disk corruption: what a cluster must survive (tolerated), or more (exceeded)
+    /// [default: chosen by the seed]
     #[arg(long, value_name = "WHAT", value_parser = one_of(&Storage::ALL, Storage::name))]
     pub(crate) storage: Option<Storage>,
-    /// Network latency, with a matching election timeout [default: each seed chooses]
+    /// Network latency, with a matching election timeout [default: chosen by the seed]
     #[arg(long, value_name = "WHAT", value_parser = one_of(&Reach::ALL, Reach::name))]
     pub(crate) network: Option<Reach>,
-    /// Time during which faults happen, in virtual time [default: each seed chooses]
+    /// How long faults are injected, in virtual time [default: chosen by the seed]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) length: Option<Duration>,
-    /// End the faults soon after 1,500 events, for many short runs
+    /// Stop injecting faults soon after 1,500 events, to get many short runs
     #[arg(long, conflicts_with = "length")]
     pub(crate) short: bool,
-    /// Numbers of the faults to leave out, for example 3,5,9-12
+    /// With --seed: numbers of the faults to skip, for example 3,5,9-12
     #[arg(long, value_name = "NUMBERS", requires = "seed", value_parser = parse_fault_numbers)]
     pub(crate) without: Option<BTreeSet<u32>>,
-    /// Number of concurrent runs [default: one for each core]
+    /// Number of concurrent runs [default: one per CPU core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) threads: Option<u16>,
     /// With --seed: show all events
     #[arg(long, requires = "seed")]
     pub(crate) trace: bool,
-    /// With --seed: show the events that matter as sentences, each with the rule that caused it
+    /// With --seed: describe the important events in sentences, each with the Raft rule that caused
+    /// it
     #[arg(long, requires = "seed")]
     pub(crate) story: bool,
     /// With --seed: print the sequence diagram as text
     #[arg(long, requires = "seed")]
     pub(crate) diagram: bool,
-    /// With --seed: show nothing before this virtual time, for example 4010 (milliseconds) or 4s
+    /// With --seed: hide events before this virtual time, for example 4010 (milliseconds) or 4s
     #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
     pub(crate) from: Option<u64>,
-    /// With --seed: show nothing after this virtual time
+    /// With --seed: hide events after this virtual time
     #[arg(long, value_name = "TIME", requires = "seed", value_parser = parse_virtual_time)]
     pub(crate) to: Option<u64>,
     /// With --seed, or after a failure: print the sequence diagram in Mermaid format
     #[arg(long)]
     pub(crate) mermaid: bool,
-    /// Show how often each kind of fault happened, and each probe (a rare event) was reached
+    /// Show how often each kind of fault was injected and each probe (a rare situation) was reached
     #[arg(long)]
     pub(crate) probes: bool,
     /// Fail if fewer than N probes were reached
@@ -80,14 +83,14 @@ pub(crate) struct SimArgs {
     pub(crate) probes_all: bool,
 }
 
-/// Range of seeds. `to` is excluded; without it the range has no end.
+/// A range of seeds. `to` is exclusive, and `None` means that the range is unbounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seeds {
     pub(crate) from: u64,
     pub(crate) to: Option<u64>,
 }
 
-/// Returns a parser that accepts the names of these values.
+/// Returns a parser that accepts the `name` of any value in `all`.
 fn one_of<T: Copy + Send + Sync>(
     all: &'static [T],
     name: fn(T) -> &'static str,
@@ -105,7 +108,7 @@ fn parse_seed_range(text: &str) -> Result<Seeds, String> {
     let to = if to.trim().is_empty() { None } else { Some(number(to)?) };
     let seeds = Seeds { from: number(from)?, to };
     if seeds.to.is_some_and(|to| to <= seeds.from) {
-        return Err("the range is empty: its end is not included".into());
+        return Err("the range is empty; its end is exclusive and must be above its start".into());
     }
     Ok(seeds)
 }
@@ -130,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_seeds() {
+    fn seed_ranges_are_parsed() {
         assert_eq!(parse_seed_range("3..7"), Ok(Seeds { from: 3, to: Some(7) }));
         assert_eq!(parse_seed_range("1000.."), Ok(Seeds { from: 1000, to: None }));
         for wrong in ["", "7", "7..3", "7..7", "..7", "a..b"] {
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn how_long() {
+    fn minutes_are_parsed() {
         assert_eq!(parse_minutes("0.5"), Ok(Duration::from_secs(30)));
         for wrong in ["", "0", "-1", "inf", "NaN", "5m"] {
             assert!(parse_minutes(wrong).is_err(), "{wrong}");

@@ -1,4 +1,4 @@
-//! Simulation of many seeds, on several threads.
+//! Runs the simulator for a range of seeds on several threads, and collects the results.
 
 use std::cell::RefCell;
 use std::io;
@@ -19,49 +19,54 @@ use super::args::Seeds;
 use super::summary::{self, SimulationSummary};
 use crate::terminal::show_progress;
 
-/// Seeds that the simulator runs, with the limits on time and threads.
+/// A range of seeds to simulate, with a time limit and the number of threads to use.
 pub(super) struct SeedRunner {
     pub(super) seeds: Seeds,
     pub(super) time_limit: Option<Duration>,
     pub(super) threads: usize,
-    /// Plan of all runs, except for the seed.
+    /// The plan for every run. Only its seed is replaced.
     pub(super) plan: Plan,
 }
 
-type Ran = (u64, Result<RunReport, Box<RunFailure>>);
+/// The seed of a finished run, and its result.
+type SeedResult = (u64, Result<RunReport, Box<RunFailure>>);
 
-/// Plan and failure of a failed run, if there is one.
+/// The plan and the failure of a failed run, or `None` if all runs passed.
 pub(super) type Failed = Option<(Plan, Box<RunFailure>)>;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 thread_local! {
-    /// Place of this thread's last panic.
+    /// Source location of this thread's most recent panic.
     static PANICKED_AT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Records the source location of a panic in a simulation thread, because it is reported with the
-/// other failures. Panics in other threads are printed as usual.
+/// Installs a panic hook that records the source location of a panic in a simulation thread instead
+/// of printing it. The simulator catches such a panic and reports it as a failed run. Panics in
+/// other threads are printed as usual.
 pub(super) fn record_panic_locations() {
-    let otherwise = panic::take_hook();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| match thread::current().name() {
         Some("main" | "sim") => PANICKED_AT.set(info.location().map(ToString::to_string)),
-        _ => otherwise(info),
+        _ => default_hook(info),
     }));
 }
 
-/// Simulates one run. If it panics, the failure contains the source location.
+/// Simulates one run. If the run panics, adds the panic's source location to the failure message.
 pub(super) fn run_plan(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     raftwright_sim::run(plan, tracing).map_err(|mut failure| {
-        if let (Some(place), "panic") = (PANICKED_AT.take(), failure.violation.checker) {
-            failure.violation.what += &format!(" ({place})");
+        if let Some(location) = PANICKED_AT.take()
+            && failure.violation.checker == "panic"
+        {
+            failure.violation.what += &format!(" ({location})");
         }
         failure
     })
 }
 
 impl SeedRunner {
-    /// Simulates the seeds until all are done, one fails, the time is over, or `stop` is set.
+    /// Runs the seeds until all have finished, a run fails, the time limit is reached, or `stop` is
+    /// set. Runs that have already started are always completed.
     pub(super) fn run(
         &self,
         stop: &Arc<AtomicBool>,
@@ -70,15 +75,18 @@ impl SeedRunner {
         record_panic_locations();
         let (sender, results) = mpsc::channel();
         let next = Arc::new(AtomicU64::new(self.seeds.from));
-        let enough = Arc::new(AtomicBool::new(false));
-        let workers: io::Result<Vec<JoinHandle<()>>> =
-            (0..self.threads).map(|_| self.start_worker(&next, &enough, sender.clone())).collect();
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let workers: io::Result<Vec<JoinHandle<()>>> = (0..self.threads)
+            .map(|_| self.start_worker(&next, &should_stop, sender.clone()))
+            .collect();
         drop(sender);
         let workers = workers.map_err(|error| Problem::of_thread(&error))?;
+
         let begin = Instant::now();
         let mut summary = SimulationSummary::new(self.threads);
         let mut shown = begin;
         let mut failed: Failed = None;
+        // The channel disconnects when the last worker exits.
         loop {
             match results.recv_timeout(PROGRESS_EVERY) {
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -91,8 +99,8 @@ impl SeedRunner {
                 }
                 Ok((seed, Err(failure))) => {
                     summary.runs += 1;
-                    enough.store(true, Ordering::Relaxed);
-                    // Of several failures, the one with the lowest seed is reported.
+                    should_stop.store(true, Ordering::Relaxed);
+                    // If several runs fail, report the one with the lowest seed.
                     if failed.as_ref().is_none_or(|(plan, _)| seed < plan.seed) {
                         failed = Some((Plan { seed, ..self.plan.clone() }, failure));
                     }
@@ -100,38 +108,41 @@ impl SeedRunner {
             }
             let over = self.time_limit.is_some_and(|time_limit| begin.elapsed() >= time_limit);
             if over || stop.load(Ordering::Relaxed) {
-                enough.store(true, Ordering::Relaxed);
+                should_stop.store(true, Ordering::Relaxed);
             }
-            (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
+            (summary.took, summary.cpu_time) = (begin.elapsed(), machine::processor_time());
             if shown.elapsed() >= PROGRESS_EVERY {
                 shown = Instant::now();
                 show_progress(summary.format_progress());
             }
         }
+
         show_progress("");
-        (summary.took, summary.worked) = (begin.elapsed(), machine::processor_time());
+        (summary.took, summary.cpu_time) = (begin.elapsed(), machine::processor_time());
         for worker in workers {
-            // A run catches its own panics, so this one happened outside of a run.
+            // Runs catch their own panics, so this worker panicked outside of a run.
             if worker.join().is_err() {
-                return Err(Problem::new(Exit::Io, "a simulation thread ended unexpectedly"));
+                return Err(Problem::new(Exit::Io, "a simulation thread exited unexpectedly"));
             }
         }
         Ok((summary, failed))
     }
 
+    /// Starts a thread that takes seeds from `next` and runs them, until no seeds are left or
+    /// `should_stop` is set.
     fn start_worker(
         &self,
         next: &Arc<AtomicU64>,
-        enough: &Arc<AtomicBool>,
-        sender: Sender<Ran>,
+        should_stop: &Arc<AtomicBool>,
+        sender: Sender<SeedResult>,
     ) -> io::Result<JoinHandle<()>> {
-        let (next, enough) = (Arc::clone(next), Arc::clone(enough));
+        let (next, should_stop) = (Arc::clone(next), Arc::clone(should_stop));
         let (plan, to) = (self.plan.clone(), self.seeds.to);
         thread::Builder::new().name("sim".into()).spawn(move || {
-            // The counter stops at the last seed, because after `u64::MAX` it would start again at
-            // 0.
+            // Stop incrementing at the end of the range. Otherwise a range that ends at `u64::MAX`
+            // would wrap around to 0.
             let after = |seed: u64| to.is_none_or(|to| seed < to).then(|| seed.wrapping_add(1));
-            while !enough.load(Ordering::Relaxed)
+            while !should_stop.load(Ordering::Relaxed)
                 && let Ok(seed) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after)
             {
                 let plan = Plan { seed, ..plan.clone() };

@@ -1,5 +1,5 @@
-//! Report of a failed run: the failure, the command that repeats it, and the smallest run found
-//! that still fails, with a diagram.
+//! Shrinks a failed simulation run and reports it. The report contains the violation, the commands
+//! that reproduce it, and a sequence diagram of the smallest run found that still fails.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -15,21 +15,22 @@ use serde_json::{Value, json};
 use super::seed_runner;
 use crate::terminal::show_progress;
 
-/// Maximum time to search for a smaller run that fails.
+/// Time limit for shrinking a failed run.
 const SHRINK_MAX: Duration = Duration::from_secs(30);
 
-/// Failed run of the simulator, with the smallest run found that still fails.
+/// A failed run, together with the smallest run found that still fails.
 pub(super) struct ShrunkFailure {
+    /// Plan of the original run.
     plan: Plan,
     /// Description of the original failure.
     what: String,
     shrunk: Shrunk,
-    /// Events of the smaller run.
+    /// Trace of the shrunk run.
     trace: Vec<TraceLine>,
 }
 
 impl ShrunkFailure {
-    /// Searches for a smaller simulated run that still fails, and records its events.
+    /// Shrinks the failed run, then replays the shrunk run to record its trace.
     pub(super) fn of(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Self {
         let what = format!("seed {}, at {} ms: {}", plan.seed, failure.time, failure.violation);
         let shrunk = shrink_failure(plan, failure, stop);
@@ -47,8 +48,11 @@ impl ShrunkFailure {
             describe_shrunk_failure(&self.shrunk),
             draw(&self.trace, Period::default())
         ))?;
-        output.write_note(&format!("the original run: raft sim {} --trace", self.plan));
-        output.write_note(&format!("the smallest run: raft sim {} --trace", self.shrunk.plan));
+        output.write_note(&format!("to replay the original run: raft sim {} --trace", self.plan));
+        output.write_note(&format!(
+            "to replay the smallest run: raft sim {} --trace",
+            self.shrunk.plan
+        ));
         Ok(())
     }
 
@@ -76,14 +80,13 @@ impl ShrunkFailure {
     }
 }
 
-/// Describes the violation that the simulator found, and the faults that are necessary for it.
+/// Describes the violation and lists the faults of the shrunk run.
 fn describe_shrunk_failure(shrunk: &Shrunk) -> String {
     let Shrunk { failure, runs, is_minimal, .. } = shrunk;
-    let tried =
-        if *is_minimal { "no fault can be left out" } else { "a smaller run may fail, too" };
+    let verdict = if *is_minimal { "every fault is needed" } else { "a smaller run may also fail" };
     let (members, length) = (failure.members, failure.length);
     let mut text = format!(
-        "{}\n{members} initial members, faults for {length} ms; after {runs} runs: {tried}\n",
+        "{}\n{members} initial members, faults for {length} ms; shrunk in {runs} runs: {verdict}\n",
         failure.violation
     );
     for InjectedFault { number, time, kind, text: extent } in &failure.faults {
@@ -92,16 +95,17 @@ fn describe_shrunk_failure(shrunk: &Shrunk) -> String {
     text
 }
 
+/// Shrinks the run until it is minimal, [`SHRINK_MAX`] has passed, or `stop` is set.
 fn shrink_failure(plan: &Plan, failure: RunFailure, stop: &AtomicBool) -> Shrunk {
     let begin = Instant::now();
     let mut run = |plan: &Plan| seed_runner::run_plan(plan, false).map(drop);
-    let mut go_on = |best: &Shrunk| {
+    let mut should_continue = |best: &Shrunk| {
         let RunFailure { faults, length, members, .. } = &best.failure;
         let size = format!("{} faults in {length} ms, {members} members", faults.len());
         show_progress(format_args!("searching for a smaller run: {} runs, {size}", best.runs));
         begin.elapsed() < SHRINK_MAX && !stop.load(Ordering::Relaxed)
     };
-    let shrunk = shrink(plan, failure, &mut run, &mut go_on);
+    let shrunk = shrink(plan, failure, &mut run, &mut should_continue);
     show_progress("");
     shrunk
 }
@@ -113,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_it_takes_to_fail() {
+    fn the_report_lists_the_faults_of_the_shrunk_run() {
         let fault =
             InjectedFault { number: 7, time: 512, kind: "disk error", text: ":7002".into() };
         let failure = RunFailure {
@@ -127,15 +131,18 @@ mod tests {
         let plan = Plan { seed: 3, without: [0, 1].into(), ..Plan::default() };
         let mut shrunk = Shrunk { plan, failure, runs: 14, is_minimal: true };
         let expected = "commit: too early\n\
-            3 initial members, faults for 760 ms; after 14 runs: no fault can be left out\n\
+            3 initial members, faults for 760 ms; shrunk in 14 runs: every fault is needed\n\
             fault 7 at 512 ms: disk error :7002\n";
         assert_eq!(describe_shrunk_failure(&shrunk), expected);
         shrunk.is_minimal = false;
-        assert!(describe_shrunk_failure(&shrunk).contains("a smaller run may fail"));
+        assert!(describe_shrunk_failure(&shrunk).contains("a smaller run may also fail"));
         let plan = shrunk.plan.clone();
         let found = ShrunkFailure { plan, what: "seed 3".into(), shrunk, trace: Vec::new() };
-        let told = found.problem().object();
-        // No request failed, so there is no outcome.
-        assert_eq!((&told["error"]["exit"], &told["error"]["outcome"]), (&json!(1), &Value::Null));
+        let object = found.problem().object();
+        // The error has no outcome, because it is not about a request.
+        assert_eq!(
+            (&object["error"]["exit"], &object["error"]["outcome"]),
+            (&json!(1), &Value::Null)
+        );
     }
 }

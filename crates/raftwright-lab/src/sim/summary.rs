@@ -1,4 +1,4 @@
-//! Totals of many simulation runs, for people and for programs.
+//! Aggregates the results of many simulation runs, and formats them as text or JSON.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,22 +16,24 @@ use serde_json::{Map, Value, json};
 pub(super) struct SimulationSummary {
     pub(super) runs: u64,
     threads: usize,
+    /// Elapsed wall-clock time.
     pub(super) took: Duration,
-    /// Processor time of all threads.
-    pub(super) worked: Duration,
+    /// CPU time of all threads.
+    pub(super) cpu_time: Duration,
     events: u64,
-    /// Number of runs with few events, and the number of events in the smallest run.
+    /// Number of runs with fewer than [`EVENTS_MIN`] events.
     small: u64,
+    /// Lowest number of events in any run.
     least: Option<u64>,
     /// Simulated time in milliseconds.
     time: u64,
     committed: u64,
     acknowledged: u64,
-    /// Longest time in milliseconds until all members accepted writes again, and the seed of that
-    /// run.
-    healed: Option<(u64, u64)>,
+    /// The slowest recovery: the milliseconds from the end of the faults until every member had
+    /// accepted a write, and the seed of that run.
+    slowest_recovery: Option<(u64, u64)>,
     schedules: BTreeMap<&'static str, u64>,
-    /// Number of runs with more disk damage than a cluster survives.
+    /// Number of runs with more disk corruption than a cluster must survive.
     exceeded: u64,
     /// Number of runs with a wide-area network.
     wide: u64,
@@ -43,12 +45,12 @@ pub(super) struct SimulationSummary {
     hashes: BTreeMap<u64, u128>,
 }
 
-/// Number of seeds whose trace hashes are combined into one, so that two sets of runs can be
-/// compared block by block.
+/// Number of consecutive seeds whose trace hashes are combined into one hash in the JSON output. If
+/// two builds produce different runs, these hashes show which block of seeds differs.
 const BLOCK: u64 = 50;
 
-/// Minimum number of runs for [`SimulationSummary::find_insufficient_work`], because a few runs may
-/// have done little.
+/// [`SimulationSummary::find_insufficient_work`] needs at least this many runs, because a handful
+/// of runs may acknowledge few writes by chance.
 const RUNS_TO_JUDGE: u64 = 20;
 
 impl SimulationSummary {
@@ -56,18 +58,24 @@ impl SimulationSummary {
         Self { threads, ..Self::default() }
     }
 
+    /// Adds the report of a run that passed.
     pub(super) fn add(&mut self, seed: u64, report: &RunReport) {
         self.runs += 1;
         self.events += report.events;
         self.small += u64::from(report.events < EVENTS_MIN);
-        self.least = self.least.into_iter().chain([report.events]).min();
+        self.least = Some(self.least.unwrap_or(u64::MAX).min(report.events));
         self.time += report.time;
         self.committed += report.committed as u64;
         self.acknowledged += report.acknowledged as u64;
-        let healed = (report.healed_after, seed);
-        if self.healed.is_none_or(|(worst, of)| healed.0 > worst || healed.0 == worst && seed < of)
-        {
-            self.healed = Some(healed);
+        // On a tie, keep the lower seed, so that the result does not depend on the order in which
+        // runs finish.
+        let time = report.healed_after;
+        let is_slowest = match self.slowest_recovery {
+            Some((worst, worst_seed)) => time > worst || (time == worst && seed < worst_seed),
+            None => true,
+        };
+        if is_slowest {
+            self.slowest_recovery = Some((time, seed));
         }
         let sums = [(&mut self.faults, &report.kinds), (&mut self.probes, &report.probes)];
         for (sum, counts) in sums {
@@ -87,7 +95,8 @@ impl SimulationSummary {
     /// Returns the names of the simulator's probes that no run reached.
     pub(super) fn missed_probes(&self) -> Vec<&'static str> {
         let names = Probe::ALL.iter().map(|probe| probe.name());
-        // The runs of a standby have no schedule, and their probes are its steps.
+        // Standby runs have no schedule. They count the standby's steps instead of these probes, so
+        // no probe is missed if all runs are standby runs.
         names.filter(|name| !self.schedules.is_empty() && !self.probes.contains_key(name)).collect()
     }
 
@@ -95,22 +104,22 @@ impl SimulationSummary {
         self.probes.len()
     }
 
-    /// Returns a description if so few writes were acknowledged that the simulated runs are no
-    /// test.
+    /// Returns an explanation if the runs acknowledged fewer than 5 writes on average, which is too
+    /// few to be a useful test.
     pub(super) fn find_insufficient_work(&self) -> Option<String> {
-        let few = self.runs >= RUNS_TO_JUDGE && self.acknowledged < 5 * self.runs;
-        few.then(|| {
-            format!("only {} writes were acknowledged in {} runs", self.acknowledged, self.runs)
-        })
+        if self.runs < RUNS_TO_JUDGE || self.acknowledged >= 5 * self.runs {
+            return None;
+        }
+        Some(format!("only {} writes were acknowledged in {} runs", self.acknowledged, self.runs))
     }
 
-    /// Returns the ratio of simulated time to processor time.
+    /// Returns the ratio of simulated time to CPU time.
     fn simulated_time_ratio(&self) -> f64 {
-        let real = self.worked.as_secs_f64();
+        let real = self.cpu_time.as_secs_f64();
         if real > 0.0 { self.time as f64 / 1000.0 / real } else { 0.0 }
     }
 
-    /// Returns one hash of all simulated runs, in the order of the seeds.
+    /// Returns a hash over the trace hashes of all runs, in seed order.
     fn combined_hash(&self) -> u128 {
         let mut digest = TraceHash::default();
         for (seed, hash) in &self.hashes {
@@ -120,7 +129,7 @@ impl SimulationSummary {
         digest.digest()
     }
 
-    /// Returns the simulator's progress as one line for a terminal.
+    /// Returns the progress line for a terminal, which includes the three most frequent faults.
     pub(super) fn format_progress(&self) -> String {
         let mut faults = Vec::from_iter(&self.faults);
         faults.sort_by_key(|(what, count)| (Reverse(**count), **what));
@@ -135,8 +144,8 @@ impl SimulationSummary {
         )
     }
 
-    /// Writes the totals of all simulated runs. In the JSON formats, `more` is added to the same
-    /// document.
+    /// Prints the summary, including the fault and probe counts if `probes` is set. The JSON
+    /// formats also include the fields in `more`.
     pub(super) fn write(
         &self,
         probes: bool,
@@ -145,7 +154,9 @@ impl SimulationSummary {
     ) -> Result<(), Problem> {
         if output.format.is_json() {
             let mut object = self.object(probes);
-            more.into_iter().for_each(|(name, value)| object[name] = value);
+            for (name, value) in more {
+                object[name] = value;
+            }
             return output.write_line("", object);
         }
         let mut text = String::new();
@@ -172,8 +183,8 @@ impl SimulationSummary {
             _ => format!(" (seeds {first} to {last})"),
         };
         let (minutes, reached) = (self.time as f64 / 60_000.0, self.reached_probe_count());
-        let healed = match self.healed.filter(|_| !self.schedules.is_empty()) {
-            Some((after, seed)) => format!("after at most {after} ms, with seed {seed}"),
+        let recovered = match self.slowest_recovery.filter(|_| !self.schedules.is_empty()) {
+            Some((after, seed)) => format!("within {after} ms (slowest: seed {seed})"),
             None => "-".into(),
         };
         let (speed, exceeded) = (self.simulated_time_ratio(), self.exceeded);
@@ -187,10 +198,10 @@ impl SimulationSummary {
             ("faults", format!("{faults} of {} kinds", self.faults.len())),
             (
                 "severe damage",
-                format!("{exceeded} runs, with more disk damage than a cluster must survive"),
+                format!("{exceeded} runs, with more disk corruption than a cluster must survive"),
             ),
             ("WAN", format!("{} runs, with longer election timeouts", self.wide)),
-            ("recovered", healed),
+            ("recovered", recovered),
             ("probes", format!("{reached} of {} reached", reached + self.missed_probes().len())),
         ]
     }
@@ -239,7 +250,7 @@ impl SimulationSummary {
             "runs_small": self.small,
             "virtual_seconds": self.time as f64 / 1000.0,
             "seconds": self.took.as_secs_f64(),
-            "processor_seconds": self.worked.as_secs_f64(),
+            "processor_seconds": self.cpu_time.as_secs_f64(),
             "threads": self.threads,
             "speed": self.simulated_time_ratio(),
             "committed": self.committed,
@@ -249,8 +260,8 @@ impl SimulationSummary {
             "network_wide": self.wide,
             "members": self.members,
             "troubles": self.faults,
-            "healed_after_ms": self.healed.map(|(after, _)| after),
-            "healed_last": self.healed.map(|(_, seed)| seed),
+            "healed_after_ms": self.slowest_recovery.map(|(after, _)| after),
+            "healed_last": self.slowest_recovery.map(|(_, seed)| seed),
             "probes_reached": self.reached_probe_count(),
             "probes_missed": self.missed_probes(),
             "trace_hash": format!("{:032x}", self.combined_hash()),
@@ -293,8 +304,8 @@ pub(super) fn run_report_object(seed: u64, report: &RunReport) -> Value {
 pub(super) fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (position, digit) in digits.chars().enumerate() {
+        if position > 0 && (digits.len() - position).is_multiple_of(3) {
             out.push(',');
         }
         out.push(digit);
@@ -323,7 +334,7 @@ mod tests {
         other.add(2, &report(20));
         other.add(1, &report(10));
         assert_eq!(one.combined_hash(), other.combined_hash());
-        assert_eq!(one.healed, other.healed);
+        assert_eq!(one.slowest_recovery, other.slowest_recovery);
         let mut third = SimulationSummary::default();
         third.add(1, &report(20));
         third.add(2, &report(10));
@@ -331,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_in_which_nothing_is_done_are_found() {
+    fn runs_with_too_few_acknowledged_writes_are_reported() {
         let mut summary = SimulationSummary::default();
         for seed in 0..RUNS_TO_JUDGE {
             assert_eq!(summary.find_insufficient_work(), None);

@@ -1,4 +1,5 @@
-//! Views of the run with one seed: all events, the story, and sequence diagrams.
+//! Prints the trace of a single simulation run as a list of all events (`--trace`), as explanatory
+//! sentences (`--story`), or as a sequence diagram (`--diagram`, `--mermaid`).
 
 use raftwright_cli::errors::Problem;
 use raftwright_cli::output::Printer;
@@ -9,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::args::SimArgs;
 
-/// Views that the command line asks for.
+/// The views that the command line requests, and the time range that they cover.
 pub(super) struct Views {
     trace: bool,
     story: bool,
@@ -19,10 +20,13 @@ pub(super) struct Views {
 }
 
 impl Views {
-    /// Returns the wanted views, if there are any. A period alone asks for the diagram.
+    /// Returns the requested views, or `None` if there are none or `--seed` is not set. `--from` or
+    /// `--to` without any view implies `--diagram`.
     pub(super) fn of(args: &SimArgs) -> Result<Option<Self>, Problem> {
         let SimArgs { trace, story, mermaid, from, to, .. } = *args;
-        if let Some((from, to)) = from.zip(to).filter(|(from, to)| from > to) {
+        if let (Some(from), Some(to)) = (from, to)
+            && from > to
+        {
             return Err(Problem::usage(format!("--from {from} is after --to {to}")));
         }
         let period = Period { from, to };
@@ -36,7 +40,8 @@ impl Views {
         self.mermaid && !self.trace && !self.story && !self.diagram
     }
 
-    /// Prints the views as text. For JSON, it returns them as fields of the summary instead.
+    /// Prints the views as text. In the JSON formats, prints nothing and returns the views as
+    /// fields to add to the summary.
     pub(super) fn show(
         &self,
         trace: &[TraceLine],
@@ -60,7 +65,7 @@ impl Views {
             let text = diagram::draw_text(trace, self.period);
             views.push(("diagram", text.clone().into(), text));
         }
-        // After a failure, the text has the Mermaid diagram of the smallest run.
+        // If the run failed, the text output shows the Mermaid diagram of the shrunk run instead.
         if self.mermaid && (has_passed || output.format.is_json()) {
             let text = diagram::draw_mermaid(trace, self.period);
             views.push(("mermaid", text.clone().into(), text));
@@ -68,7 +73,9 @@ impl Views {
         if output.format.is_json() {
             return Ok(views.into_iter().map(|(name, value, _)| (name.into(), value)).collect());
         }
-        views.iter().try_for_each(|(_, _, text)| output.write_text(text))?;
+        for (_, _, text) in &views {
+            output.write_text(text)?;
+        }
         Ok(Map::new())
     }
 }

@@ -56,6 +56,6 @@ fn the_manual_has_a_page_for_every_subcommand_and_the_examples_line_for_line() {
     let page = page("raft");
     assert!(page.contains(".SH EXAMPLES\n.nf\nraft dev "), "{page}");
     assert!(page.contains("\nraft log append \\(aqI like beer.\\(aq  "), "{page}");
-    assert!(page.contains(".SH EXIT CODES\n.nf\n0 done"), "{page}");
+    assert!(page.contains(".SH EXIT CODES\n.nf\n0    success"), "{page}");
     assert!(page.contains("CLASSIC FLAGS"), "{page}");
 }

@@ -119,8 +119,8 @@ fn what_is_missing_or_wrong_is_named() {
     let cases: &[(&[&str], &str)] = &[
         (&["-C", "clientcommand", "-S", ":9990"], "-m is missing"),
         (&["-C", "addserver", "-S", ":9990"], "-m is missing"),
-        (&["-C", "add", "-m", "x", "-S", ":9990"], "-C 'add' is not known"),
-        (&["-C", "", "-m", "x", "-S", ":9990"], "-C '' is not known"),
+        (&["-C", "add", "-m", "x", "-S", ":9990"], "-C: unknown command 'add'"),
+        (&["-C", "", "-m", "x", "-S", ":9990"], "-C: unknown command ''"),
         (&["-C", "addserver", "-m", "beer", "-S", ":9990"], "-m: "),
         (&["-C", "removeserver", "-m", ":99999", "-S", ":9990"], "-m: "),
         (&["-C", "clientcommand", "-m", "x", "-S", ":x"], "-S: "),
@@ -179,8 +179,8 @@ fn values_and_defaults() {
 #[test]
 fn wrong_values_are_named() {
     let cases = [
-        ("member remove x3", "a member id looks like n3"),
-        ("member move-leader ", "a member id looks like n3"),
+        ("member remove x3", "a member ID looks like n3"),
+        ("member move-leader ", "a member ID looks like n3"),
         ("member add n3", "ADDRESS: "),
         ("log print --endpoints x", "--endpoints: "),
         ("dev kill beer", "ID 'beer': "),

@@ -35,11 +35,11 @@ const MISTAKES: &[(&[&str], &str)] = &[
     ),
     (
         &["server", "--initial-cluster", "a=http://a:2380"],
-        "unexpected argument '--initial-cluster' found -> this is a flag of etcd: to use those, run raft etcd",
+        "unexpected argument '--initial-cluster' found -> this is an etcd flag; to use etcd's flags, run raft etcd",
     ),
     (
         &["--listen-client-urls=http://a:2379"],
-        "unexpected argument '--listen-client-urls' found -> this is a flag of etcd: to use those, run raft etcd",
+        "unexpected argument '--listen-client-urls' found -> this is an etcd flag; to use etcd's flags, run raft etcd",
     ),
     (
         &["--watch"],
@@ -50,13 +50,13 @@ const MISTAKES: &[(&[&str], &str)] = &[
         "unexpected argument 'words' found -> quote values that contain spaces: -m 'I like \
              beer.', -c ':9990, :9991'",
     ),
-    (&["log", "append"], "missing: <TEXT> -> for the usage: raft log append -h"),
+    (&["log", "append"], "missing: <TEXT> -> for usage, run: raft log append -h"),
     (
         &["log", "append", "x", "--file", "y"],
-        "the argument '[TEXT]' cannot be used with '--file <FILE>' -> for the usage: \
+        "the argument '[TEXT]' cannot be used with '--file <FILE>' -> for usage, run: \
              raft log append -h",
     ),
-    (&["-x"], "unexpected argument '-x' found -> for the usage: raft -h"),
+    (&["-x"], "unexpected argument '-x' found -> for usage, run: raft -h"),
     (
         &["-o", "jsn", "status"],
         "invalid value 'jsn' for '--output <FORMAT>' -> did you mean json? possible values: \
@@ -70,7 +70,7 @@ const MISTAKES: &[(&[&str], &str)] = &[
     (
         &["log", "append", "x", "--timeout", "5"],
         "invalid value '5' for '--timeout <TIME>': must be a duration above zero, such as 5s, \
-             300ms or 1m30s -> for the usage: raft log append -h",
+             300ms or 1m30s -> for usage, run: raft log append -h",
     ),
     (
         &["sim", "--schedule", "randon"],
@@ -81,21 +81,21 @@ const MISTAKES: &[(&[&str], &str)] = &[
     (
         &["sim", "--seeds", "7"],
         "invalid value '7' for '--seeds <A..B>': must be a range such as 0..100, or 1000.. \
-             with --minutes -> for the usage: raft sim -h",
+             with --minutes -> for usage, run: raft sim -h",
     ),
     (
         &["-c"],
-        "a value is required for '-c <ADDRESSES>' but none was supplied -> for the usage: \
+        "a value is required for '-c <ADDRESSES>' but none was supplied -> for usage, run: \
              raft -h",
     ),
     (
         &["-C", "addsever", "-m", ":1", "-S", ":2"],
-        "-C 'addsever' is not known -> did you mean addserver? -C takes clientcommand, \
+        "-C: unknown command 'addsever' -> did you mean addserver? -C takes clientcommand, \
              addserver or removeserver",
     ),
     (
         &["-C", "beer", "-m", ":1", "-S", ":2"],
-        "-C 'beer' is not known -> -C takes clientcommand, addserver or removeserver",
+        "-C: unknown command 'beer' -> -C takes clientcommand, addserver or removeserver",
     ),
 ];
 
@@ -142,8 +142,8 @@ fn the_meant_command_is_found_in_the_whole_tree() {
         let hint = parse(&line.split(' ').collect::<Vec<_>>()).expect_err(line).hint;
         assert_eq!(hint, Some(format!("did you mean {meant}?")), "{line}");
     }
-    assert!(hint_for_command_line(&["beer"]).ends_with("for the usage: raft -h"));
-    assert!(hint_for_command_line(&["backup", "beer"]).ends_with("for the usage: raft backup -h"));
+    assert!(hint_for_command_line(&["beer"]).ends_with("for usage, run: raft -h"));
+    assert!(hint_for_command_line(&["backup", "beer"]).ends_with("for usage, run: raft backup -h"));
 }
 
 /// Leaving out the groups in front of any command gives a hint with its full name.
