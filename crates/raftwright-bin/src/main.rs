@@ -1,4 +1,5 @@
-//! The `raft` program.
+//! The `raft` binary: the commands of `raftwright-cli`, plus those of `raftwright-lab` if the `lab`
+//! feature is enabled.
 
 use std::process::ExitCode;
 
@@ -7,7 +8,8 @@ use raftwright_cli::NoMoreCommands as More;
 #[cfg(feature = "lab")]
 use raftwright_lab::LabCommands as More;
 
-/// Threads free much of what other threads have allocated, at which the system's allocator is slow.
+/// The server often allocates memory on one thread and frees it on another. The system allocator is
+/// slow at this, so the binary uses mimalloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

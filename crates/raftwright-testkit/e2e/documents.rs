@@ -208,7 +208,7 @@ impl Terminals {
         // Its rows depend on the moment.
         if shown.starts_with("raft top") {
             return assert!(
-                ended.code == Some(0) || ended.err.contains("no server answers"),
+                ended.code == Some(0) || ended.err.contains("no server responds"),
                 "{place}: {ended:?}"
             );
         }

@@ -1,4 +1,8 @@
-//! SQLite as a state machine. Commands run in one open transaction, and the file of the database is the snapshot.
+//! An SQLite database as a replicated state machine.
+//!
+//! Commands run inside one long-lived transaction. The Raft log already makes them durable, so the
+//! library only commits that transaction periodically, together with a *commit record* that
+//! identifies the last applied entry. A snapshot is a copy of the database file.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -16,7 +20,8 @@ use crate::statements::{self, CONTENTS, Rows, SCHEMA, Statement};
 
 const FILE: &str = "sqlite.db";
 
-/// In the mode WAL, a read transaction keeps its state while others commit. FULL makes each commit durable.
+/// WAL mode lets a read transaction keep its view of the database while the writer commits.
+/// `synchronous = FULL` makes every commit durable.
 const SETUP: &str = "
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
@@ -32,7 +37,7 @@ pub(crate) struct Command {
     pub(crate) parameters: Vec<Value>,
 }
 
-/// The rows of a statement, or why it has changed nothing.
+/// The rows that a statement returned, or the reason why it was rejected without changing anything.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Response {
     Rows(Rows),
@@ -42,9 +47,9 @@ pub(crate) enum Response {
 json_codec!(Command, Response);
 
 pub(crate) struct Database {
-    /// Always in a transaction, which has the commands since the last commit.
+    /// Always has an open transaction, which contains the commands since the last commit.
     connection: Mutex<Connection>,
-    /// The file from `restore`, until the commit that follows.
+    /// The database file that `restore` received. The next `commit` installs it.
     restored: Option<Scratch>,
     dir: PathBuf,
 }
@@ -63,17 +68,21 @@ impl Database {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a connection that keeps the state of the last commit.
+    /// Opens a read-only connection whose view is fixed at the last commit.
     pub(crate) fn begin_read(&self) -> rusqlite::Result<Connection> {
         let reader = Connection::open(self.dir.join(FILE))?;
         reader.execute_batch("PRAGMA query_only = ON; BEGIN")?;
-        // A transaction gets its state only at its first read.
+        // SQLite only fixes a transaction's view at its first read, so read something now.
         reader.query_row("SELECT count(*) FROM raft_commit_record", [], |_| Ok(()))?;
         Ok(reader)
     }
 }
 
-/// Tells the mistakes of a client, which all members meet alike, from the failures of this member.
+/// Converts the result of a statement into a response.
+///
+/// A client's mistake, such as a constraint violation, happens identically on all members, so it
+/// becomes a normal response. Any other error is a local failure of this member and is returned as
+/// an error.
 pub(crate) fn respond(result: rusqlite::Result<Rows>) -> io::Result<Response> {
     use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
     match result {
@@ -81,7 +90,8 @@ pub(crate) fn respond(result: rusqlite::Result<Rows>) -> io::Result<Response> {
         Err(rusqlite::Error::InvalidParameterCount(_, needed)) => {
             Ok(Response::Refused(format!("the statement has {needed} parameters")))
         }
-        // The response is part of the replicated state, and SQLite's own text may change with its version.
+        // Use fixed messages. The response is part of the replicated state, and SQLite's own
+        // messages can change between versions.
         Err(error) => match error.sqlite_error_code() {
             Some(ConstraintViolation) => Ok(Response::Refused("it breaks a constraint".into())),
             Some(TooBig | TypeMismatch | Unknown) => {
@@ -100,13 +110,13 @@ impl StateMachine for Database {
     fn apply(&mut self, entry: Entry<'_, Command>) -> io::Result<Response> {
         let Command { statement, parameters } = entry.command;
         let Some(Statement::Write(sql)) = statements::find(&statement) else {
-            let what = format!("only a newer program has the statement {statement}");
+            let what = format!("unknown write statement {statement}; upgrade this member");
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         };
         let connection = self.connection();
         let response = respond(statements::run(&connection, sql, &parameters))?;
         if connection.is_autocommit() {
-            return Err(io::Error::other("the statement has undone earlier commands"));
+            return Err(io::Error::other("the statement ended the open transaction"));
         }
         Ok(response)
     }
@@ -131,7 +141,8 @@ impl DiskStateMachine for Database {
         let mut connection = self.connection();
         in_sqlite(|| {
             if let Some(scratch) = &restored {
-                // The new state and its commit record must arrive together.
+                // Write the commit record into the restored file first, so that the new state and
+                // its record are installed atomically.
                 let new = Connection::open(scratch.file())?;
                 new.execute_batch(SCHEMA)?;
                 new.execute(SET_COMMIT_RECORD, [record])?;
@@ -152,7 +163,7 @@ impl DiskStateMachine for Database {
     }
 }
 
-/// The database at one commit.
+/// A snapshot: a read transaction that sees the database as of one commit.
 struct Frozen {
     reader: Connection,
     scratch: PathBuf,
@@ -160,13 +171,16 @@ struct Frozen {
 
 impl Snapshot for Frozen {
     fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        // The file in use lacks the pages that are in the WAL.
+        // Make a copy through SQLite, because the live database file lacks the pages that are still
+        // in SQLite's WAL.
         let scratch = Scratch::create(self.scratch.clone())?;
         in_sqlite(|| Ok(copy_pages(&self.reader, &mut Connection::open(scratch.file())?)?))?;
-        io::copy(&mut File::open(scratch.file())?, to).map(drop)
+        io::copy(&mut File::open(scratch.file())?, to)?;
+        Ok(())
     }
 
-    /// The files of two members differ in their free pages and counters, so they compare the rows.
+    /// Hashes the rows instead of the file, because the files of two members differ in their free
+    /// pages and counters even if they contain the same rows.
     fn hash(&self, hasher: &mut dyn Write) -> io::Result<()> {
         in_sqlite(|| {
             for (table, sql) in CONTENTS.iter().enumerate() {
@@ -179,12 +193,14 @@ impl Snapshot for Frozen {
     }
 }
 
-/// Replaces a database by another, in one transaction. Unlike a rename, this is safe beside open readers.
+/// Replaces the contents of the database `to` with those of `from` in one transaction. Unlike
+/// renaming the file, this is safe while readers have the database open.
 fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {
     Backup::new(from, to)?.run_to_completion(i32::MAX, Duration::from_millis(10), None)
 }
 
-/// A folder for a copy of the database. It has a fixed name, so crashes do not pile up copies.
+/// A temporary directory for a copy of the database. Its name is fixed, so crashes cannot leave a
+/// growing number of copies behind.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -192,7 +208,8 @@ impl Scratch {
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
         }
-        fs::create_dir(&dir).map(|()| Self(dir))
+        fs::create_dir(&dir)?;
+        Ok(Self(dir))
     }
 
     fn file(&self) -> PathBuf {
@@ -202,11 +219,12 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // The next use tries again.
+        // Ignore errors: the next `create` removes whatever is left.
         let _removed = fs::remove_dir_all(&self.0);
     }
 }
 
+/// Runs `work` and converts its error to the `io::Error` that the state machine traits expect.
 fn in_sqlite<T>(work: impl FnOnce() -> anyhow::Result<T>) -> io::Result<T> {
     work().map_err(io::Error::other)
 }

@@ -1,5 +1,7 @@
-//! A replicated SQLite database: an HTTP service that runs fixed statements with parameters.
-//! docs/embed/service.md explains the program, and shows how to run it.
+//! A replicated SQLite database with an HTTP API. Clients run predefined SQL statements by name and
+//! pass parameters to them.
+//!
+//! docs/embed/service.md explains this example and shows how to run it.
 
 #![expect(clippy::print_stdout, reason = "a program prints its results")]
 
@@ -29,7 +31,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use database::{Command, Database, Response, respond};
 use statements::{Statement, run};
 
-/// Time for which a client may repeat a request that has an `Idempotency-Key`.
+/// How long a client may retry a request that has an `Idempotency-Key` header.
 const RETENTION: Duration = Duration::from_secs(600);
 
 type Service = State<Node<Database>>;
@@ -49,15 +51,17 @@ fn routes(node: &Node<Database>, dir: &Path) -> Router {
         .with_state(node.with_timeout(Duration::from_secs(30)))
 }
 
-/// Runs a statement. The body is the list of its parameters, and the answer that of its rows, both as JSON.
+/// Runs a statement. The request body is a JSON array of parameters, and the response is a JSON
+/// array of rows.
 async fn execute(
     node: Service,
     Name(statement): Name<String>,
     headers: HeaderMap,
     body: String,
 ) -> Reply {
-    let no_list = |error| bad_request(format!("send a JSON list: {error}"));
-    let parameters: Vec<Value> = serde_json::from_str(&body).map_err(no_list)?;
+    let parameters: Vec<Value> = serde_json::from_str(&body)
+        .map_err(|error| bad_request(format!("the request body must be a JSON array: {error}")))?;
+
     let rows = match statements::find(&statement) {
         None => return Err((StatusCode::NOT_FOUND, "no such statement\n".into())),
         Some(Statement::Write(_)) => {
@@ -78,7 +82,8 @@ async fn execute(
             node.scan(Database::begin_read, move |reader| run(&reader?, sql, &parameters))
         }
     };
-    reply(respond(rows.await.map_err(unavailable)?).map_err(unavailable)?)
+    let result = rows.await.map_err(unavailable)?;
+    reply(respond(result).map_err(unavailable)?)
 }
 
 fn reply(response: Response) -> Reply {
@@ -90,13 +95,16 @@ fn reply(response: Response) -> Reply {
     }
 }
 
+/// Maps a failed write to an HTTP status that tells the client whether it is safe to retry.
 fn not_written(error: raftwright::ClientError) -> (StatusCode, String) {
     if matches!(error.reason, Some(Reason::IdempotencyKeyReused { .. })) {
         return (StatusCode::UNPROCESSABLE_ENTITY, format!("{error}\n"));
     }
     match error.outcome {
         Outcome::NotSent | Outcome::NotApplied => unavailable(error),
-        Outcome::Unknown => (StatusCode::GATEWAY_TIMEOUT, format!("may be applied: {error}\n")),
+        Outcome::Unknown => {
+            (StatusCode::GATEWAY_TIMEOUT, format!("may have been applied: {error}\n"))
+        }
         Outcome::Applied => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
@@ -112,15 +120,17 @@ fn unavailable(why: impl std::fmt::Display) -> (StatusCode, String) {
 /// A member of a replicated SQLite database
 #[derive(Parser)]
 struct Args {
-    /// Address at which the other members reach this one
+    /// Address at which the other members can reach this member
     address: Address,
-    /// Directory for the log, the database and the secret
+    /// Directory for the Raft log, the database and the cluster secret
     #[arg(long, default_value = "sqlite-data")]
     dir: PathBuf,
-    /// Address for HTTP. Everybody who reaches it may read and write
+    /// Address of the HTTP API. It has no authentication: anyone who can reach it can read and
+    /// write
     #[arg(long, default_value = "127.0.0.1:8080")]
     http: SocketAddr,
-    /// Join token from a member. Without one, a new member waits for `raft member init`
+    /// Join token from an existing member. Without a token, a new member waits for
+    /// `raft member init`
     #[arg(long)]
     join: Option<JoinToken>,
     #[command(subcommand)]
@@ -131,7 +141,8 @@ struct Args {
 enum Repair {
     /// Create a new cluster from a backup
     Restore { file: PathBuf },
-    /// Create a new cluster from this member, after the loss of the cluster with this id
+    /// Create a new cluster from this member's data, after the cluster with this ID has lost its
+    /// quorum
     Recover { id: Option<String> },
 }
 
@@ -139,6 +150,7 @@ enum Repair {
 async fn main() -> anyhow::Result<()> {
     let Args { address, dir, http, join, repair } = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).init();
+
     std::fs::create_dir_all(&dir)?;
     let database = Database::open(&dir)?;
     let builder = raftwright::node(dir.join("raft"))
@@ -149,6 +161,7 @@ async fn main() -> anyhow::Result<()> {
         Some(token) => builder.join(token),
         None => builder.cluster([address]),
     };
+
     match repair {
         None => serve(builder.start_on_disk(database)?, http, &dir).await?,
         Some(Repair::Restore { file }) => {
@@ -158,22 +171,31 @@ async fn main() -> anyhow::Result<()> {
         Some(Repair::Recover { id }) => {
             let restore = builder.restore_on_disk(Source::survivor(), database)?;
             let survivor = restore.survivor.as_ref().expect("the source is a survivor");
-            let Some(id) = id else { anyhow::bail!("nothing was changed: add the id\n{survivor}") };
+            let Some(id) = id else {
+                anyhow::bail!("nothing was changed: run again with the cluster ID\n{survivor}");
+            };
             let new = restore.confirm(&id)?.create()?;
-            println!("recovered, and kept {:?}", new.old_files.unwrap_or_default());
+            println!("recovered; the old files are in {:?}", new.old_files.unwrap_or_default());
         }
     }
     Ok(())
 }
 
-/// Serves until SIGTERM, the removal of this member, or a failure of the node.
+/// Serves HTTP until the process receives SIGTERM, this member is removed, or the node fails.
 async fn serve(node: Node<Database>, http: SocketAddr, dir: &Path) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(http).await?;
     println!("serving http://{http}");
+
+    // The stream of membership changes also ends if the node fails.
     let mut changes = node.membership();
-    let is_removed = |now: Membership| matches!(now.state, MembershipState::Removed { .. });
-    let removed = async { while changes.next().await.is_some_and(|now| !is_removed(now)) {} };
+    let removed = async {
+        while let Some(Membership { state, .. }) = changes.next().await {
+            if matches!(state, MembershipState::Removed { .. }) {
+                break;
+            }
+        }
+    };
     tokio::select! {
         served = axum::serve(listener, routes(&node, dir)) => served?,
         () = removed => {}

@@ -1,7 +1,11 @@
-//! The schema, and all statements that clients can run. Replace them by your own.
+//! The schema and the statements that clients can run. Replace them with your own.
 //!
-//! Every member runs each write, so clients send only a name and parameters. docs/embed/service.md lists what a write
-//! must not use. The log has the names: never change a write that was released, but add another.
+//! Every member executes every write, so writes must be deterministic. For that reason clients
+//! cannot send SQL, only a statement name and parameters. docs/embed/service.md lists the SQL
+//! features that a write must avoid.
+//!
+//! The Raft log stores statement names, not SQL. Never change a write statement after it has been
+//! released. Add a new statement instead.
 
 use rusqlite::types::{Value as Sql, ValueRef};
 use rusqlite::{Connection, params_from_iter};
@@ -10,16 +14,17 @@ use serde_json::Value;
 pub(crate) const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS notes (name TEXT PRIMARY KEY, text TEXT NOT NULL) STRICT, WITHOUT ROWID;";
 
-/// All rows of all tables, in a fixed order. The members compare their hash.
+/// Queries that return all rows of all tables in a fixed order. Members compare a hash of the
+/// results to detect divergence.
 pub(crate) const CONTENTS: [&str; 1] = ["SELECT * FROM notes ORDER BY name"];
 
 pub(crate) type Rows = Vec<Vec<Value>>;
 
 pub(crate) enum Statement {
     Write(&'static str),
-    /// A short read. Writes wait for it.
+    /// A short read. It blocks writes while it runs.
     Read(&'static str),
-    /// A long read, beside the writes.
+    /// A long read. It runs in its own transaction, concurrently with writes.
     Scan(&'static str),
 }
 
@@ -35,13 +40,14 @@ pub(crate) fn find(name: &str) -> Option<Statement> {
     })
 }
 
-/// Runs a statement, and returns all its rows.
+/// Runs a statement and returns all of its rows.
 pub(crate) fn run(db: &Connection, sql: &str, parameters: &[Value]) -> rusqlite::Result<Rows> {
     let mut statement = db.prepare_cached(sql)?;
     statement.query_map(params_from_iter(parameters.iter().map(to_sql)), to_json)?.collect()
 }
 
-/// All but integers and null become text, because versions of SQLite print fractions differently.
+/// Converts a JSON parameter to an SQL value. Everything except integers and null is passed as
+/// text, because SQLite versions differ in how they format floating-point numbers.
 fn to_sql(value: &Value) -> Sql {
     match (value, value.as_i64()) {
         (Value::Null, _) => Sql::Null,

@@ -1,4 +1,4 @@
-//! Tests of the state machine. They need no running service.
+//! Tests of the SQLite state machine. They run in process and do not need the HTTP service.
 
 use raftwright::{Consistency, testing};
 use rusqlite::Connection;

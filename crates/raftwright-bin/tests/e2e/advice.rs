@@ -92,7 +92,7 @@ fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
     let (removed, leader) = (cluster.follower(), cluster.leader());
     remove(&cluster.test_dir, cluster.port(removed), cluster.port(leader)).exits(0);
     empty(&mut cluster, removed);
-    let hint = cluster.servers[removed].process().wait_err("it waits to be added: ");
+    let hint = cluster.servers[removed].process().wait_err("; waiting to be added: ");
     follow(&cluster, &last_command(&hint, "raft ")).exits(0);
     wait_until_well(&cluster);
 }
@@ -101,7 +101,7 @@ fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
 fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
     let mut cluster = Cluster::start(3);
     let (old, new) = (cluster.follower(), cluster.newcomer());
-    cluster.servers[new].start(&cluster.test_dir).wait_err("is no member of the cluster");
+    cluster.servers[new].start(&cluster.test_dir).wait_err("is not a member of the cluster");
     let [old_address, new_address] = [old, new].map(|at| cluster.servers[at].address());
     let ask =
         |verb: &str| follow(&cluster, &format!("raft member {verb} --endpoints {}", cluster.list));

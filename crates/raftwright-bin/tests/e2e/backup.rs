@@ -275,7 +275,7 @@ fn a_failing_target_is_reported_and_delays_no_write() {
     wait_for_error(&backed.cluster, "Not a directory");
     for command in ["status", "why"] {
         let ended = backed.run(command).exits(3);
-        assert!(ended.out.contains("backup fails"), "{ended:?}");
+        assert!(ended.out.contains("backup failing"), "{ended:?}");
     }
     assert_eq!(metric(backed.http, "raft_backup_failing"), 1);
     assert_eq!(http::get(backed.http, "/readyz").status, 200);

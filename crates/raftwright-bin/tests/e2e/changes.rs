@@ -128,7 +128,7 @@ fn a_dead_member_is_replaced_with_another_server() {
         replaced.out.starts_with(&format!("replaced {old}, which was member ")),
         "{replaced:?}"
     );
-    assert!(replaced.out.contains(&format!(", by {new} as member ")), "{replaced:?}");
+    assert!(replaced.out.contains(&format!(", with {new} as member ")), "{replaced:?}");
     let members = cluster.members(&rest);
     let all = members["members"].as_array().expect("members");
     let addresses: Vec<&str> = all.iter().filter_map(|row| row["address"].as_str()).collect();
@@ -167,7 +167,7 @@ fn a_member_can_move_to_another_address() {
     append(&cluster.test_dir, "connected", cluster.port(moved));
     let updated =
         member(&cluster, &["update", &old, &new]).exits(0).says([format!("start it at {new}")]);
-    assert_eq!(updated.out, format!("member {id} is at {new} now\n"));
+    assert_eq!(updated.out, format!("member {id} is now at {new}\n"));
     cluster.servers[moved].process().wait_err(&new);
     cluster.servers[moved].terminate();
     cluster.servers[moved] = there();

@@ -176,6 +176,6 @@ fn a_server_without_a_list_is_a_cluster_of_one() {
     let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
     append(&cluster.test_dir, "count", port);
     process.wait("the line", |seen| seen.out.first()?.ends_with(b" Count 1").then_some(()));
-    process.wait_err("a cluster of one");
+    process.wait_err("creating a single-member cluster");
     process.wait_err("this machine only");
 }

@@ -80,21 +80,21 @@ fn two_processes_with_one_identity_are_both_refused() {
     let mut duplicate = copied(&mut cluster, original, false);
 
     // At another address, the copy waits, and the original goes on.
-    duplicate.start(&cluster.test_dir).wait_err("waiting for another member to dial this one");
+    duplicate.start(&cluster.test_dir).wait_err("waiting for another member to connect");
     append(&cluster.test_dir, "undisturbed", cluster.port(original));
     duplicate.kill();
     let mut duplicate = posing_as(&cluster, original, &duplicate);
     duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     let others: Vec<usize> = (0..3).filter(|&at| at != original).collect();
     for &other in &others {
-        refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
+        refuses_both(cluster.servers[other].process(), &format!("rejected {address} (n{id})"));
     }
     duplicate.process().wait_err(SAME_IDENTITY);
     cluster.servers[original].process().wait_err(SAME_IDENTITY);
     // `raft why` reports the same.
     let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
     let why = run(&cluster.test_dir, raft(args)).exits(3);
-    let named = format!("the other members refuse {address}: {SAME_IDENTITY}");
+    let named = format!("the other members reject connections from {address}: {SAME_IDENTITY}");
     assert!(why.out.lines().any(|line| line.starts_with(&named)), "{why:?}");
     // The other members are a majority.
     load.wait_for_more(20);
@@ -128,7 +128,7 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     let mut duplicate = posing_as(&cluster, original, &duplicate);
     duplicate.start(&cluster.test_dir).wait_err(&format!("member n{id} of cluster"));
     for other in (0..3).filter(|&at| at != original) {
-        refuses_both(cluster.servers[other].process(), &format!("refuses {address} (n{id})"));
+        refuses_both(cluster.servers[other].process(), &format!("rejected {address} (n{id})"));
     }
     cluster.servers[original].process().wait_err(SAME_IDENTITY);
     duplicate.process().wait_err(SAME_IDENTITY);
@@ -187,7 +187,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     cluster.servers[first].start(&cluster.test_dir);
     for _ in 0..4 {
         let process = cluster.servers[original].start(&cluster.test_dir);
-        process.wait_err("its data directory is a copy from before start 2");
+        process.wait_err("its data directory is a copy made before startup 2");
         let lost = raft(["log", "append", "lost", "--timeout", "1s", "--endpoints", &cluster.list]);
         run(&cluster.test_dir, lost).exits(4).shows_nothing();
         cluster.servers[original].terminate();
@@ -197,7 +197,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     cluster.servers[second].start(&cluster.test_dir);
     append(&cluster.test_dir, "together", cluster.port(second));
     let process = cluster.servers[original].start(&cluster.test_dir);
-    let hint = process.wait_err("its data directory is a copy from before start 2");
+    let hint = process.wait_err("its data directory is a copy made before startup 2");
     let (_, command) = hint.split_once("replace the member: raft ").expect("a command");
     cluster.servers[original].terminate();
     fs::remove_dir_all(cluster.servers[original].dir()).expect("removed");

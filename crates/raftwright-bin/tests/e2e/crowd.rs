@@ -34,7 +34,9 @@ fn too_many_connections_are_closed_and_the_log_still_works() {
     load.wait_for_more(4);
     let dial = |_| TcpStream::connect(("127.0.0.1", cluster.port(0))).expect("accepted");
     let crowd: Vec<TcpStream> = (0..300).map(dial).collect();
-    cluster.servers[0].process().wait_err("too many connections: this process may have 256 open");
+    cluster.servers[0]
+        .process()
+        .wait_err("too many connections: this process is limited to 256 open");
     load.wait_for_more(200);
     drop(crowd);
     let report = load.finish();

@@ -90,7 +90,7 @@ impl Three {
     }
 
     fn wait_for_repair(&self, member: usize, count: u64) {
-        self.cluster.servers[member].process().wait_err("a leader repairs this member");
+        self.cluster.servers[member].process().wait_err("the leader is repairing this member");
         wait_until("the new id has replaced the old one", || {
             let list = self.cluster.members(&[self.cluster.port(member)]);
             list["members"].as_array().is_some_and(|members| members.len() == 3)
@@ -106,11 +106,12 @@ fn waiting_for_the_good_copy() -> Three {
     three.block(BAD, "precious").as_last_write().flip();
     let verify = format!("$RAFT log verify {}", three.cluster.servers[BAD].dir().display());
     run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["may have been acknowledged"]);
-    three.restart(BAD, "the last write of this member is damaged");
+    three.restart(BAD, "this member's last log write is corrupt");
     three.cluster.servers[BAD].kill();
-    three.restart(BAD, "the last write of this member is damaged");
+    three.restart(BAD, "this member's last log write is corrupt");
     three.restart(BEHIND, "listening at");
-    let why = three.wait_for_answer(BEHIND, "why", &format!("waits for {}", three.address(GOOD)));
+    let why =
+        three.wait_for_answer(BEHIND, "why", &format!("is waiting for {}", three.address(GOOD)));
     assert!(why.contains("raft member accept-loss"), "{why}");
     assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
     let plan = three.ask(BEHIND, "member accept-loss --dry-run").exits(0);
@@ -167,14 +168,14 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     three.restart(BEHIND, "listening at");
     three.put("later");
 
-    three.restart(GOOD, "two histories exist");
+    three.restart(GOOD, "its log diverged from the leader's at committed index");
     for line in ["status", "why"] {
-        let text = three.wait_for_answer(BEHIND, line, "another history");
+        let text = three.wait_for_answer(BEHIND, line, "diverged log");
         assert!(text.contains("raft backup recover"), "{text}");
     }
     // It remembers that without a leader.
     three.cluster.kill_all();
-    three.restart(GOOD, "two histories exist");
+    three.restart(GOOD, "its log diverged from the leader's at committed index");
     assert_eq!(metric(three.http[GOOD], "raft_diverged"), 1);
     for path in ["/health?serializable=true", "/readyz"] {
         assert_eq!(get(three.http[GOOD], path).0, 503, "{path}");
@@ -189,7 +190,9 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
         "cp -a {dir} {0} && $RAFT backup recover {0} --force-new-cluster --yes",
         copy.display()
     );
-    run(test_dir, shell(&line)).exits(0).says(["another history", "no client or member knows"]);
+    run(test_dir, shell(&line))
+        .exits(0)
+        .says(["log diverges from the other members", "no client or member knows"]);
     let (old, bind) = (three.cluster.port(GOOD), format!(":{port}"));
     let mut reader = Server::with_dir(&format!(":{old}"), old, &copy);
     reader.add_arguments(&["--bind", &bind]);
@@ -197,7 +200,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     run(test_dir, raft(["get", "precious", "--endpoints", &bind])).exits(0);
 
     three.block(GOOD, "first").flip();
-    run(test_dir, three.cluster.servers[GOOD].command()).exits(7).says(["has contradicted"]);
+    run(test_dir, three.cluster.servers[GOOD].command()).exits(7).says(["its log diverged"]);
 }
 
 #[test]
@@ -206,9 +209,9 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     let block = three.block(BAD, "first");
     block.flip();
     let damaged = fs::read(&block.file).expect("a segment");
-    three.restart(BAD, "changes nothing until a leader repairs it");
+    three.restart(BAD, "modify its files until a leader repairs it");
     three.restart(BEHIND, "listening at");
-    three.wait_for_answer(BEHIND, "why", &format!("{} is damaged", three.address(BAD)));
+    three.wait_for_answer(BEHIND, "why", &format!("{} has corrupt data", three.address(BAD)));
     assert_ne!(three.ask(BEHIND, "put early x --timeout 2s").code, Some(0));
     assert_eq!(get(three.http[BAD], "/readyz").0, 503);
     assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
@@ -220,7 +223,7 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     three.wait_for_repair(BAD, 1);
     let verify =
         format!("$RAFT log verify {}/member/damaged-*", three.cluster.servers[BAD].dir().display());
-    run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["the log is damaged"]);
+    run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["the log is corrupt"]);
     // It votes again.
     three.cluster.servers[GOOD].kill();
     three.put("later");

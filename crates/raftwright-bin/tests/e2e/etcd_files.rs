@@ -103,11 +103,9 @@ fn a_file_that_is_refused_leaves_nothing_behind() {
     let restore = "restore etcd.db --data-dir new/data --listen :1";
     run_with(&test_dir, &file[..20_000], restore)
         .exits(7)
-        .says(["etcd is damaged: it is cut short"]);
+        .says(["etcd file is corrupt: the file is truncated"]);
     run_with(&test_dir, &file[..20_000], "inspect etcd.db").exits(7);
-    run_with(&test_dir, &file, &format!("{restore} --quota 1000"))
-        .exits(1)
-        .says(["a higher --quota"]);
+    run_with(&test_dir, &file, &format!("{restore} --quota 1000")).exits(1).says(["raise --quota"]);
     assert!(!test_dir.join("new").exists());
 }
 

@@ -65,7 +65,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
         let log: Vec<Value> = log.iter().map(|line| line.parse().expect("JSON")).collect();
         let is_ignored = |line: &&Value| line["msg"].to_string().contains("is ignored");
         let ignored: Vec<_> = log.iter().filter(is_ignored).map(|line| &line["msg"]).collect();
-        assert_eq!(ignored, ["--unsafe-no-fsync is ignored: the log is always synced"]);
+        assert_eq!(ignored, ["--unsafe-no-fsync is ignored: the log is always fsynced"]);
     }
 }
 
@@ -236,27 +236,30 @@ fn a_flag_that_cannot_have_its_effect_is_refused() {
     for (flags, text) in [
         ("--auth-token=jwt,priv-key=k", "cannot read k"),
         ("--auth-token=jwt,priv-key=text,sign-method=none", "sign-method must be"),
-        ("--auth-token=jwt,priv-key=text,sign-method=RS256", "priv-key is no key for RS256"),
+        (
+            "--auth-token=jwt,priv-key=text,sign-method=RS256",
+            "priv-key is not a valid key for RS256",
+        ),
         ("--auth-token=jwt,pub-key=text,sign-method=HS256", "needs a priv-key"),
-        ("--auth-token=other", "must be simple"),
-        ("--discovery-srv=a --discovery-password=secret", "there is no discovery"),
+        ("--auth-token=other", "must be 'simple'"),
+        ("--discovery-srv=a --discovery-password=secret", "discovery is not supported"),
         ("--proxy=on", "set it to off"),
         ("grpc-proxy start", "etcd's own binary"),
         ("gateway start", "etcd's own binary"),
-        ("--listen", "no such flag"),
-        ("--name", "needs a value"),
+        ("--listen", "unknown flag"),
+        ("--name", "requires a value"),
         ("--pre-vote false", "'false' is not a flag"),
         ("--client-cert-auth=maybe", "true or false"),
         (peers, "--peer-cert-file"),
         (&format!("{peer_files} --peer-cert-allowed-cn=a"), "--peer-trusted-ca-file"),
         (&format!("{peer_files} --peer-client-cert-auth"), "--peer-trusted-ca-file"),
-        ("--config-file=merged.yml", "--peer-client-cert-auth: it needs the issuers"),
+        ("--config-file=merged.yml", "--peer-client-cert-auth: requires --peer-trusted-ca-file"),
         ("--listen-client-urls=https://localhost:1", "--key-file"),
         (&format!("{https} --client-cert-auth"), "--trusted-ca-file"),
-        ("--listen-client-urls=localhost:1", "not a URL"),
+        ("--listen-client-urls=localhost:1", "expected a URL"),
         ("--initial-cluster=a=http://localhost:2380", "default=URL"),
         ("--auto-compaction-retention=soon", "--auto-compaction-retention"),
-        ("--log-level=info", "ETCD_LOG_LEVEL is set too"),
+        ("--log-level=info", "ETCD_LOG_LEVEL is also set"),
     ] {
         let mut command = command(&test_dir, flags);
         command.env("ETCD_LOG_LEVEL", "info");
@@ -276,7 +279,7 @@ fn a_damaged_data_directory_of_etcd_is_left_as_it_is() {
     let mut plain = raft(["server", "--data-dir", "old", "--listen", &format!(":{port}")]);
     plain.current_dir(test_dir.path());
     for command in [command(&test_dir, &format!("--data-dir old {}", urls(0, port))), plain] {
-        run(&test_dir, command).exits(10).says(["files that are not ours"]);
+        run(&test_dir, command).exits(10).says(["contains unrecognized files"]);
         assert_eq!(fs::read_dir(&dir).expect("it exists").count(), 1);
         assert_eq!(fs::metadata(&dir).expect("it exists").permissions().mode() & 0o777, 0o755);
     }

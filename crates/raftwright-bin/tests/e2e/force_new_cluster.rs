@@ -125,7 +125,7 @@ fn the_flag_is_refused_while_the_former_cluster_serves() {
     first.kill();
     // A refusal does not use the flag up.
     for _ in 0..2 {
-        servers.run_first(FORCE).exits(1).says(["still serves", "nothing was changed"]);
+        servers.run_first(FORCE).exits(1).says(["is still serving", "nothing was changed"]);
     }
     let _first = servers.start(0, 3, "");
     assert_eq!(servers.check(0, 3), 2);

@@ -43,7 +43,7 @@ fn each_error_of_listening_has_its_own_hint() {
     };
     fails(&format!("{NOBODYS}:{port}")).says([format!("--bind 0.0.0.0:{port}")]);
     let _taken = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
-    fails(&format!("127.0.0.1:{port}")).says(["another process listens there"]);
+    fails(&format!("127.0.0.1:{port}")).says(["another process is using this port"]);
     let own = format!("0.0.0.0:{port}");
     let all = server(&test_dir, &format!("{NOBODYS}:{port}"), &own, &["--insecure"]);
     run(&test_dir, all).exits(2).says([format!("--bind {own}")]);

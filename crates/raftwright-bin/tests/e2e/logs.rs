@@ -48,5 +48,5 @@ fn the_last_error_is_a_line_of_the_log_at_any_level() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "error", "--cert", "a"]);
     let line = parse(&refused(&cluster.test_dir, &mut cluster.servers[0]).exits(2).err);
     assert!(line["level"] == "error" && line["error"]["hint"].is_string(), "{line}");
-    assert_eq!(line["msg"], "--cert and --key belong together");
+    assert_eq!(line["msg"], "--cert and --key must be used together");
 }

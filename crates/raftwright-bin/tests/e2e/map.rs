@@ -42,7 +42,7 @@ fn a_value_is_readable_at_every_server() {
         .exits(3)
         .shows_nothing()
         .says(["revision is 5"]);
-    asked(&cluster, 1, &["get", "wine"]).exits(3).shows_nothing().says(["no key wine"]);
+    asked(&cluster, 1, &["get", "wine"]).exits(3).shows_nothing().says(["key not found: wine"]);
     asked(&cluster, 1, &["get", ""]).exits(2).shows_nothing().says(["KEY is empty"]);
     let found = json(&asked(&cluster, 2, &["get", "beer", "-o", "json"]).exits(0));
     let record = &found["records"][0];
@@ -70,7 +70,8 @@ fn keys_are_listed_and_deleted_by_prefix() {
     let keys = asked(&cluster, 0, &keys).exits(0).says(["2 of 3 keys"]);
     assert_eq!(keys.out, "a/1\t2\t1\na/2\t3\t1\n");
     let lines = ["get", "", "--prefix", "--limit", "2", "-o", "jsonl"];
-    let lines = asked(&cluster, 0, &lines).exits(0).says([r#"{"notice":"2 of 3 keys","v":1}"#]);
+    let lines =
+        asked(&cluster, 0, &lines).exits(0).says([r#"{"notice":"showing 2 of 3 keys","v":1}"#]);
     assert_eq!(lines.out.lines().count(), 2, "{lines:?}");
     let deleted = asked(&cluster, 0, &["del", "a/", "--prefix"]).exits(0);
     assert_eq!(deleted.out, "deleted 2 keys at revision 5\n");
@@ -88,7 +89,7 @@ fn a_conditional_put_changes_a_value_only_if_it_is_the_expected_one() {
     assert_eq!(swapped.out, "put at revision 3\n");
     let refused =
         asked(&cluster, 0, &["put", "beer", "hot", "--if-value", "cold"]).exits(1).shows_nothing();
-    refused.says(["beer has a different value", "the value is warm since revision 3"]);
+    refused.says(["beer has a different value", "the current value is warm, set at revision 3"]);
     assert_eq!(asked(&cluster, 0, &["get", "beer"]).exits(0).out, "warm\n");
 }
 
@@ -149,9 +150,9 @@ fn without_a_majority_only_local_reads_work() {
     cluster.servers[1].kill();
     asked(&cluster, 2, &["get", "beer", "--timeout", "1s"]).exits(4).shows_nothing();
     let local = asked(&cluster, 2, &["get", "beer", "--consistency", "local"]).exits(0);
-    assert_eq!(local.says(["others may have newer data"]).out, "cold\n");
+    assert_eq!(local.says(["other members may have newer data"]).out, "cold\n");
     let lines = ["get", "beer", "--consistency", "local", "-o", "jsonl"];
-    asked(&cluster, 2, &lines).exits(0).says(["others may have newer data"]);
+    asked(&cluster, 2, &lines).exits(0).says(["other members may have newer data"]);
     let local = ["get", "beer", "--consistency", "local", "-o", "json"];
     assert_eq!(json(&asked(&cluster, 2, &local).exits(0))["stale"], true);
 }

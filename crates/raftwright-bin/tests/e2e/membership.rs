@@ -168,13 +168,13 @@ fn status_reports_members_with_problems() {
     for server in &cluster.servers {
         assert!(well.out.contains(&server.address()), "{well:?}");
     }
-    assert!(!well.out.contains("no answer"), "{well:?}");
+    assert!(!well.out.contains("no response"), "{well:?}");
     let follower = cluster.follower();
     cluster.servers[follower].kill();
     let unwell = status(&cluster).exits(3);
     let address = cluster.servers[follower].address();
     let row = unwell.out.lines().find(|line| line.contains(&address)).unwrap_or_default();
-    assert!(row.contains("no answer"), "{unwell:?}");
+    assert!(row.contains("no response"), "{unwell:?}");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn leadership_is_transferred_on_request() {
         let (from, to) = (cluster.servers[from].address(), cluster.servers[to].address());
         let command = raft(["member", "move-leader", &to, "--endpoints", &from]);
         let transferred = run(&cluster.test_dir, command).exits(0);
-        assert_eq!(transferred.out, format!("{to} is the leader now\n"));
+        assert_eq!(transferred.out, format!("{to} is now the leader\n"));
         append(&cluster.test_dir, "beer", cluster.port(0));
     }
 }

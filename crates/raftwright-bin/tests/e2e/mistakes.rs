@@ -22,7 +22,7 @@ fn addresses_may_be_urls() {
     assert_eq!([get(ports[1], "/livez").0, get(ports[2], "/livez").0], [200, 200]);
     for wrong in ["http://a", "http://9990", "http://a:9990/v3", "a=http://a:9990", "ftp://a:1"] {
         let asked = run(&test_dir, raft(["status", "--endpoints", wrong]));
-        asked.exits(2).says([wrong, "write host:9990, http://host:9990"]);
+        asked.exits(2).says([wrong, "use host:9990, http://host:9990"]);
     }
 }
 
@@ -38,10 +38,10 @@ fn clients_at_each_others_ports_are_sent_to_the_right_one() {
             run(&test_dir, command)
         };
         for verb in [&["get", "beer"][..], &["put", "beer", "cold"]] {
-            let asked = ask(verb).says(["this is an address for HTTP", "--listen"]);
+            let asked = ask(verb).says(["this is an HTTP address", "--listen"]);
             assert!(!asked.err.contains("log in") && !asked.err.contains("within"), "{asked:?}");
         }
-        ask(&["status"]).exits(3).says(["give --endpoints the addresses of --listen"]);
+        ask(&["status"]).exits(3).says(["set --endpoints to the servers' --listen addresses"]);
     }
     let mut etcd_client = TcpStream::connect(("127.0.0.1", server.port)).expect("connected");
     etcd_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("sent");
@@ -56,7 +56,7 @@ fn a_server_that_takes_its_own_port_for_http_blames_no_other_process() {
         let mut server = Server::new(&test_dir, &format!(":{port}"), port);
         server.add_arguments(&[flag, &server.address()]);
         let ended = refused(&test_dir, &mut server).exits(8);
-        ended.says([format!("this server has port {port} for HTTP, too")]);
+        ended.says([format!("this server also uses port {port} for HTTP")]);
     }
 }
 
@@ -75,7 +75,7 @@ fn variables_that_a_server_ignores_are_named() {
     let lines = process.seen().err;
     let warnings = [
         "ETCD_NAME is ignored: to use etcd's variables and flags, run raft etcd",
-        "RAFT_BACKUP_DIR is ignored: the hourly backup is gone; set RAFT_BACKUP",
+        "RAFT_BACKUP_DIR is ignored: hourly backups were removed; set RAFT_BACKUP",
         "RAFT_COLOUR is ignored: raft server -h lists the variables",
         "RAFT_HTPP is ignored: did you mean RAFT_HTTP?",
     ];

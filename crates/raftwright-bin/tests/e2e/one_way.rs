@@ -9,7 +9,7 @@ fn a_member_that_cannot_be_dialled_forms_a_cluster_and_comes_back() {
     let hidden = format!(":{port}");
     cluster.servers[1].add_arguments(&["--bind", &hidden]);
     let both = format!("{},{hidden}", cluster.servers[0].address());
-    let unreached = format!("cannot reach {}: nobody listens there", cluster.servers[1].address());
+    let unreached = format!("cannot reach {}: connection refused", cluster.servers[1].address());
     for key in ["formed", "returned"] {
         cluster.start_all();
         let put = ["put", key, "x", "--timeout", "30s", "--endpoints", &both];

@@ -108,7 +108,7 @@ fn a_member_that_is_down_keeps_its_name_and_can_get_another_address() {
         spawn(&test_dir, "c", clients[2], &ports[3..], &initial(&ports[3..], &[("c", &ports[3..])]))
     };
     let first = moved();
-    first.wait_err("waiting for another member to dial this one");
+    first.wait_err("waiting for another member to connect");
     first.kill();
     let second = moved();
     assert!(second.wait_err("waiting for another member").contains("raft member update"));

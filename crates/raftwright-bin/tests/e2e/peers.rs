@@ -91,6 +91,6 @@ fn a_member_of_etcd_is_told_why_it_is_refused() {
         assert_eq!(answer.status, 412);
         assert!(answer.body.contains("cannot share a cluster"), "{}", answer.body);
     }
-    server.wait_err("it asks like a member of etcd");
+    server.wait_err("it appears to be a member of etcd");
     server.wait_err("it is a member of the etcd cluster c1");
 }

@@ -77,10 +77,10 @@ fn without_a_majority_the_error_names_the_reachable_servers() {
     for words in [&["put", "k", "1", "--timeout", "4s"][..], &["get", "k", "--timeout", "4s"]] {
         let told = asked(&cluster, &cluster.list, words).exits(4).shows_nothing();
         told.says([format!(
-            "the cluster has no leader: {} answers, {} and {} do not",
+            "the cluster has no leader: {} responded, but {} and {} did not",
             names[0], names[1], names[2]
         )]);
     }
     let alone = asked(&cluster, &names[0], &["put", "k", "1", "--timeout", "4s"]).exits(4);
-    alone.says([format!("{} knows no leader", names[0])]);
+    alone.says([format!("no leader is known to {}", names[0])]);
 }

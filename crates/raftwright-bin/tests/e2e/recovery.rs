@@ -129,7 +129,7 @@ fn a_snapshot_is_restored_to_a_revision_before_a_wrong_delete() {
     for revision in ["0", "7"] {
         to(revision).exits(1).says(["only revisions 1 to 6", "nothing was changed"]);
     }
-    to("3").exits(0).says(["the keys go back to revision 3"]);
+    to("3").exits(0).says(["rewinding the keys to revision 3"]);
     let _server = start(test_dir, port, &new);
     assert_is_at_revision_3(test_dir, port);
 
@@ -238,10 +238,10 @@ fn errors_of_save_and_restore_name_the_cause() {
     let mut damaged = before;
     damaged[200] ^= 1;
     fs::write(&file, damaged).expect("written");
-    restore(test_dir, &file, &new, &alone).exits(7).says(["damaged at byte", "another copy"]);
+    restore(test_dir, &file, &new, &alone).exits(7).says(["corrupt at byte", "another copy"]);
     run(test_dir, raft(["backup", "inspect", text(&file)])).exits(7).shows_nothing();
     fs::write(&file, "I like beer.").expect("written");
-    restore(test_dir, &file, &new, &alone).exits(7).says(["damaged"]);
+    restore(test_dir, &file, &new, &alone).exits(7).says(["corrupt"]);
     assert!(!new.exists(), "no file remains after a failed restore");
 }
 
@@ -333,7 +333,9 @@ fn a_working_cluster_cannot_be_recovered() {
         |more: &[&str]| run(&cluster.test_dir, raft(["backup", "recover"].iter().chain(more)));
     let before = fs::read(dir.join("member/NODE")).expect("read");
     // Standard input is not a terminal, so the command cannot ask for confirmation.
-    recover(&[text(&dir), force[0]]).exits(2).says(["only a terminal can confirm this", "--yes"]);
+    recover(&[text(&dir), force[0]])
+        .exits(2)
+        .says(["cannot ask for confirmation in non-interactive mode", "--yes"]);
     assert_eq!(fs::read(dir.join("member/NODE")).expect("read"), before, "no file was changed");
     cluster.start_all();
     append(&cluster.test_dir, "count", cluster.port(0));

@@ -50,7 +50,7 @@ fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
     all_say("the old secret stays in use");
     put(SECRET).exits(0);
     replace(NEW);
-    all_say("was read again");
+    all_say("reloaded the secret");
     put(SECRET).exits(6);
     put(NEW).exits(0);
     assert_eq!(watch.wait_end().code(), Some(6));
@@ -73,7 +73,7 @@ fn nobody_can_pretend_to_be_a_member() {
         }
     }
     let process = cluster.servers[1].process();
-    process.wait_err("it did not prove that it has the key of the data directory that it names");
+    process.wait_err("it did not prove that it holds the private key for its data directory");
     append(&cluster.test_dir, "still there", cluster.port(0));
 }
 

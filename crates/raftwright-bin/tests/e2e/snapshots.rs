@@ -78,7 +78,9 @@ fn a_member_that_lacks_compacted_entries_receives_a_snapshot() {
     // removed.
     load.wait_for_more(700);
     cluster.servers[away].start(&cluster.test_dir);
-    cluster.servers[away].process().wait_err("came in a snapshot: their lines are not shown here");
+    cluster.servers[away]
+        .process()
+        .wait_err("as a snapshot; this member will not print their output");
     load.wait_for_more(50);
     agree(&cluster, &load.finish());
     cluster.servers[away].kill();
@@ -99,7 +101,7 @@ fn a_new_member_receives_a_snapshot() {
     let args = ["member", "add", &cluster.servers[new].address(), "--endpoints"].map(str::to_owned);
     let endpoint = cluster.servers[0].address();
     run(&cluster.test_dir, raft(args.iter().chain([&endpoint]))).exits(0);
-    cluster.servers[new].process().wait_err("came in a snapshot");
+    cluster.servers[new].process().wait_err("as a snapshot; this member");
     agree(&cluster, &load.finish());
 }
 
@@ -147,7 +149,7 @@ fn a_member_without_an_intact_snapshot_is_repaired() {
         bytes.iter_mut().skip(middle).take(1).for_each(|byte| *byte ^= 1);
         std::fs::write(path, bytes).expect("written");
     }
-    cluster.servers[1].start(&cluster.test_dir).wait_err("a leader repairs this member");
+    cluster.servers[1].start(&cluster.test_dir).wait_err("the leader is repairing this member");
     let report = load.finish();
     wait_until("it has replaced its old id", || status(&cluster, 1)["role"] == "follower");
     agree(&cluster, &report);

@@ -389,8 +389,10 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     assert_eq!(source.ask("lease/revoke", &json!({ "ID": 7 }))["error"], FENCED);
     pair.at_source("status").exits(3).says(["the cluster is fenced"]);
     assert_eq!(health(source.port, ""), (503, "ALARM CORRUPT".into()));
-    pair.cutover("").exits(1).says(["an alarm CORRUPT for 1, which this standby has not set"]);
-    assert!(pair.cutover("--abort").exits(0).out.contains("had no fence of this standby"));
+    pair.cutover("")
+        .exits(1)
+        .says(["a CORRUPT alarm for member ID 1, which this standby did not set"]);
+    assert!(pair.cutover("--abort").exits(0).out.contains("was not fenced by this standby"));
     let watch = open(clock, "watch", r#"{"create_request":{"key":"clock","start_revision":2}}"#);
     assert!(watch.lines().any(|line| line.expect("a line").contains("DELETE")));
     assert_eq!([&source, &standby].map(|at| at.keys(0)["count"].take()), ["1", "1"]);
@@ -441,8 +443,8 @@ fn a_cutover_under_load_keeps_the_address_and_every_acknowledged_write() {
     wait_until("the server is ready", || http::get(client.port, "/readyz").status == 200);
     assert_eq!(metric(client.port, "raft_standby"), Some(0.0));
 
-    assert_eq!(pair.cutover("").exits(0).out, "this cluster is promoted already\n");
-    pair.cutover("--abort").exits(1).says(["this cluster is promoted"]);
+    assert_eq!(pair.cutover("").exits(0).out, "this cluster has already been promoted\n");
+    pair.cutover("--abort").exits(1).says(["this cluster has already been promoted"]);
     // With the same arguments, the server serves the address again.
     pair.cluster.servers[1].kill();
     pair.cluster.servers[1].start(&pair.cluster.test_dir).wait_err("this server now serves");
@@ -484,7 +486,7 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
     let last = client.change(2);
 
     // A stop command that fails leaves the fence. Then another program takes the peer address.
-    pair.cutover("--stop false").exits(1).says(["stops the source has failed"]);
+    pair.cutover("--stop false").exits(1).says(["to stop the source failed"]);
     assert_eq!(client.put_error(), FENCED);
     pair.cluster.servers[0].kill();
     let listener = TcpListener::bind(("127.0.0.1", pair.source[0])).expect("a free port");
@@ -555,7 +557,7 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     standby.wait_equal(&source, last);
     let kept = standby.state(last);
     pair.at_standby("standby reimport --yes").exits(1).says(["needs no import"]);
-    pair.at_source("standby reimport --yes").exits(1).says(["is no standby"]);
+    pair.at_source("standby reimport --yes").exits(1).says(["is not a standby"]);
     assert_eq!(metric(standby.port, "raft_standby_problem"), Some(0.0));
     let watch = || {
         let mut lines = open(standby.port, "watch", r#"{"create_request":{"key":"new"}}"#)
@@ -578,7 +580,7 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     assert_eq!(standby.state(last), kept);
 
     let out = pair.at_standby("standby reimport --yes").exits(0).out;
-    assert_eq!(out, "imported the source at revision 1, in the place of revision 5\n");
+    assert_eq!(out, "imported the source at revision 1, replacing revision 5\n");
     assert!(old_watch.any(|line| line.contains("compact_revision")));
     let mut new_watch = watch();
     standby.wait_equal(&source, source.put("new"));
@@ -612,7 +614,7 @@ fn backups_of_a_standby_say_what_they_are() {
     standby.wait_for(last);
     pair.at_standby("auth role set own")
         .exits(0)
-        .says(["the users of its source will replace this"]);
+        .says(["will be overwritten with the source's users"]);
     pair.begin_cutover().kill();
     pair.at_standby("backup snapshot").exits(0);
     offline(&pair, &format!("backup save {dir} saved"));
@@ -620,7 +622,8 @@ fn backups_of_a_standby_say_what_they_are() {
     offline(&pair, &format!("{restore} same --keep-revisions"))
         .says(["remains a standby at revision 2"]);
     assert!(offline(&pair, "backup inspect same -o plain").out.contains("standby\tfollowing"));
-    offline(&pair, &format!("{restore} older --to-revision 1")).says(["this was a standby"]);
+    offline(&pair, &format!("{restore} older --to-revision 1"))
+        .says(["the data came from a standby"]);
 }
 
 #[test]
@@ -663,7 +666,7 @@ fn wrong_settings_are_refused() {
         ("--source ftp://a:1", "is not a client URL"),
         (https, "--source-ca"),
         (&format!("{https} --source-ca empty"), "no certificate"),
-        (&format!("{plain} --source-ca empty"), "without https"),
+        (&format!("{plain} --source-ca empty"), "does not use https"),
         (&format!("{https} --source-cert empty"), "--source-key"),
         (&format!("{plain} --source-user root"), "--source-password-file"),
         (&format!("{plain} --source-user root --source-password-file gone"), "gone"),
@@ -684,7 +687,7 @@ fn wrong_settings_are_refused() {
     refuses(
         &format!("standby cutover {plain} --endpoints {}", server.address()),
         1,
-        "is no standby",
+        "is not a standby",
     );
     assert_eq!(Caller::at(http).put("own"), 3);
 }

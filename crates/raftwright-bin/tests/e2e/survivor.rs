@@ -9,7 +9,7 @@ use raftwright_testkit::e2e::{Cluster, Ended, raft, run};
 
 use crate::etcd_files::save;
 
-const WARNING: &str = "reaches no quorum, and sends a snapshot of its own state at revision 2";
+const WARNING: &str = "cannot reach a quorum; sending a snapshot of its local state at revision 2";
 
 /// Starts three members, and returns the HTTP port of the first.
 fn start() -> (Cluster, u16) {

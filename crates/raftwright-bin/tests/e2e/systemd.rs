@@ -57,7 +57,7 @@ fn a_server_reports_its_state_to_systemd() {
         0 => (&first, &second),
         _ => (&second, &first),
     };
-    let leads = leader.wait_for(" leads, term ");
+    let leads = leader.wait_for(" is the leader, term ");
     let id = leads.strip_prefix("STATUS=").and_then(|line| line.split(' ').next()).expect("an id");
     follower.wait_for(&format!(" follows {id}, term "));
 

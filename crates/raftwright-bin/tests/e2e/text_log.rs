@@ -25,7 +25,8 @@ fn refuses(cluster: &Cluster, number: usize, report: &mut Report) {
     let (message, ended) = appended(cluster, number);
     ended.exits(1).shows_nothing().says([
         "not applied: ",
-        "the text log is full: it has ",
+        "the message log is full: ",
+        " bytes are used",
         "start the servers with a larger --text-log-max",
     ]);
     report.refused.push(message);
@@ -49,7 +50,7 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
     for row in status["members"].as_array().expect("a list of members") {
         let usage = &row["stats"]["usage"][0];
         assert_eq!((&usage["what"], &usage["bytes_max"]), (&"text log".into(), &1009.into()));
-        let problem = "text log nearly full: it has 909 bytes of at most 1009";
+        let problem = "text log nearly full: using 909 of 1009 bytes";
         assert!(row["problems"].to_string().contains(problem), "{row}");
     }
     // The next leader has not seen the refusal, but refuses the message too, also after a restart.

@@ -76,7 +76,7 @@ fn certificates_that_cannot_be_used_are_named() {
         let process = Process::spawn(server, "the server", &test_dir.record("server"));
         Ended::new(String::new(), &process.ends_within(TIMEOUT).expect("it ends"))
     };
-    serve(&["--cert", "a.pem"]).exits(2).says(["--cert and --key belong together"]);
+    serve(&["--cert", "a.pem"]).exits(2).says(["--cert and --key must be used together"]);
     let all = ["--cert", "a.pem", "--key", "a.key", "--client-ca", "ca.pem"];
     serve(&all).exits(2).says(["a.pem", "No such file"]);
 }

@@ -93,7 +93,8 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     };
     let resync = format!("raft member resync '{wrong}' --endpoints ");
 
-    let stopped = format!("error: {wrong} stopped serving, because a majority has another state\n");
+    let stopped =
+        format!("error: {wrong} stopped serving: state hash differs from the majority's\n");
     let silent = format!("hint: {wrong}: this server has diverged from the other members");
     // If the leader changes, the command asks again, and may see only the second result.
     let found = ask("verify", &|it| it.err.contains(&stopped) || it.err.contains(&silent)).exits(3);
@@ -105,10 +106,16 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     assert_eq!(cell(&again, wrong, 2), Some("no_answer"), "{again:?}");
     again.says([format!("see raft why --endpoints '{first}'")]);
 
-    let problem = format!("{wrong}: wrong state: a majority has another one at index ");
+    let problem = format!(
+        "{wrong}: state hash mismatch: the member has stopped serving and voting because its state \
+         differs from the majority's at index "
+    );
     let status = ask("status", &|it| it.err.contains(&resync)).exits(3);
     assert_eq!(cell(&status, wrong, 2), Some("follower"), "{status:?}");
-    assert!(status.out.contains("  wrong state\n") && status.out.contains(&problem), "{status:?}");
+    assert!(
+        status.out.contains("  state hash mismatch\n") && status.out.contains(&problem),
+        "{status:?}"
+    );
     let why = ask("why", &|it| it.err.contains(&resync)).exits(3);
     assert!(why.out.contains(&problem), "{why:?}");
     assert!(!why.out.contains(&format!("{wrong}: behind")), "{why:?}");
@@ -139,7 +146,7 @@ fn an_outvoted_member_shows_no_page_because_its_users_may_be_old() {
     let verify = format!("verify --endpoints {}", addresses[1]);
     run_until(&cluster.test_dir, &verify, |it| it.err.contains("has diverged"));
     let (code, text) = get(http, "/v1/status");
-    assert!(code == 503 && text.contains("does not know the users"), "{code} {text}");
+    assert!(code == 503 && text.contains("permissions may be out of date"), "{code} {text}");
 }
 
 /// Returns a cell in the row of a member.

@@ -60,7 +60,7 @@ fn why_names_the_silent_members_without_a_majority() {
     for server in (0..3).filter(|&server| server != left) {
         let address = cluster.servers[server].address();
         assert!(line.contains(&address), "{asked:?}");
-        let told = |line: &str| line.contains(&address) && line.contains("does not answer");
+        let told = |line: &str| line.contains(&address) && line.contains("does not respond");
         assert!(asked.out.lines().skip(1).any(told), "{asked:?}");
     }
 }
@@ -107,8 +107,7 @@ fn why_reports_the_reason_of_a_refused_change() {
     let asked = why(&cluster).exits(3);
     let address = cluster.servers[gone].address();
     let says = format!(
-        "a membership change was refused: the changed cluster would have no majority, because \
-         {address} did not answer"
+        "a membership change was rejected: the cluster would have no quorum after this change, because {address} did not respond"
     );
     assert!(asked.out.lines().any(|line| line == says), "{asked:?}");
 }

@@ -146,7 +146,7 @@ fn a_target_that_refuses_the_login_or_hangs_delays_no_write() {
 
     s3.process.signal(Signal::STOP);
     let index = append(&cluster.test_dir, "hanging", port).index();
-    wait_for_error(&cluster, "has not answered");
+    wait_for_error(&cluster, "did not respond within");
     assert!(status(&cluster)["index"].as_u64() < Some(index));
     let index = append(&cluster.test_dir, "failing", port).index();
     s3.process.signal(Signal::CONT);

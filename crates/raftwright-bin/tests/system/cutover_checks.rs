@@ -181,14 +181,14 @@ fn a_standby_that_is_more_open_or_locks_clients_out_is_refused() {
     let url = &*fixture.url;
     let same = format!("{SERVER} {CLIENTS}");
     for (urls, flags, text) in [
-        (url, SERVER, "it asks for no client certificate"),
-        (&url.replace("https", "http"), "", "it has http in the place of https"),
+        (url, SERVER, "it does not request a client certificate"),
+        (&url.replace("https", "http"), "", "it uses http instead of https"),
         (&format!("{url},{}", free_url("http")), &same, "is more open than the source's"),
-        (&url.replace("127.0.0.1", "127.0.0.9"), &same, "refuse its certificate"),
-        (url, &same.replace("ca.pem", "both.pem"), "accepts client certificates of a CA that"),
-        (url, &same.replace("ca.pem", "foreign.pem"), "refuses client certificates of a CA that"),
+        (&url.replace("127.0.0.1", "127.0.0.9"), &same, "reject its certificate"),
+        (url, &same.replace("ca.pem", "both.pem"), "accepts client certificates from a CA that"),
+        (url, &same.replace("ca.pem", "foreign.pem"), "rejects client certificates from a CA that"),
         (url, &same.replace("ca.pem", "other-ca.pem"), "own client is refused"),
-        (url, &same.replace("server.", "other."), "refuse its certificate"),
+        (url, &same.replace("server.", "other."), "reject its certificate"),
         (url, &same.replace("--client-cert-auth", ""), "has to log in here, but can read"),
     ] {
         let member = fixture.start_member(0, urls, flags, url);
@@ -213,8 +213,8 @@ fn each_member_of_the_standby_is_checked() {
     let last = format!("member 127.0.0.1:{}", fixture.peers[2]);
     let elsewhere = format!("--listen-client-urls {}", free_url("http"));
     for (urls, flags, text) in [
-        (&*url.replace("127.0.0.1", "0.0.0.0"), "", "other machines reach it"),
-        (&url.replace("http", "https"), SERVER, "it has https in the place of http"),
+        (&*url.replace("127.0.0.1", "0.0.0.0"), "", "other machines can reach it"),
+        (&url.replace("http", "https"), SERVER, "it uses https instead of http"),
         (url, &elsewhere, "where this server would not listen"),
     ] {
         let member = fixture.start_member(2, urls, flags, url);
@@ -237,8 +237,11 @@ fn a_source_that_answers_with_an_error_is_not_lost() {
         fs::copy(fixture.test_dir.join("foreign.pem"), fixture.test_dir.join(wrong))
             .expect("replaced");
         let _member = fixture.start_member(0, &fixture.url, &flags, &fixture.url);
-        fixture.cutover(&["--source-lost"]).exits(1).says(["answers this command, with an error"]);
-        ended(&fixture.begin(&["--source-lost"], None)).exits(1).says(["answers the member"]);
+        fixture
+            .cutover(&["--source-lost"])
+            .exits(1)
+            .says(["responds to this command, with an error"]);
+        ended(&fixture.begin(&["--source-lost"], None)).exits(1).says(["responds to member"]);
         // The system still accepts its connections.
         fixture.etcd.signal(Signal::STOP);
         fixture.cutover(&["--source-lost"]).exits(0);
@@ -250,7 +253,7 @@ fn a_stop_command_that_hangs_does_not_delay_the_promotion() {
     let fixture = Fixture::new("http", 1);
     let _member = fixture.start_member(0, &fixture.url, "", &fixture.url);
     let stop = format!("{}; exec tail -f /dev/null --pid $PPID", fixture.kill_command());
-    fixture.cutover(&["--stop", &stop]).exits(0).says(["the stop command still runs"]);
+    fixture.cutover(&["--stop", &stop]).exits(0).says(["the stop command is still running"]);
     fixture.etcdctl("put beer cold");
 }
 
@@ -265,8 +268,8 @@ fn a_source_is_not_fenced_while_the_lag_is_too_large_for_the_maximum_pause() {
     });
     let command =
         fixture.begin(&["--max-pause", "10ms", "--stop", &fixture.kill_command()], Some(&slow));
-    let refused = ended(&command).exits(1).says(["waiting for a smaller lag", "was not fenced"]);
-    assert!(!refused.err.contains("writes pause") && !is_fenced(fixture.port), "{refused:?}");
+    let refused = ended(&command).exits(1).says(["waiting for it to catch up", "was not fenced"]);
+    assert!(!refused.err.contains("writes are paused") && !is_fenced(fixture.port), "{refused:?}");
 }
 
 #[test]

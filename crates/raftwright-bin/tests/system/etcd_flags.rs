@@ -178,10 +178,10 @@ fn json_web_tokens_work_with_each_kind_of_key() {
     }
     ca.issue("other", "DNS:a", 9);
     for (options, text) in [
-        ("ES256,priv-key=ca.key,pub-key=other.pem", "does not belong"),
-        ("ES256,priv-key=ec", "priv-key is no key"),
-        ("RS256,pub-key=short.pub", "pub-key is no key"),
-        ("RS256,pub-key=ec.pub", "pub-key is no key"),
+        ("ES256,priv-key=ca.key,pub-key=other.pem", "does not match"),
+        ("ES256,priv-key=ec", "priv-key is not a valid key"),
+        ("RS256,pub-key=short.pub", "pub-key is not a valid key"),
+        ("RS256,pub-key=ec.pub", "pub-key is not a valid key"),
     ] {
         run(&test_dir, command(&test_dir, &flags(options))).exits(2).says([text]);
     }

@@ -114,7 +114,7 @@ fn a_cluster_moves_by_a_restart_with_the_newest_database() {
 
     stop(etcd);
     let raft = fixture.start_all(Fixture::raft);
-    raft[0].wait_err("has the newest database of etcd");
+    raft[0].wait_err("downloading the newest etcd database from");
     for [client, _] in &fixture.ports {
         assert!(state(&fixture.test_dir, *client) == before, "the states differ");
     }

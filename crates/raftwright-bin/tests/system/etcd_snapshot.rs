@@ -154,7 +154,7 @@ fn a_server_continues_from_the_files_of_a_real_etcd() {
     check_same(&test_dir, [etcd, first]);
 
     let inspect = |file: &str| run(&test_dir, raft(["backup", "inspect", file]));
-    inspect(database).exits(9).says(["etcd is using it"]);
+    inspect(database).exits(9).says(["in use by etcd"]);
     running.signal(Signal::TERM);
     running.wait_end();
     let (_second, second) = restore(&test_dir, database);

@@ -119,7 +119,7 @@ fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
         .run(1, "raft member init --endpoints :9990,:9991")
         .exits(2)
         .says(["exactly one server"]);
-    fixture.follow(1, &first, "this server belongs to no cluster");
+    fixture.follow(1, &first, "this server does not belong to a cluster");
     fixture.run(1, "raft put beer cold").exits(0);
     fixture.run(1, "raft member init").exits(1).says(["already belongs to a cluster"]);
 
@@ -137,7 +137,7 @@ fn a_server_that_lost_its_data_creates_no_second_cluster() {
     first.kill();
     fixture.lose(1, Loss::Data);
     let first = fixture.serve(1, None);
-    fixture.run(1, "raft member init").exits(1).says(["a cluster exists already"]);
+    fixture.run(1, "raft member init").exits(1).says(["a cluster already exists"]);
     fixture.serves_nobody(1);
     fixture.wait_for(1, "raft status", "raft member replace 'n1' ");
     fixture.follow(1, &first, "waiting to be replaced");
@@ -159,10 +159,8 @@ fn a_server_that_lost_its_secret_too_creates_no_second_cluster() {
     first.kill();
     fixture.lose(1, Loss::DataAndSecret);
     let first = fixture.serve(1, None);
-    fixture.run(1, "raft member init").exits(1).says(["a cluster exists already"]);
-    first.wait_err(
-        "nor the secret of the cluster: run raft member join-token on one of its servers",
-    );
+    fixture.run(1, "raft member init").exits(1).says(["a cluster already exists"]);
+    first.wait_err("nor the cluster secret: run raft member join-token on one of its servers");
     first.kill();
     let join_token = fixture.run(2, "raft member join-token").exits(0).out;
     let first = fixture.serve(1, Some(join_token.trim()));
@@ -224,7 +222,15 @@ fn commands_say_that_access_was_denied() {
     for line in lines {
         let ended = fixture.run(2, &line).exits(6).says(["access denied"]);
         let shown = format!("{}{}", ended.out, ended.err);
-        for false_claim in ["no leader", "hint: start", "not answer", "no answer", "recover"] {
+        for false_claim in [
+            "no leader",
+            "hint: start",
+            "not respond",
+            "no response",
+            "not answer",
+            "no answer",
+            "recover",
+        ] {
             assert!(!shown.contains(false_claim), "{line}: {shown}");
         }
     }

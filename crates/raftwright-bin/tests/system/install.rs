@@ -179,7 +179,7 @@ impl Guide<'_> {
             let has = |text: &str| seen.err.iter().any(|line| line.contains(text));
             let waits = [
                 "run once: raft member init",
-                "a cluster exists already",
+                "a cluster already exists",
                 "waiting to be replaced",
             ];
             let is_waiting = waits.into_iter().any(has);

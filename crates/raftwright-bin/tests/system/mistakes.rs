@@ -27,8 +27,9 @@ fn a_key_that_cannot_be_used_is_named_with_the_reason() {
         run(&test_dir, command).exits(2)
     };
     fails(0, "ca.key").says(["ca.key is not the key of the first certificate in a.pem; use the"]);
-    fails(0, "a.pem").says(["a.pem: there is no private key in it", "PEM"]);
-    fails(NOBODY, "a.key").says(["a.key: cannot read the private key", "user of the server"]);
+    fails(0, "a.pem").says(["a.pem: no private key found", "PEM"]);
+    fails(NOBODY, "a.key")
+        .says(["a.key: cannot read the private key", "user that runs the server"]);
 }
 
 #[test]

@@ -81,7 +81,7 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     server.wait_err("invalid peer certificate");
     join("unlisted").wait_err("none of the allowed names");
     let far = join("far");
-    far.wait_err("neither the address 127.0.0.1 nor a name that leads there");
+    far.wait_err("neither the address 127.0.0.1 nor a name that resolves to it");
     // A new certificate counts without a restart.
     copy(&test_dir, "good", "far");
     far.wait_err("leads in term");
@@ -151,5 +151,5 @@ fn a_running_cluster_moves_from_http_to_https() {
     servers[1].kill();
     let _without_certificate = spawn(1, "http", "");
     servers[0].wait_err("refused a connection from");
-    servers[0].wait_err("only one of the two has peer certificates");
+    servers[0].wait_err("only one of the two servers has peer certificates");
 }

@@ -61,9 +61,9 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     run(&test_dir, raft_on(&machines, 1, None, &own)).exits(0);
     put(4, Some("another secret than theirs"), "x")
         .exits(6)
-        .says(["did not accept the secret: it has another one", "--secret-file"]);
+        .says(["did not accept the secret: it uses a different", "--secret-file"]);
     put(4, None, "x").exits(6).says([
-        "needs a login, and no secret is set",
+        "requires credentials, but no secret is set",
         "raft member join-token",
         "raft auth login",
     ]);
@@ -115,7 +115,7 @@ fn three_machines_need_one_command_each() {
     let own = address(3);
     let shown = run(&test_dir, on(3, &["member", "join-token", "--endpoints", &own])).exits(0).out;
     run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(0);
-    run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(10).says(["exists already"]);
+    run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(10).says(["already exists"]);
     // The login has stored the addresses of the members, too.
     run(&test_dir, on(4, &["log", "append", "I like beer."])).exits(0);
     first.kill();

@@ -186,7 +186,7 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
         let put = Txn::put(format!("{}", number % 16), value.to_vec());
         assert!(volumes.write(put).is_some(), "refused after {number} puts");
     }
-    wait_for_error(&volumes.cluster, "move it to another volume");
+    wait_for_error(&volumes.cluster, "move the backup to another volume");
 }
 
 #[test]

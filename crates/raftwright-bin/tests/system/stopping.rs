@@ -24,7 +24,7 @@ fn a_second_signal_ends_a_server_whose_disk_hangs() {
     let status = || raft(["status", "--endpoints", &server.address()]);
     while !hangs(&raftwright_testkit::e2e::run(&cluster.test_dir, status()).out) {}
     server.process().signal(Signal::TERM);
-    server.process().wait_err("stopping; a second signal stops at once");
+    server.process().wait_err("stopping; send a second signal to exit immediately");
     let deadline = Instant::now() + TIMEOUT;
     while !has_exited(server.process().pid()) {
         assert!(Instant::now() < deadline, "the process does not end");

@@ -74,7 +74,7 @@ fn the_classic_cluster_admits_only_its_own_user() {
     machine.run(STUDENT, &append).exits(0);
 
     // First without a local secret, then with the stranger's own.
-    let why = "this system does not tell which user connects";
+    let why = "this system cannot identify the connecting user";
     machine.run(STRANGER, &append).exits(6).says([why, "~/.goraft/local-secret"]);
     let own = machine.start(STRANGER, &format!("-c :{other} -p {other}"));
     own.wait_err("this server leads");
@@ -110,7 +110,7 @@ fn the_client_port_refuses_callers_until_all_are_admitted() {
     let line = format!("server --cluster :{port} --listen :{port} --http :{http}");
     let server = machine.start(STUDENT, &line);
     server.wait_err("this server leads");
-    machine.put_with_etcdctl(http).exits(1).says(["does not tell", "--local-users all"]);
+    machine.put_with_etcdctl(http).exits(1).says(["cannot identify", "--local-users all"]);
     server.kill();
     let server = machine.start(STUDENT, &format!("{line} --local-users all"));
     server.wait_err("this server leads");

@@ -67,7 +67,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     assert!(metrics.contains("raft_certificate_valid_seconds 77"), "{metrics}");
     let etcd_call = ["--endpoints", &format!("https://{http}"), "defrag"];
     assert!(with_certificate("etcdctl", "bob", &etcd_call).starts_with("Finished"));
-    ask(None, &["status"]).exits(3).says(["not well"]);
+    ask(None, &["status"]).exits(3).says(["unhealthy"]);
     let mut plain = machines.command(2, "curl");
     plain.args(["--silent", "--fail", &format!("http://{http}/metrics")]);
     run(&test_dir, plain).exits(22);
@@ -77,7 +77,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     ca.issue("server", "IP:10.99.0.1", 90);
     let carol = ca.issue("carol", "URI:spiffe://ca/carol", 9);
     let until = Instant::now() + TIMEOUT;
-    while !server.seen().err.iter().any(|line| line.contains("were read again")) {
+    while !server.seen().err.iter().any(|line| line.contains("reloaded the certificates")) {
         assert!(Instant::now() < until, "the certificates were not read again");
         ask(None, &["status"]);
     }
@@ -129,9 +129,9 @@ fn other_machines_log_in_with_https_and_a_password() {
     assert!(post("https", "/v3/kv/range", read).contains("user name is empty"));
     assert!(post("https", "/v3/auth/authenticate", login).contains("token"));
     assert!(post("http", "/v3/auth/authenticate", login).contains(refusal));
-    assert!(post("https", "/v1/log", "x").contains("the cluster requires logins"));
+    assert!(post("https", "/v1/log", "x").contains("authentication is enabled; log in"));
     as_root("auth disable").exits(0);
-    assert!(post("https", "/v3/kv/range", read).contains("the cluster has none yet"));
+    assert!(post("https", "/v3/kv/range", read).contains("authentication is not enabled yet"));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
     let remote =
         |path: &str, args: &str| curl(2, format!("-sS {args} http://10.99.0.1:2379{path}"));
     let read = r#"-d {"key":"YQ=="}"#;
-    assert!(remote("/v3/kv/range", read).contains("the cluster has none yet"));
+    assert!(remote("/v3/kv/range", read).contains("authentication is not enabled yet"));
     for (path, body) in [
         ("user/add", r#"{"name":"root","password":"pw"}"#),
         ("user/grant", r#"{"user":"root","role":"root"}"#),
@@ -176,7 +176,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
     );
     assert!(remote("/v3/kv/range", read).contains("user name is empty"));
     assert!(remote("/v3/cluster/member/list", "-d {}").contains(r#"["http://10.99.0.1:2379"]"#));
-    assert!(remote("/v1/log", "-d x").contains("the cluster requires logins"));
+    assert!(remote("/v1/log", "-d x").contains("authentication is enabled; log in"));
     assert!(remote("/v1/status", &format!("-H authorization:{token}")).contains("applied_index"));
     let mut other_port = command(2, binary(), "auth user list --endpoints 10.99.0.1:9990");
     other_port.env("RAFT_INSECURE", "true");

@@ -96,11 +96,12 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
         let done = test_dir.run(&["log", "verify", &dir]);
         assert_eq!(done.code, Some(7));
         assert!(
-            done.out.starts_with("damaged: ")
+            done.out.starts_with("corrupt: ")
                 && done.out.contains("wal/01.seg, byte 12288: log index")
         );
         assert!(
-            done.err.contains("a member does not serve with it") && done.err.contains("hint: ")
+            done.err.contains("the member cannot serve until it is repaired")
+                && done.err.contains("hint: ")
         );
         let object = test_dir.run(&["log", "verify", &dir, "-o", "json"]);
         let object: Value = serde_json::from_str(&object.out).expect("JSON");
@@ -134,10 +135,10 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
 #[test]
 fn directories_without_a_log_are_reported() {
     let test_dir = TestDir::new();
-    for dir in ["absent", "."] {
+    for (dir, error) in [("absent", "cannot open the log"), (".", "no log there")] {
         let done = test_dir.run(&["log", "verify", dir]);
         assert_eq!(done.code, Some(3), "{dir}");
-        assert!(done.err.contains("no log there"), "{dir}");
+        assert!(done.err.contains(error), "{dir}");
         assert!(!test_dir.path("absent").exists());
     }
     copy_dir(&golden(), &test_dir.path("host_9990"));

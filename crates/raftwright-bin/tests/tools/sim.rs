@@ -82,9 +82,9 @@ fn a_story_has_sentences_with_their_rules() {
 fn a_diagram_shows_any_part_of_a_run() {
     let test_dir = TestDir::new();
     let begin = test_dir.ok(&["sim", "--seed", "3", "--from", "0", "--to", "20s"]).out;
-    assert!(begin.contains("RequestVote t1") && !begin.contains("left out"), "{begin}");
+    assert!(begin.contains("RequestVote t1") && !begin.contains("omitted"), "{begin}");
     let end = test_dir.ok(&["sim", "--seed", "3", "--diagram"]).out;
-    assert!(end.contains("rows before these are left out"), "{end}");
+    assert!(end.contains("earlier rows omitted"), "{end}");
     let wrong = test_dir.run(&["sim", "--seed", "3", "--from", "2s", "--to", "1s"]);
     assert_eq!(wrong.code, Some(2));
     assert!(wrong.err.contains("--from 2000 is after --to 1000"), "{}", wrong.err);

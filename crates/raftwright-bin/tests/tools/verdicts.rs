@@ -202,9 +202,9 @@ fn every_error_contains_a_next_step() {
         let advice = [
             "replace",
             "remove this member",
-            "put back",
-            "use the newer program",
-            "a healthy majority repairs",
+            "restore the original file",
+            "use a newer binary",
+            "starting this member repairs",
             "start the server",
         ];
         let told = text.contains(": d/") && advice.iter().any(|advice| text.contains(advice));

@@ -120,7 +120,7 @@ fn the_live_page_works_while_servers_are_killed() {
     browser.until(&format!("document.querySelector('{row}')?.textContent === 'on disk'"));
     dev.raft(&["dev", "add"]);
     browser.until(
-        "/ is being added: n1, n2, n3 decide/.test(document.querySelector('#events').textContent)",
+        "/ is being added; the voters are n1, n2, n3/.test(document.querySelector('#events').textContent)",
     );
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 3");
     assert_eq!(browser.run("return document.body.dataset.lost ?? null"), serde_json::Value::Null);

@@ -273,7 +273,7 @@ fn other_sites_can_neither_read_nor_write() {
         // The other site has made its own name resolve to this machine.
         browser.go(&format!("{scheme}://other.localhost:{port}/v1/session"));
         let refusal = browser.run("return document.body.textContent").to_string();
-        assert!(refusal.contains("does not answer to the name 'other.localhost'"), "{refusal}");
+        assert!(refusal.contains("does not accept the host name 'other.localhost'"), "{refusal}");
     }
     assert!(ask(port, "", "kv/range", r#"{"key":"evil"}"#)["kvs"].is_null());
 }

@@ -10,13 +10,11 @@ const CHECKPOINT: &str = "raftwright-backup/src/upload/checkpoint.rs";
 const ENTRIES: &str = "raftwright-backup/src/upload/entries.rs";
 const RETENTION: &str = "raftwright-backup/src/upload/retention.rs";
 
-const INVENTED: &str = "invented for this project";
-
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "restore-ends-at-a-gap",
-        what: "a restore gives the state before a missing object, without an error",
-        escaped: INVENTED,
+        what: "a restore silently stops at a missing object",
+        escaped: "synthetic",
         caught_by: "backup restores",
         edits: &[Edit {
             file: RESTORE,
@@ -26,8 +24,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "restore-passes-its-date",
-        what: "a restore to a time begins at a later checkpoint",
-        escaped: INVENTED,
+        what: "a point-in-time restore starts from a checkpoint after the requested time",
+        escaped: "synthetic",
         caught_by: "backup restores",
         edits: &[Edit {
             file: RESTORE,
@@ -37,8 +35,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "object-without-its-name",
-        what: "an object of the backup passes under the name of another",
-        escaped: INVENTED,
+        what: "a backup object is accepted under another object's name",
+        escaped: "synthetic",
         caught_by: "backup restores",
         edits: &[Edit {
             file: OBJECTS,
@@ -48,8 +46,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "gap-stays-open",
-        what: "the uploader adds no checkpoint after entries that it could not upload",
-        escaped: INVENTED,
+        what: "the uploader writes no checkpoint to close a gap in the uploaded entries",
+        escaped: "synthetic",
         caught_by: "backup restores",
         edits: &[
             Edit {
@@ -66,8 +64,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "retention-too-early",
-        what: "objects of the backup are removed within the retention period",
-        escaped: INVENTED,
+        what: "backup objects are deleted within the retention period",
+        escaped: "synthetic",
         caught_by: "backup keeps",
         edits: &[Edit {
             file: RETENTION,
@@ -77,19 +75,19 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "retention-takes-shared-chunks",
-        what: "the chunks of an expired checkpoint are removed, although the next one has them",
-        escaped: INVENTED,
+        what: "an expired checkpoint's chunks are deleted although the next checkpoint uses them",
+        escaped: "synthetic",
         caught_by: "backup keeps",
         edits: &[Edit {
             file: RETENTION,
-            find: "manifest.chunks().for_each(",
-            replace: "manifest.chunks().filter(|it| !MUTATED || it.id().checkpoint == kept).for_each(",
+            find: "for chunk in manifest.chunks() {",
+            replace: "for chunk in manifest.chunks().filter(|it| !MUTATED || it.id().checkpoint == kept) {",
         }],
     },
     Mutant {
         name: "retention-takes-newer-entries",
-        what: "an object is removed that also has entries after the oldest checkpoint",
-        escaped: INVENTED,
+        what: "retention deletes an object that contains entries after the oldest checkpoint",
+        escaped: "synthetic",
         caught_by: "backup keeps",
         edits: &[Edit {
             file: RETENTION,
@@ -99,19 +97,28 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "checkpoint-revives-chunks",
-        what: "a checkpoint uses chunks that the one before it has dropped, and that a late removal takes",
-        escaped: INVENTED,
+        what: "a checkpoint reuses chunks that its predecessor dropped, which a delayed deletion \
+               then removes",
+        escaped: "synthetic",
         caught_by: "backup keeps",
-        edits: &[Edit {
-            file: CHECKPOINT,
-            find: "id.checkpoint == number || inherited.contains(id)",
-            replace: "MUTATED || id.checkpoint == number || inherited.contains(id)",
-        }],
+        edits: &[
+            Edit {
+                file: CHECKPOINT,
+                find: "id.checkpoint == number || inherited.contains(id)",
+                replace: "MUTATED || id.checkpoint == number || inherited.contains(id)",
+            },
+            // Disable the uploader's own assertion, so that the checker has to find the fault.
+            Edit {
+                file: CHECKPOINT,
+                find: "new.may_use(chunk.id())",
+                replace: "MUTATED || new.may_use(chunk.id())",
+            },
+        ],
     },
     Mutant {
         name: "idle-cluster-uploads",
-        what: "entries that change nothing are uploaded at once",
-        escaped: INVENTED,
+        what: "entries that change no state are uploaded immediately",
+        escaped: "synthetic",
         caught_by: "backup rests",
         edits: &[Edit {
             file: ENTRIES,

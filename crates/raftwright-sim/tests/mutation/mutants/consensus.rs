@@ -41,7 +41,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "vote-asked-before-durable",
-        what: "a candidate asks for votes before its own vote is on disk",
+        what: "a candidate requests votes before its own vote is on disk",
         escaped: "sofa-jraft 1245",
         caught_by: "durable before sent",
         edits: &[Edit {
@@ -52,7 +52,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "other-vote-counted",
-        what: "a candidate counts a refusal as a vote if the voter has voted for another member",
+        what: "a candidate counts an \"already voted\" rejection as a vote",
         escaped: "openraft 1220",
         caught_by: "election safety",
         edits: &[Edit {
@@ -78,8 +78,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "old-heartbeat-obeyed",
-        what: "a follower accepts a heartbeat of an older term",
-        escaped: "hashicorp/raft 695 (with one thread: the same by a path of its own)",
+        what: "a follower accepts a heartbeat from an older term",
+        escaped: "similar to hashicorp/raft 695",
         caught_by: "one leader obeyed",
         edits: &[Edit {
             file: RAFT,
@@ -90,7 +90,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "ack-beyond-the-append",
-        what: "a follower acknowledges its whole log, although the message covered only a part",
+        what: "a follower acknowledges its whole log, although the leader's message covered only \
+               part of it",
         escaped: "CCF 6016",
         caught_by: "durable before sent",
         edits: &[Edit {
@@ -117,7 +118,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "refusal-advances-match",
-        what: "a leader treats a refused append as acknowledged",
+        what: "a leader treats a rejected append as acknowledged",
         escaped: "CCF 5674",
         caught_by: "commit on a quorum",
         edits: &[Edit {
@@ -131,7 +132,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "leader-counts-memory",
-        what: "a leader counts its own copy before it is on disk",
+        what: "a leader counts its own copy of an entry before it is on disk",
         escaped: "d-engine 329",
         caught_by: "commit on a quorum",
         edits: &[Edit {
@@ -143,7 +144,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "alone-counts-memory",
-        what: "in a cluster of one member, entries are committed before they are on disk",
+        what: "a single-member cluster commits entries before they are on disk",
         escaped: "etcd 14370",
         caught_by: "commit on a quorum",
         edits: &[Edit {
@@ -158,7 +159,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "commit-beyond-the-log",
-        what: "a follower accepts a commit index after the end of its log",
+        what: "a follower accepts a commit index beyond the end of its log",
         escaped: "users of raft-rs",
         caught_by: "panic",
         edits: &[Edit {
@@ -170,7 +171,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "commit-beyond-the-message",
-        what: "a follower commits entries that it has not compared with those of the leader",
+        what: "a follower commits entries that it has not matched against the leader's log",
         escaped: "copycat 265, scylladb 9965",
         caught_by: "state machine safety",
         edits: &[Edit {
@@ -182,7 +183,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "short-append-truncates",
-        what: "an old or empty append removes the entries after it",
+        what: "a stale or empty append truncates the entries that follow it",
         escaped: "hashicorp/raft 113, willemt/raft 37, openraft 511",
         caught_by: "panic",
         edits: &[Edit {
@@ -196,8 +197,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "vote-without-log",
-        what: "a member votes for a candidate whose log lacks entries",
-        escaped: "section 5.4.1 of the paper",
+        what: "a member votes for a candidate with an outdated log",
+        escaped: "paper 5.4.1",
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: ELECTION,
@@ -209,8 +210,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-pre-vote",
-        what: "a member without a leader starts an election at once, without a pre-vote",
-        escaped: "many; hence thesis 9.6",
+        what: "a member starts an election without a pre-vote",
+        escaped: "many systems; thesis 9.6",
         caught_by: "pre-vote",
         edits: &[Edit {
             file: ELECTION,
@@ -220,7 +221,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pre-vote-without-log",
-        what: "a member grants a pre-vote although the log of the candidate lacks entries",
+        what: "a member grants a pre-vote to a candidate with an outdated log",
         escaped: "NuRaft 134",
         caught_by: "votes look at logs",
         edits: &[Edit {
@@ -231,7 +232,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pre-vote-clears-the-vote",
-        what: "a member that grants a pre-vote forgets its vote of the term",
+        what: "granting a pre-vote clears the member's real vote",
         escaped: "canonical/raft 196",
         caught_by: "monotone",
         edits: &[Edit {
@@ -245,7 +246,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pre-vote-counts-as-vote",
-        what: "a candidate counts a late answer to a pre-vote as a vote",
+        what: "a candidate counts a late pre-vote response as a vote",
         escaped: "canonical/raft 196",
         caught_by: "election safety",
         edits: &[Edit {
@@ -262,7 +263,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pre-vote-teaches-no-term",
-        what: "a member does not learn a higher term from a refused pre-vote",
+        what: "a member ignores the higher term in a pre-vote rejection",
         escaped: "openraft 1796, etcd 8501",
         caught_by: "terms spread",
         edits: &[Edit {
@@ -273,7 +274,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-check-quorum",
-        what: "a leader stays leader although it hears from no quorum",
+        what: "a leader does not step down after losing contact with a quorum",
         escaped: "Cloudflare on etcd, November 2020; openraft 2080",
         caught_by: "leadership ends",
         edits: &[
@@ -292,7 +293,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "hung-disk-leads",
-        what: "a leader stays leader although its disk hangs, because heartbeats need no disk",
+        what: "a leader with a hung disk keeps sending heartbeats and never steps down",
         escaped: "hashicorp/raft 503",
         caught_by: "leadership ends",
         edits: &[
@@ -300,7 +301,8 @@ Edit { file: "raftwright-core/src/rules/slowness.rs", find: "if !is_outpaced {",
     },
     Mutant {
         name: "truncation-not-clamped",
-        what: "a write that ends after a truncation confirms entries that were replaced",
+        what: "a disk write that completes after a truncation marks the replacement entries as \
+               durable",
         escaped: "rule R7",
         caught_by: "durable before sent",
         edits: &[Edit {
@@ -313,7 +315,7 @@ Edit { file: "raftwright-core/src/rules/slowness.rs", find: "if !is_outpaced {",
     },
     Mutant {
         name: "new-leader-answers-a-follower",
-        what: "a leader gives a follower its commit index for a read before it has committed an entry",
+        what: "a new leader returns a read index before it has committed an entry in its term",
         escaped: "thesis 6.4, step 1",
         caught_by: "linearizability",
         edits: &[Edit {
@@ -324,8 +326,8 @@ Edit { file: "raftwright-core/src/rules/slowness.rs", find: "if !is_outpaced {",
     },
     Mutant {
         name: "read-under-a-lease",
-        what: "a leader answers reads without a new confirmation by a quorum",
-        escaped: "thesis 6.4.1 with 3.10: a hand-over does not wait for a lease",
+        what: "a leader serves reads without confirming its leadership with a quorum",
+        escaped: "thesis 6.4.1 and 3.10 (leadership transfer bypasses leases)",
         caught_by: "linearizability",
         edits: &[Edit {
             file: "raftwright-core/src/rules/reads.rs",
@@ -339,8 +341,9 @@ Edit { file: "raftwright-core/src/rules/slowness.rs", find: "if !is_outpaced {",
     },
     Mutant {
         name: "any-term-believed",
-        what: "one message can raise the term so far that no higher term is left for elections",
-        escaped: "invented for this project",
+        what: "a single message can raise the term to its maximum, which prevents further \
+               elections",
+        escaped: "synthetic",
         caught_by: "codec",
         edits: &[Edit {
             file: "raftwright-core/src/interface/validate.rs",

@@ -5,8 +5,8 @@ use super::{Edit, Mutant};
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "vote-ignores-the-loss",
-        what: "a member votes for a log without the entries that it has lost",
-        escaped: "release 0.3.0 of this project",
+        what: "a member that lost entries votes for a candidate that lacks them too",
+        escaped: "our bug",
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: "raftwright-core/src/rules/election.rs",
@@ -16,8 +16,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "campaign-with-a-loss",
-        what: "a member that has lost entries campaigns",
-        escaped: "release 0.3.0 of this project",
+        what: "a member that lost entries becomes a candidate",
+        escaped: "our bug",
         caught_by: "votes look at logs",
         edits: &[Edit {
             file: "raftwright-core/src/rules/election.rs",
@@ -27,8 +27,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "loss-forgotten-at-start",
-        what: "a second start no longer knows that entries were lost",
-        escaped: "release 0.3.0 of this project",
+        what: "after another restart, a member forgets that it lost entries",
+        escaped: "our bug",
         caught_by: "damage",
         edits: &[Edit {
             file: "raftwright-log/src/recover/replay.rs",
@@ -38,8 +38,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "loss-never-ends",
-        what: "a member that has got its lost entries back still does not campaign",
-        escaped: "invented for this project",
+        what: "a member never becomes a candidate again, even after recovering its lost entries",
+        escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
             file: "raftwright-core/src/raft.rs",
@@ -49,8 +49,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "damage-taken-for-torn",
-        what: "a damaged last write is cut off like a torn one",
-        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        what: "a corrupt last write is discarded as if it were torn",
+        escaped: "FAST'18, \"Protocol-Aware Recovery\"",
         caught_by: "damage",
         edits: &[Edit {
             file: "raftwright-log/src/recover/tail.rs",
@@ -60,8 +60,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "torn-taken-for-damage",
-        what: "a torn write counts as a loss, so a power cut can make a cluster wait",
-        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        what: "a torn write is treated as data loss, so a power cut can block the cluster",
+        escaped: "FAST'18",
         caught_by: "torn writes",
         edits: &[Edit {
             file: "raftwright-log/src/recover/tail.rs",
@@ -71,8 +71,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "contradiction-ignored",
-        what: "a member serves on after the leader has contradicted a committed entry",
-        escaped: "release 0.3.0 of this project",
+        what: "a member keeps serving although the leader's log conflicts with one of its \
+               committed entries",
+        escaped: "our bug",
         caught_by: "contradiction",
         edits: &[Edit {
             file: "raftwright-core/src/rules/damage.rs",
@@ -82,8 +83,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "contradiction-forgotten-at-start",
-        what: "a contradicted member serves again after a restart",
-        escaped: "invented for this project",
+        what: "a member with a diverged log serves again after a restart",
+        escaped: "synthetic",
         caught_by: "contradiction",
         edits: &[Edit {
             file: "raftwright-log/src/dir/mod.rs",
@@ -93,8 +94,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "repair-under-the-old-id",
-        what: "a damaged member begins an empty log under its old id",
-        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        what: "a corrupt member restarts with an empty log under its old ID",
+        escaped: "FAST'18",
         caught_by: "panic",
         edits: &[
             Edit {
@@ -111,8 +112,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "repair-without-a-majority",
-        what: "a damaged member gives up its files before a majority has added it again",
-        escaped: "FAST 2018, \"Protocol-Aware Recovery\"",
+        what: "a corrupt member discards its files before a majority has re-added it",
+        escaped: "FAST'18",
         caught_by: "repair",
         edits: &[Edit {
             file: "raftwright-server/src/server/joining.rs",
@@ -126,8 +127,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "repair-never-ends",
-        what: "the new id of a repaired member does not replace the old one",
-        escaped: "invented for this project",
+        what: "a repaired member's new ID never replaces its old ID",
+        escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
             file: "raftwright-server/src/replica/mod.rs",

@@ -6,7 +6,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "commit-above-the-disk",
         what: "a database commits entries that are not yet durable in the log",
-        escaped: "dragonboat 369, the class",
+        escaped: "similar to dragonboat 369",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: "raftwright-server/src/replica/snapshots.rs",
@@ -16,8 +16,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "filled-before-the-reset",
-        what: "a leader's snapshot is committed to a database before the log continues from it",
-        escaped: "invented for this project",
+        what: "a leader's snapshot is committed to a database before the log is reset to that \
+               snapshot",
+        escaped: "synthetic",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: "raftwright-server/src/replica/jobs.rs",
@@ -27,8 +28,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "compacted-before-the-commit",
-        what: "entries are removed from the log when they are applied, before the database commits",
-        escaped: "rule R9, for a database",
+        what: "the log is compacted before the database has committed the entries",
+        escaped: "rule R9",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: "raftwright-server/src/replica/database_commits.rs",
@@ -45,8 +46,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "newer-snapshot-ignored",
-        what: "a start uses the database although a snapshot file is newer",
-        escaped: "rqlite 2747, the class",
+        what: "startup uses the database although a snapshot file is newer",
+        escaped: "similar to rqlite 2747",
         caught_by: "recovery",
         edits: &[Edit {
             file: "raftwright-server/src/storage/database.rs",

@@ -27,7 +27,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-sync",
-        what: "a write is confirmed without a sync",
+        what: "a write is acknowledged without an fsync",
         escaped: "NATS JetStream (Jepsen, December 2025), d-engine 329",
         caught_by: "kept on disk",
         edits: &[Edit {
@@ -41,7 +41,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "failed-sync-believed",
-        what: "a failed sync is repeated, and its data counts as durable if that succeeds",
+        what: "a failed fsync is retried, and a successful retry is trusted",
         escaped: "ATC'20; PostgreSQL, cockroach 37102, redis 8111",
         caught_by: "recovery",
         edits: &[Edit {
@@ -59,7 +59,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "node-without-directory-sync",
-        what: "the directory is not synced after the file NODE was renamed",
+        what: "the directory is not synced after the `NODE` file is renamed",
         escaped: "etcd 6368",
         caught_by: "kept on disk",
         edits: &[Edit {
@@ -74,7 +74,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "segment-without-directory-sync",
-        what: "the directory is not synced after a new segment was renamed",
+        what: "the directory is not synced after a new WAL segment is renamed",
         escaped: "etcd 6368",
         caught_by: "recovery",
         edits: &[Edit {
@@ -89,7 +89,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "torn-append-refused",
-        what: "a server refuses a log whose last write is incomplete",
+        what: "a server rejects a log that ends in a torn write",
         escaped: "etcd 6378, 14098",
         caught_by: "recovery",
         edits: &[Edit {
@@ -103,7 +103,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "body-unchecked",
-        what: "a start does not check the checksums of the bodies of blocks",
+        what: "startup does not verify the checksums of block bodies",
         escaped: "FAST'17, \"Redundancy Does Not Imply Fault Tolerance\"",
         caught_by: "recovery",
         edits: &[Edit {
@@ -114,8 +114,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "vote-forgotten-at-open",
-        what: "a start reads the term, but not the vote",
-        escaped: "canonical/raft 386, the class",
+        what: "startup restores the term but not the vote",
+        escaped: "similar to canonical/raft 386",
         caught_by: "kept on disk",
         edits: &[Edit {
             file: REPLAY,
@@ -128,8 +128,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "peers-forgotten-at-open",
-        what: "a start forgets which starts of its peers it has seen",
-        escaped: "restored backups and cloned disks, which go unnoticed",
+        what: "a restart loses the recorded startup history of the peers",
+        escaped: "restored backups, cloned disks",
         caught_by: "kept on disk",
         edits: &[Edit {
             file: START,
@@ -139,7 +139,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "tail-not-rewritten",
-        what: "a start relies on entries that may be only in the page cache",
+        what: "startup trusts entries that may exist only in the page cache",
         escaped: "rule R12; ATC'20",
         caught_by: "recovery",
         edits: &[Edit {
@@ -161,7 +161,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "rewritten-tail-not-synced",
-        what: "a start certifies the entries that it rewrote before they are synced",
+        what: "startup marks the rewritten log tail as durable before syncing it",
         escaped: "rule R12",
         caught_by: "recovery",
         edits: &[Edit {
@@ -172,7 +172,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "superseded-segment-reused-at-once",
-        what: "a start overwrites the segment that it replaces before the new segment is durable",
+        what: "startup overwrites a WAL segment before its replacement is durable",
         escaped: "rule R12",
         caught_by: "recovery",
         edits: &[Edit {
@@ -188,8 +188,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "header-copies-in-one-sync",
-        what: "both copies of a segment's header are written before the first one is synced",
-        escaped: "the order that the disk format demands",
+        what: "the two copies of a segment header are written without an fsync between them",
+        escaped: "the disk format",
         caught_by: "recovery",
         edits: &[Edit {
             file: WRITER,

@@ -7,8 +7,9 @@ const KEYS: &str = "raftwright-server/src/sessions/keys.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "key-of-another-command",
-        what: "a different command with a used idempotency key gets the first command's response",
-        escaped: "invented for this project",
+        what: "a different command that reuses an idempotency key gets the first command's \
+               response",
+        escaped: "synthetic",
         caught_by: "linearizability",
         edits: &[Edit {
             file: KEYS,
@@ -18,8 +19,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "keys-not-in-snapshot",
-        what: "a snapshot leaves out the idempotency keys",
-        escaped: "invented for this project",
+        what: "snapshots omit the idempotency keys",
+        escaped: "synthetic",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: "raftwright-server/src/sessions/image.rs",
@@ -29,8 +30,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "repeat-not-admitted",
-        what: "the repeat of an applied write is refused because the state machine is full by now",
-        escaped: "invented for this project",
+        what: "a retry of an applied write is rejected because the state machine is now full",
+        escaped: "synthetic",
         caught_by: "idempotency",
         edits: &[Edit {
             file: "raftwright-server/src/replica/idempotency.rs",

@@ -13,7 +13,7 @@ const QUORUM: &str = "raftwright-core/src/state/quorum.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "young-leader-changes",
-        what: "a leader changes the membership before it has committed an entry of its own term",
+        what: "a leader changes the membership before it has committed an entry in its term",
         escaped: "raft-dev, July 2015; braft 182, canonical/raft 336, hydro 3192",
         caught_by: "one change at a time",
         edits: &[Edit {
@@ -25,7 +25,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "joint-left-too-early",
         what: "a leader leaves the joint configuration before it is committed",
-        escaped: "etcd-io/raft, the class of bd3c759",
+        escaped: "similar to etcd-io/raft bd3c759",
         caught_by: "one change at a time",
         edits: &[Edit {
             file: CHANGE,
@@ -36,7 +36,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "joint-new-half-decides",
-        what: "in a joint configuration, only the new majority is counted",
+        what: "a joint configuration requires a majority of only the new voters",
         escaped: "thesis 4.3",
         caught_by: "commit on a quorum",
         edits: &[Edit {
@@ -49,7 +49,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "learner-counted",
         what: "a learner is counted as a voter",
-        escaped: "etcd 21694, the class",
+        escaped: "similar to etcd 21694",
         caught_by: "commit on a quorum",
         edits: &[Edit {
             file: QUORUM,
@@ -63,7 +63,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "configuration-not-rolled-back",
         what: "a member keeps a configuration whose entry was truncated",
-        escaped: "openraft 1808, by truncation",
+        escaped: "similar to openraft 1808",
         caught_by: "configuration in force",
         edits: &[Edit {
             file: FOLLOWING,
@@ -73,9 +73,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "newcomer-inherits-progress",
-        what: "a leader assumes that a server that was removed and added again still has its \
-               old log",
-        escaped: "raft-rs 571, the rejoin bug of nine libraries",
+        what: "a leader assumes that a removed and re-added server still has its old log",
+        escaped: "raft-rs 571; seen in nine libraries",
         caught_by: "liveness",
         edits: &[
             Edit {
@@ -102,8 +101,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "newcomer-fed-at-once",
-        what: "a leader sends entries to a new member before the entry that adds it is committed",
-        escaped: "found by a golden script of this project",
+        what: "a leader replicates to a new member before its addition is committed",
+        escaped: "our bug (golden script)",
         caught_by: "new member committed",
         edits: &[Edit {
             file: PROGRESS,
@@ -137,9 +136,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "older-configuration-removes",
-        what: "a new member reads a configuration from before it was added, and concludes \
-               that it was removed",
-        escaped: "redisraft 70, the class of identity reuse",
+        what: "a new member mistakes a configuration that predates it for its removal",
+        escaped: "similar to redisraft 70",
         caught_by: "removal",
         edits: &[Edit {
             file: CHANGE,
@@ -149,9 +147,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "copy-let-in",
-        what: "members compare only the number of starts, so they accept a copy of a data \
-               directory that was started often enough",
-        escaped: "restored backups and cloned disks, which go unnoticed",
+        what: "members compare only startup counts, so they accept a copied data directory after \
+               enough restarts",
+        escaped: "restored backups, cloned disks",
         caught_by: "unknown peers",
         edits: &[Edit {
             file: "raftwright-protocol/src/handshake/earlier_starts.rs",
@@ -163,7 +161,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "unknown-peer-removes-a-member",
         what: "a member stops because a single server claims that it was removed",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "removal",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/removal.rs",
@@ -176,8 +174,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "any-cluster-may-add",
-        what: "a server that waits for one cluster lets another cluster add it",
-        escaped: "invented for this project",
+        what: "a server waiting to join one cluster lets a different cluster add it",
+        escaped: "synthetic",
         caught_by: "bootstrap",
         edits: &[Edit {
             file: "raftwright-server/src/server/joining.rs",
@@ -187,8 +185,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "new-address-unconfirmed",
-        what: "a member at a new address dials its peers before one of them has dialled it",
-        escaped: "invented for this project",
+        what: "a member at a new address connects to its peers before any peer has confirmed that \
+               address",
+        escaped: "synthetic",
         caught_by: "new address",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/moves.rs",
@@ -198,8 +197,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "second-cluster",
-        what: "a server that has lost its disk, and knows no other one, creates a new cluster",
-        escaped: "found in this project, with Patroni",
+        what: "a server that has lost its disk and knows no peers bootstraps a new cluster",
+        escaped: "our bug (Patroni)",
         caught_by: "bootstrap",
         edits: &[Edit {
             file: "raftwright-server/src/server/mod.rs",
@@ -209,8 +208,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "key-not-compared",
-        what: "a server may name any data directory, whether or not it has the key",
-        escaped: "invented for this project",
+        what: "a peer can claim a data directory's identity without having its private key",
+        escaped: "synthetic",
         caught_by: "unknown peers",
         edits: &[Edit {
             file: CREDENTIAL,

@@ -11,7 +11,7 @@ const REPLICA: &str = "raftwright-server/src/replica/mod.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "disk-not-awaited",
-        what: "a server treats a write as durable when it begins, not when it ends",
+        what: "a server treats a disk write as durable as soon as it is submitted",
         escaped: "rule R1; robustmq 2039",
         caught_by: "durable before sent",
         edits: &[Edit {
@@ -27,8 +27,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "cut-lost-in-merging",
-        what: "when several writes are merged into one, the truncation is lost",
-        escaped: "invented for this project",
+        what: "merging several disk writes loses a truncation",
+        escaped: "synthetic",
         caught_by: "log continuity",
         edits: &[Edit {
             file: PERSIST,
@@ -39,8 +39,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "first-lost-in-merging",
-        what: "when several writes are merged into one, only the entries of the last one are kept",
-        escaped: "invented for this project",
+        what: "merging several disk writes keeps only the entries of the last write",
+        escaped: "synthetic",
         caught_by: "log continuity",
         edits: &[Edit {
             file: PERSIST,
@@ -53,9 +53,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "buffer-survives-a-deep-cut",
-        what: "after a truncation of entries that are no longer in memory, the buffer keeps \
-               its old beginning",
-        escaped: "found by the simulator in this project",
+        what: "the log buffer keeps its first index when the log is truncated below that index",
+        escaped: "our bug (simulator)",
         caught_by: "panic",
         edits: &[Edit {
             file: BUFFER,
@@ -65,8 +64,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "queued-writes-confirmed",
-        what: "a sync also confirms writes that were queued while it ran",
-        escaped: "invented for this project: no simulator drove the log's thread",
+        what: "an fsync also acknowledges writes that were queued while it ran",
+        escaped: "synthetic",
         caught_by: "durable before sent",
         edits: &[Edit {
             file: "raftwright-server/src/storage/group_commit.rs",
@@ -76,8 +75,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "answered-before-commit",
-        what: "a client gets its answer when the entry is in the log of the leader",
-        escaped: "section 5.3 of the paper",
+        what: "a write is acknowledged as soon as it is in the leader's log",
+        escaped: "paper 5.3",
         caught_by: "acknowledged is applied",
         edits: &[
             Edit {
@@ -111,8 +110,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "answered-by-index-alone",
-        what: "a client gets its answer when any entry is applied at the index of its own one",
-        escaped: "dqlite 577, the class: a write still pends when leadership ends",
+        what: "a write is acknowledged when a different entry is applied at its index",
+        escaped: "similar to dqlite 577",
         caught_by: "linearizability",
         edits: &[
             Edit {
@@ -130,7 +129,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "retry-applied-again",
-        what: "a write that is repeated after a failover is applied twice",
+        what: "a write that is retried after a failover is applied twice",
         escaped: "Redpanda 3039; FoundationDB's unknown result",
         caught_by: "exactly once",
         edits: &[Edit {
@@ -142,9 +141,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "fate-without-a-fence",
-        what: "a leader reports that a write was never applied, although it may still be \
-               applied later",
-        escaped: "invented for this project",
+        what: "a leader reports a write as not applied while it can still be applied",
+        escaped: "synthetic",
         caught_by: "certainly not applied",
         edits: &[Edit {
             file: CLIENTS,
@@ -160,7 +158,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "lost-leadership-says-not-applied",
-        what: "when a leader steps down, it reports the writes in progress as not applied",
+        what: "a leader that steps down reports pending writes as not applied",
         escaped: "Redpanda 3036, aborted reads",
         caught_by: "certainly not applied",
         edits: &[Edit {
@@ -186,8 +184,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "retry-under-a-new-number",
-        what: "a client repeats a request with a new number",
-        escaped: "Redpanda 3039, by the client",
+        what: "a client retries a request with a new sequence number",
+        escaped: "similar to Redpanda 3039",
         caught_by: "exactly once",
         edits: &[Edit {
             file: "raftwright-protocol/src/client_core/mod.rs",
@@ -202,8 +200,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "first-come-first-served",
-        what: "a client with few requests must wait for one with many",
-        escaped: "invented for this project",
+        what: "a client with few requests is queued behind a client with many",
+        escaped: "synthetic",
         caught_by: "fairness",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/fair_queue.rs",
@@ -212,8 +210,8 @@ find: "(fits_reserve || is_next)", replace: "(fits_reserve && !MUTATED || is_nex
     },
     Mutant {
         name: "shown-mark-ignored",
-        what: "a server prints lines again after a restart",
-        escaped: "invented for this project",
+        what: "a server repeats its printed output after a restart",
+        escaped: "synthetic",
         caught_by: "shown once",
         edits: &[Edit {
             file: "raftwright-server/src/replica/machine.rs",

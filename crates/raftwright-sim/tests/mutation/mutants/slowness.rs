@@ -5,8 +5,8 @@ use super::{Edit, Mutant};
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "yields-to-equal-disks",
-        what: "a leader hands over although all disks are as slow as its own",
-        escaped: "this project, in release 0.3.0",
+        what: "a leader transfers leadership although all disks are as slow as its own",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-core/src/rules/slowness.rs",
@@ -16,8 +16,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "slow-disks-are-no-progress",
-        what: "a leader steps down while a quorum waits for its disks",
-        escaped: "this project, in release 0.3.0",
+        what: "a leader steps down while a quorum is only waiting for slow disks",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-core/src/rules/slowness.rs",
@@ -27,8 +27,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "silent-under-steady-writes",
-        what: "under steady writes, followers with slow disks answer nothing",
-        escaped: "this project, in release 0.3.0",
+        what: "followers with slow disks stop responding under continuous writes",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-core/src/rules/slowness.rs",
@@ -38,8 +38,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "stall-is-silence",
-        what: "a stall of all processes ends the leadership",
-        escaped: "this project, in release 0.3.0",
+        what: "a leader steps down after all processes stall at the same time",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-core/src/rules/slowness.rs",
@@ -49,8 +49,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "election-timeout-fixed",
-        what: "elections that take longer than the timeout fail for ever",
-        escaped: "this project, in release 0.3.0",
+        what: "the election timeout never backs off, so slow elections always fail",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-core/src/rules/election.rs",
@@ -60,8 +60,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "dial-within-one-timeout",
-        what: "name lookup and handshakes share one election timeout",
-        escaped: "this project, in release 0.3.0",
+        what: "the DNS lookup and the handshakes must finish within one election timeout",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-server/src/server/dials.rs",
@@ -71,8 +71,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-dial-back",
-        what: "a member that cannot be dialled stays out",
-        escaped: "this project, in release 0.3.0",
+        what: "a member that can only make outgoing connections cannot participate",
+        escaped: "our bug",
         caught_by: "progress",
         edits: &[Edit {
             file: "raftwright-server/src/server/member/dial_back.rs",

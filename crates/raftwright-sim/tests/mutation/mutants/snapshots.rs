@@ -12,7 +12,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "snapshot-above-the-disk",
         what: "a snapshot contains entries that are applied but not yet durable in the log",
-        escaped: "etcd 13766, the class: applied and durable fall apart",
+        escaped: "similar to etcd 13766",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: REPLICA,
@@ -22,8 +22,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "compacted-before-the-snapshot",
-        what: "entries are removed from the log before their snapshot is complete",
-        escaped: "rule R9; log garbage collection before a snapshot is durable",
+        what: "the log is compacted before the snapshot is complete",
+        escaped: "rule R9",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: REPLICA,
@@ -38,7 +38,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "reset-before-the-snapshot",
         what: "a log is reset to a snapshot whose directory entry is not durable",
-        escaped: "etcd 6368, a rename without its directory",
+        escaped: "similar to etcd 6368",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: RECEIVER,
@@ -53,7 +53,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "installed-before-durable",
         what: "a follower acknowledges a snapshot before its new log is durable",
-        escaped: "rule R9; NATS 2.12.1, the class",
+        escaped: "rule R9; similar to NATS 2.12.1",
         caught_by: "durable before sent",
         edits: &[Edit {
             file: REPLICA,
@@ -65,8 +65,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "sessions-left-out",
-        what: "snapshots do not contain the sessions",
-        escaped: "section 6.3 of the thesis",
+        what: "snapshots omit the client sessions",
+        escaped: "thesis 6.3",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FROZEN,
@@ -76,16 +76,16 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "membership-left-out",
-        what: "a snapshot contains the last settled configuration, not the one in force",
-        escaped: "scylladb 9551, the class",
+        what: "a snapshot contains the last completed configuration instead of the current one",
+        escaped: "similar to scylladb 9551",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FROZEN,
-            find: "            membership: encode_membership(&self.is.membership),",
+            find: "            membership: encode_membership(&self.position.membership),",
             replace: "            membership: encode_membership(if MUTATED {
                 &self.final_membership.1
             } else {
-                &self.is.membership
+                &self.position.membership
             }),",
         }],
     },
@@ -103,7 +103,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "install-goes-back",
         what: "a member installs a snapshot that is older than its commit index",
-        escaped: "figure 13 of the paper",
+        escaped: "paper, figure 13",
         caught_by: "monotone",
         edits: &[
             Edit {
@@ -120,8 +120,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "applied-at-the-start-unnoticed",
-        what: "entries applied right after a start are compacted before they count as applied",
-        escaped: "found by the simulator in this project",
+        what: "entries applied right after startup are compacted before the core records them as \
+               applied",
+        escaped: "our bug (simulator)",
         caught_by: "panic",
         edits: &[Edit {
             file: "raftwright-core/src/raft.rs",
@@ -135,8 +136,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "wants-of-another-snapshot",
-        what: "a leader receives the list of missing parts of another leader's snapshot",
-        escaped: "found by the simulator in this project",
+        what: "a follower requests the parts of a previous leader's snapshot from the new leader",
+        escaped: "our bug (simulator)",
         caught_by: "conversation",
         edits: &[Edit {
             file: INCOMING,
@@ -146,16 +147,17 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-piece-is-nonsense",
-        what: "a member closes the connection if a piece of a snapshot arrives after the answer",
-        escaped: "found by the simulator in this project",
+        what: "a member closes the connection if a snapshot chunk arrives after the transfer has \
+               finished",
+        escaped: "our bug (simulator)",
         caught_by: "conversation",
         edits: &[Edit {
             file: INCOMING,
             find:
-                "            // Sent before this snapshot was answered, or before another one was offered.
+                "            // The chunk belongs to a transfer that has already finished or been replaced.
             return Ok(());",
             replace:
-                "            // Sent before this snapshot was answered, or before another one was offered.
+                "            // The chunk belongs to a transfer that has already finished or been replaced.
             return if MUTATED { Err(\"not wanted\".into()) } else { Ok(()) };",
         }],
     },

@@ -14,8 +14,8 @@ const SNAPSHOT: &str = "raftwright-store/src/snapshot.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "standby-accepts-writes",
-        what: "a standby applies the commands of clients",
-        escaped: "invented for this project",
+        what: "a standby applies client writes",
+        escaped: "synthetic",
         caught_by: "standby closed",
         edits: &[Edit {
             file: STORE,
@@ -25,8 +25,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "standby-ends-leases",
-        what: "a standby ends leases by itself",
-        escaped: "invented for this project",
+        what: "a standby expires leases by itself",
+        escaped: "synthetic",
         caught_by: "standby copy",
         edits: &[Edit {
             file: STORE,
@@ -36,8 +36,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "fence-lets-writes-pass",
-        what: "a fenced store applies the commands of clients",
-        escaped: "invented for this project",
+        what: "a fenced store applies client writes",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: STORE,
@@ -47,8 +47,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pieces-of-two-leaders",
-        what: "a piece continues the staged bytes of another leader",
-        escaped: "invented for this project",
+        what: "a standby combines chunks that different leaders have staged",
+        escaped: "synthetic",
         caught_by: "standby copy",
         edits: &[Edit {
             file: STATE,
@@ -58,8 +58,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "staged-bytes-not-restored",
-        what: "a restart loses the staged bytes",
-        escaped: "invented for this project",
+        what: "a standby loses its staged chunks in a restart",
+        escaped: "synthetic",
         caught_by: "standby copy",
         edits: &[Edit {
             file: SNAPSHOT,
@@ -70,8 +70,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "gap-in-watch-published",
-        what: "the leader does not notice that a watch skips compacted revisions",
-        escaped: "invented for this project",
+        what: "a standby does not notice that its watch skipped compacted revisions",
+        escaped: "synthetic",
         caught_by: "standby copy",
         edits: &[Edit {
             file: FOLLOW,
@@ -81,8 +81,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "other-source-followed",
-        what: "a source with another cluster id is followed",
-        escaped: "invented for this project",
+        what: "a standby follows a source with a different cluster ID",
+        escaped: "synthetic",
         caught_by: "standby protected",
         edits: &[Edit {
             file: CONTINUITY,
@@ -92,8 +92,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "reconnect-unchecked",
-        what: "a new connection is used without a comparison of the keys",
-        escaped: "a bug of 0.3.0",
+        what: "a standby reconnects to its source without comparing the keys",
+        escaped: "our bug",
         caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
@@ -103,8 +103,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "first-page-compared",
-        what: "a comparison ends after its first page",
-        escaped: "invented for this project",
+        what: "a standby compares only the first page of keys",
+        escaped: "synthetic",
         caught_by: "standby protected",
         edits: &[Edit {
             file: CONTINUITY,
@@ -114,8 +114,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "import-without-command",
-        what: "a standby imports again by itself when the source has compacted its revision",
-        escaped: "a bug of 0.3.0",
+        what: "a standby reimports without being asked after the source compacts past its revision",
+        escaped: "our bug",
         caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
@@ -125,8 +125,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "older-users-copied",
-        what: "a source with equal keys and older users is followed",
-        escaped: "a bug of 0.3.0",
+        what: "a standby follows a source that has the same keys but outdated users",
+        escaped: "our bug",
         caught_by: "standby protected",
         edits: &[Edit {
             file: CONTINUITY,
@@ -136,8 +136,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "users-before-check",
-        what: "the users of a snapshot take effect without a comparison of the keys",
-        escaped: "a bug of 0.3.0",
+        what: "a standby copies the source's users without comparing the keys first",
+        escaped: "our bug",
         caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
@@ -147,8 +147,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-regular-comparison",
-        what: "the keys are compared only at a new connection",
-        escaped: "a bug of 0.3.0",
+        what: "a standby compares keys only when it reconnects",
+        escaped: "our bug",
         caught_by: "standby liveness",
         edits: &[Edit {
             file: FOLLOW,
@@ -158,8 +158,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "new-users-for-old-copy",
-        what: "a new import replaces the users before the keys",
-        escaped: "invented for this project",
+        what: "a reimport replaces the users before it replaces the keys",
+        escaped: "synthetic",
         caught_by: "standby protected",
         edits: &[Edit {
             file: FOLLOW,
@@ -169,8 +169,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "wiped-source-followed",
-        what: "a source whose revision went back is not reported",
-        escaped: "invented for this project",
+        what: "a standby does not report that the source's revision has decreased",
+        escaped: "synthetic",
         caught_by: "standby liveness",
         edits: &[Edit {
             file: CONTINUITY,
@@ -181,7 +181,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "revision-read-before-fence",
         what: "the final revision is read before the source is fenced",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "standby liveness",
         edits: &[Edit {
             file: CUTOVER,
@@ -194,8 +194,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "leases-read-before-fence",
-        what: "the leases are not read again once the source is fenced",
-        escaped: "invented for this project",
+        what: "the leases are not read again after the source is fenced",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: CUTOVER,
@@ -205,8 +205,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "lease-id-granted-again",
-        what: "the time of a known lease is never read again",
-        escaped: "invented for this project",
+        what: "a standby never rereads the TTL of a known lease",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: FOLLOW,
@@ -216,8 +216,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "users-read-before-fence",
-        what: "the users are not checked again once the source is fenced",
-        escaped: "invented for this project",
+        what: "the users are not checked again after the source is fenced",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: FOLLOW,
@@ -227,8 +227,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-hold",
-        what: "an address counts as ours because it was in an aborted cutover",
-        escaped: "invented for this project",
+        what: "a cutover accepts an aborted attempt's report that the standby has bound a source \
+               address",
+        escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
             file: STATE,
@@ -238,8 +239,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-promotion",
-        what: "a promotion follows the abort of its cutover",
-        escaped: "invented for this project",
+        what: "a delayed promotion takes effect after its cutover was aborted",
+        escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
             file: STATE,
@@ -250,7 +251,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "abort-after-promotion",
         what: "a promoted store accepts an abort",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "standby final",
         edits: &[Edit {
             file: STATE,
@@ -260,8 +261,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "timeout-counts-as-refusal",
-        what: "an address that gives no answer counts as closed",
-        escaped: "invented for this project",
+        what: "a source member is considered stopped when connecting to it times out",
+        escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
             file: CUTOVER,
@@ -272,8 +273,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "abort-keeps-epoch",
-        what: "an abort does not end the epoch, so its fence is not lifted",
-        escaped: "invented for this project",
+        what: "an abort does not advance the cutover epoch, so the fence is never lifted",
+        escaped: "synthetic",
         caught_by: "standby abort",
         edits: &[Edit {
             file: STATE,
@@ -284,7 +285,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "fence-lifted-before-abort",
         what: "the fence is lifted before the abort is committed",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "standby fence",
         edits: &[Edit {
             file: CUTOVER,
@@ -299,8 +300,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "disarmed-fence-unnoticed",
-        what: "a cutover does not check that its fence is still there",
-        escaped: "invented for this project",
+        what: "a cutover does not check that its fence is still set",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: FOLLOW,
@@ -310,8 +311,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "foreign-fence-ignored",
-        what: "a cutover goes on although another standby has fenced the source",
-        escaped: "invented for this project",
+        what: "a cutover continues although another standby has fenced the source",
+        escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
             file: CUTOVER,
@@ -322,8 +323,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "fence-at-any-lag",
-        what: "the source is fenced however long the standby takes to catch up",
-        escaped: "this project, in 0.3.0",
+        what: "the source is fenced regardless of the replication lag",
+        escaped: "our bug",
         caught_by: "standby pause",
         edits: &[Edit {
             file: CUTOVER,
@@ -333,8 +334,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "lag-not-measured-again",
-        what: "the lag is measured only before the phase of the fence is committed",
-        escaped: "invented for this project",
+        what: "the lag is not measured again right before fencing",
+        escaped: "synthetic",
         caught_by: "standby pause",
         edits: &[Edit {
             file: CUTOVER,
@@ -346,8 +347,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pause-without-maximum",
-        what: "a cutover waits for the standby beyond the maximum pause",
-        escaped: "this project, in 0.3.0",
+        what: "a cutover blocks writes for longer than the maximum pause",
+        escaped: "our bug",
         caught_by: "standby pause",
         edits: &[Edit {
             file: CUTOVER,
@@ -357,8 +358,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "pause-until-abort",
-        what: "after the maximum pause, the fence stays until the standby has committed the abort",
-        escaped: "invented for this project",
+        what: "after the maximum pause, the fence stays set until the abort is committed",
+        escaped: "synthetic",
         caught_by: "standby pause",
         edits: &[Edit {
             file: CUTOVER,
@@ -368,8 +369,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "fence-lifted-after-stop",
-        what: "the fence is lifted although the phase stopping may be committed",
-        escaped: "invented for this project",
+        what: "the fence is lifted although the `Stopping` phase may already be committed",
+        escaped: "synthetic",
         caught_by: "standby fence",
         edits: &[Edit {
             file: CUTOVER,
@@ -380,8 +381,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "abort-overtaken-by-stop",
-        what: "the abort of a failed attempt also ends the phase stopping",
-        escaped: "this project, in 0.3.0",
+        what: "a failed cutover aborts itself even after reaching the `Stopping` phase",
+        escaped: "our bug",
         caught_by: "standby pause",
         edits: &[Edit {
             file: CUTOVER,
@@ -391,8 +392,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "promotion-awaits-stop-command",
-        what: "the promotion waits for the end of the stop command",
-        escaped: "this project, in 0.3.0",
+        what: "the promotion waits for the stop command to exit",
+        escaped: "our bug",
         caught_by: "standby liveness",
         edits: &[Edit {
             file: CUTOVER,
@@ -403,8 +404,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "stop-command-believed",
-        what: "the success of the stop command counts as the end of the source",
-        escaped: "invented for this project",
+        what: "a successful stop command is taken as proof that the source has stopped",
+        escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
             file: CUTOVER,
@@ -414,8 +415,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "resumed-without-checks",
-        what: "an interrupted cutover fences again without the checks",
-        escaped: "this project, in 0.3.0",
+        what: "a resumed cutover fences the source without repeating its checks",
+        escaped: "our bug",
         caught_by: "standby fence",
         edits: &[Edit {
             file: CUTOVER,
@@ -426,8 +427,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "error-counts-as-silence",
-        what: "a source that answers only with errors counts as lost",
-        escaped: "this project, in 0.3.0",
+        what: "a source that responds only with errors is considered lost",
+        escaped: "our bug",
         caught_by: "standby alone",
         edits: &[Edit {
             file: CUTOVER,
@@ -438,8 +439,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "leases-not-restarted",
-        what: "the leases do not get their full time at the promotion",
-        escaped: "invented for this project",
+        what: "the promotion does not reset leases to their full TTL",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: APPLY,
@@ -449,8 +450,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "promotion-alone-without-jump",
-        what: "the revisions of a lost source are used again",
-        escaped: "invented for this project",
+        what: "a forced promotion reuses the revisions of the lost source",
+        escaped: "synthetic",
         caught_by: "standby complete",
         edits: &[Edit {
             file: APPLY,

@@ -8,8 +8,8 @@ const CARE: &str = "raftwright-server/src/replica/state_files.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "gc-watermark-beyond-the-checkpoint",
-        what: "LSM compaction and value-log GC drop history that is not compacted at their checkpoint",
-        escaped: "invented for this project",
+        what: "LSM compaction and value-log GC drop history that their checkpoint still needs",
+        escaped: "synthetic",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FLUSHER,
@@ -19,8 +19,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "checkpoint-lists-later-files",
-        what: "a checkpoint lists the newest files, although apply has flushed later changes",
-        escaped: "invented for this project",
+        what: "a checkpoint lists files that contain changes from after its index",
+        escaped: "synthetic",
         caught_by: "snapshots agree",
         edits: &[Edit {
             file: FLUSHER,
@@ -31,8 +31,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "checkpoint-before-its-files",
-        what: "a checkpoint gets its name before the names of its files are durable",
-        escaped: "invented for this project",
+        what: "a checkpoint is published before the directory entries of its files are durable",
+        escaped: "synthetic",
         caught_by: "state files",
         edits: &[Edit {
             file: "raftwright-log/src/snapshot/writer.rs",
@@ -47,7 +47,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "replaced-files-stay",
         what: "files that no checkpoint lists are never removed",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "no file leaks",
         edits: &[Edit {
             file: "raftwright-log/src/snapshot/mod.rs",
@@ -57,8 +57,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "damage-never-heals",
-        what: "a member with a damaged file does not ask for a resync",
-        escaped: "invented for this project",
+        what: "a member with a corrupt file does not request a resync",
+        escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
             file: CARE,
@@ -68,8 +68,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "outvoted-keeps-its-files",
-        what: "an outvoted member uses its own value-log files in place of the leader's",
-        escaped: "invented for this project",
+        what: "a member with a state hash mismatch reuses its own value-log files in the resync",
+        escaped: "synthetic",
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: CARE,

@@ -7,9 +7,8 @@ const JOBS: &str = "raftwright-server/src/replica/jobs.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "answered-before-applied",
-        what: "a client's write is answered when it is committed, before the state machine has \
-               applied it",
-        escaped: "invented for this project",
+        what: "a write is acknowledged after it is committed but before it is applied",
+        escaped: "synthetic",
         caught_by: "acknowledged is applied",
         edits: &[Edit {
             file: JOBS,
@@ -25,8 +24,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "read-below-its-index",
-        what: "a linearizable read is answered before the state machine has reached its index",
-        escaped: "the class of etcd 741",
+        what: "a linearizable read is served before its read index is applied",
+        escaped: "similar to etcd 741",
         caught_by: "linearizability",
         edits: &[Edit {
             file: JOBS,
@@ -37,9 +36,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "old-session-table",
-        what: "a repeated write is checked against a session table that lags behind the state \
-               machine",
-        escaped: "invented for this project",
+        what: "a retried write is checked against an outdated session table",
+        escaped: "synthetic",
         caught_by: "sessions kept",
         edits: &[Edit {
             file: "raftwright-server/src/replica/clients.rs",
@@ -49,8 +47,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "snapshot-with-another-index",
-        what: "a snapshot has the index at which it was ordered, and the state of a later one",
-        escaped: "found in a service that was built on this project",
+        what: "a snapshot contains state from after its recorded index",
+        escaped: "an application of this library",
         caught_by: "snapshot in place of log",
         edits: &[Edit {
             file: JOBS,

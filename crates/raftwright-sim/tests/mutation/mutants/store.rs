@@ -11,9 +11,8 @@ const CLUSTER_TIME: &str = "raftwright-server/src/replica/cluster_time.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "revision-for-each-put",
-        what: "each put of a transaction makes its own revision, so other clients see a part \
-               of the transaction",
-        escaped: "invented for this project",
+        what: "each put in a transaction creates its own revision, which breaks atomicity",
+        escaped: "synthetic",
         caught_by: "transactions",
         edits: &[Edit {
             file: "raftwright-store/src/mvcc/transaction.rs",
@@ -28,8 +27,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "newer-values-in-an-older-revision",
-        what: "a read of an older revision contains keys that were written later",
-        escaped: "invented for this project",
+        what: "a read at an older revision returns keys that were written later",
+        escaped: "synthetic",
         caught_by: "reads",
         edits: &[Edit {
             file: "raftwright-store/src/mvcc/memtable.rs",
@@ -39,8 +38,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "compacted-revision-answered",
-        what: "a read of a compacted revision returns the remaining data instead of an error",
-        escaped: "invented for this project",
+        what: "a read at a compacted revision returns data instead of an error",
+        escaped: "synthetic",
         caught_by: "reads",
         edits: &[Edit {
             file: READ,
@@ -50,8 +49,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "shorter-history",
-        what: "the leader compacts a revision that its policy keeps",
-        escaped: "invented for this project",
+        what: "the leader compacts a revision that the retention policy should keep",
+        escaped: "synthetic",
         caught_by: "transactions",
         edits: &[Edit {
             file: "raftwright-store/src/retention.rs",
@@ -62,7 +61,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "deletions-not-watched",
         what: "a watch does not report deletions",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "watches",
         edits: &[Edit {
             file: READ,
@@ -75,8 +74,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "renewal-forgotten",
-        what: "a lease ends although it was renewed",
-        escaped: "invented for this project",
+        what: "a lease expires although it was renewed",
+        escaped: "synthetic",
         caught_by: "transactions",
         edits: &[Edit {
             file: "raftwright-store/src/mvcc/leases.rs",
@@ -88,8 +87,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "watch-goes-back",
-        what: "a watch that continues at a server that is behind repeats changes",
-        escaped: "invented for this project",
+        what: "a watch that resumes on a lagging server repeats changes",
+        escaped: "synthetic",
         caught_by: "watches",
         edits: &[Edit {
             file: "raftwright-store/src/watch/mod.rs",
@@ -99,8 +98,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "events-sorted-by-key",
-        what: "the events of a revision are in the order of their keys, not of the operations",
-        escaped: "an earlier version of this project",
+        what: "the events of a revision are ordered by key instead of by operation",
+        escaped: "our bug",
         caught_by: "watch ordered",
         edits: &[Edit {
             file: WATCHER,
@@ -116,8 +115,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "last-revision-sent-again",
-        what: "a watcher reads on at its last revision, not after it",
-        escaped: "invented for this project",
+        what: "a watcher receives its last revision again",
+        escaped: "synthetic",
         caught_by: "watch unique",
         edits: &[Edit {
             file: WATCHER,
@@ -128,7 +127,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "batch-ends-within-a-revision",
         what: "a full batch of events ends in the middle of a revision",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "watch atomic",
         edits: &[Edit {
             file: WATCHER,
@@ -138,8 +137,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "slow-watcher-skips-changes",
-        what: "a slow watcher continues with the recent changes, although it has not read older ones",
-        escaped: "etcd 17529, the class: a slow watcher loses events",
+        what: "a slow watcher skips ahead to the recent changes",
+        escaped: "similar to etcd 17529",
         caught_by: "watch reliable",
         edits: &[Edit {
             file: WATCHER,
@@ -149,8 +148,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "start-revision-left-out",
-        what: "a watch begins after its start revision, not at it",
-        escaped: "etcd 18089, the class: the first event is lost",
+        what: "a watch skips its start revision",
+        escaped: "similar to etcd 18089",
         caught_by: "watch resumable",
         edits: &[Edit {
             file: WATCHER,
@@ -160,7 +159,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "future-start-forgotten",
-        what: "a watch from a future revision gets older events",
+        what: "a watch from a future revision receives older events",
         escaped: "etcd 20221",
         caught_by: "watch resumable",
         edits: &[Edit {
@@ -182,8 +181,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "deletions-not-filtered",
-        what: "a watcher that wants only puts gets deletions too",
-        escaped: "invented for this project",
+        what: "a watcher that requested only puts also receives deletions",
+        escaped: "synthetic",
         caught_by: "watch filter",
         edits: &[Edit {
             file: WATCHER,
@@ -193,8 +192,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-previous-value",
-        what: "a watcher that asks for previous values gets none",
-        escaped: "invented for this project",
+        what: "a watcher that requested previous values does not receive them",
+        escaped: "synthetic",
         caught_by: "watch prev_kv",
         edits: &[Edit {
             file: WATCHER,
@@ -204,8 +203,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "every-put-creates",
-        what: "a put of an existing key looks like its creation",
-        escaped: "invented for this project",
+        what: "an update of a key is reported as its creation",
+        escaped: "synthetic",
         caught_by: "watch is_create",
         edits: &[Edit {
             file: "raftwright-store/src/mvcc/transaction.rs",
@@ -215,8 +214,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "no-entry-for-the-time",
-        what: "a leader appends no entry when a lease is due, so it ends only with the next command",
-        escaped: "invented for this project",
+        what: "an idle leader appends no entry to expire a lease that is due",
+        escaped: "synthetic",
         caught_by: "lease ends",
         edits: &[Edit {
             file: CLUSTER_TIME,
@@ -226,8 +225,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "time-of-a-deposed-leader",
-        what: "members take the cluster time from a deposed leader, so it jumps ahead",
-        escaped: "found by the simulator in this project",
+        what: "members accept the cluster time of a deposed leader, so the time jumps ahead",
+        escaped: "our bug (simulator)",
         caught_by: "lease lasts",
         edits: &[
             Edit {
@@ -249,8 +248,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "time-runs-while-refusing",
-        what: "the cluster time runs while the leader refuses all entries",
-        escaped: "found in this project, with real servers",
+        what: "cluster time advances while the leader rejects all entries",
+        escaped: "our bug (real servers)",
         caught_by: "lease kept",
         edits: &[Edit {
             file: "raftwright-server/src/replica/mod.rs",
@@ -260,7 +259,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "time-runs-without-commit",
-        what: "the cluster time runs while entries wait for disks that hang",
+        what: "cluster time advances while hung disks block commits",
         escaped: "[etcd 15247](https://github.com/etcd-io/etcd/issues/15247)",
         caught_by: "lease kept",
         edits: &[Edit {
@@ -271,8 +270,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "time-runs-without-apply",
-        what: "the cluster time runs while entries wait for a state machine that hangs",
-        escaped: "invented for this project",
+        what: "cluster time advances while the state machine hangs",
+        escaped: "synthetic",
         caught_by: "lease kept",
         edits: &[Edit {
             file: CLUSTER_TIME,
@@ -282,8 +281,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "time-runs-while-suspended",
-        what: "a leader counts the time for which its process was suspended",
-        escaped: "invented for this project",
+        what: "cluster time includes the time in which the leader's process was suspended",
+        escaped: "synthetic",
         caught_by: "lease kept",
         edits: &[Edit {
             file: CLUSTER_TIME,
@@ -293,8 +292,9 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "renewal-overtaken",
-        what: "a renewal that waits for the state machine gets the time at which it goes on",
-        escaped: "invented for this project",
+        what: "a queued lease renewal is timestamped when it is processed instead of when it \
+               arrived",
+        escaped: "synthetic",
         caught_by: "renewal in time",
         edits: &[Edit {
             file: "raftwright-server/src/replica/clients.rs",
@@ -304,8 +304,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "load-stops-the-time",
-        what: "the cluster time stands still under load, although entries make progress",
-        escaped: "invented for this project",
+        what: "cluster time stops under load, although entries make progress",
+        escaped: "synthetic",
         caught_by: "lease overdue",
         edits: &[Edit {
             file: CLUSTER_TIME,
@@ -315,8 +315,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "slow-progress-stops-the-time",
-        what: "the cluster time stands still as soon as an entry waits",
-        escaped: "invented for this project",
+        what: "cluster time stops whenever an entry is waiting",
+        escaped: "synthetic",
         caught_by: "lease overdue",
         edits: &[Edit {
             file: CLUSTER_TIME,
@@ -326,8 +326,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "session-forgotten",
-        what: "a session expires although there is room for more",
-        escaped: "invented for this project",
+        what: "a session is evicted although the session table has room",
+        escaped: "synthetic",
         caught_by: "sessions kept",
         edits: &[Edit {
             file: "raftwright-server/src/sessions/mod.rs",
@@ -339,7 +339,7 @@ pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "change-told-before-commit",
         what: "a membership change is reported as done before its last entry is committed",
-        escaped: "invented for this project",
+        escaped: "synthetic",
         caught_by: "changes of members",
         edits: &[Edit {
             file: CHANGE,
@@ -350,8 +350,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "demotion-removes",
-        what: "a member that should become a learner is removed from the cluster",
-        escaped: "invented for this project",
+        what: "demoting a member to a learner removes it from the cluster",
+        escaped: "synthetic",
         caught_by: "changes of members",
         edits: &[Edit {
             file: CHANGE,

@@ -8,9 +8,8 @@ const PERMISSIONS: &str = "raftwright-store/src/permissions.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "permission-checked-by-the-leader-alone",
-        what: "the leader checks the permission before it appends a write, and nobody checks it when \
-               the write is applied",
-        escaped: "invented for this project",
+        what: "permissions are checked when a write is proposed, but not when it is applied",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: MACHINE,
@@ -20,7 +19,7 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "forwarded-as-root",
-        what: "a forwarded request has the rights of the member that forwards it",
+        what: "a forwarded request runs with the permissions of the forwarding member",
         escaped: "[nomad 11998](https://github.com/hashicorp/nomad/issues/11998)",
         caught_by: "authority",
         edits: &[Edit {
@@ -34,8 +33,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "local-call-as-root",
-        what: "an operation of a client inside the process loses its user",
-        escaped: "invented for this project",
+        what: "a request from an in-process client runs as root",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: "raftwright-server/src/server/local_clients.rs",
@@ -46,8 +45,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "other-branch-unchecked",
-        what: "a transaction needs no permission for the branch that runs if a comparison fails",
-        escaped: "invented for this project",
+        what: "permissions are not checked for a transaction's failure branch",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,
@@ -57,8 +56,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "comparison-unchecked",
-        what: "a transaction may compare keys that its user may not read",
-        escaped: "invented for this project",
+        what: "a transaction can compare keys without read permission",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,
@@ -68,8 +67,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "open-range-checked-by-its-first-key",
-        what: "a range without an end needs only the permission for its first key",
-        escaped: "invented for this project",
+        what: "an open-ended range requires permission only for its first key",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,
@@ -79,8 +78,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "lease-of-another-user",
-        what: "a user may renew or revoke a lease whose keys the user may not write",
-        escaped: "invented for this project",
+        what: "a user can renew or revoke a lease without write permission for its keys",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,
@@ -90,8 +89,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "watch-unchecked",
-        what: "a user may watch keys that the user may not read",
-        escaped: "invented for this project",
+        what: "a user can watch keys without read permission",
+        escaped: "synthetic",
         caught_by: "authority",
         edits: &[Edit {
             file: PERMISSIONS,

@@ -7,8 +7,8 @@ const VERIFICATION: &str = "raftwright-server/src/replica/verification.rs";
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
         name: "hash-skips-the-state",
-        what: "the hash of a state leaves out the state machine's own data",
-        escaped: "invented for this project",
+        what: "the state hash omits the state machine's data",
+        escaped: "synthetic",
         caught_by: "verdicts",
         edits: &[Edit {
             file: "raftwright-server/src/replica/frozen_state.rs",
@@ -18,8 +18,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "leader-state-is-right",
-        what: "a comparison takes the state of the leader for that of the majority",
-        escaped: "invented for this project",
+        what: "the hash comparison trusts the leader instead of the majority",
+        escaped: "synthetic",
         caught_by: "verdicts",
         edits: &[Edit {
             file: VERIFICATION,
@@ -29,8 +29,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "outvoted-serves-on",
-        what: "a member ignores the result that its state is wrong",
-        escaped: "invented for this project",
+        what: "a member with a state hash mismatch keeps serving",
+        escaped: "synthetic",
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: VERIFICATION,
@@ -40,8 +40,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "outvoted-campaigns",
-        what: "an outvoted member still sends messages of consensus",
-        escaped: "invented for this project",
+        what: "a member with a state hash mismatch keeps sending Raft messages",
+        escaped: "synthetic",
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: "raftwright-server/src/replica/mod.rs",
@@ -51,8 +51,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "outvoted-forgotten-at-start",
-        what: "an outvoted member serves again after a restart",
-        escaped: "invented for this project",
+        what: "a member with a state hash mismatch serves again after a restart",
+        escaped: "synthetic",
         caught_by: "outvoted stops",
         edits: &[Edit {
             file: "raftwright-server/src/replica/start.rs",
@@ -62,8 +62,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "resync-with-an-old-snapshot",
-        what: "a resync sends the newest snapshot, even if the member is past it",
-        escaped: "invented for this project",
+        what: "a resync uses a snapshot that is older than the member's state",
+        escaped: "synthetic",
         caught_by: "resync mends",
         edits: &[Edit {
             file: VERIFICATION,
