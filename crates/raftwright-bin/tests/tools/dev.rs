@@ -36,15 +36,15 @@ fn subcommands_control_the_local_cluster() {
     assert_eq!(test_dir.run(&["dev", "ls"]).code, Some(3), "there is no local cluster");
     let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
     // The servers may elect a leader before the table is printed.
-    dev.wait_until_said(" leads in term ");
+    dev.wait_until_said(" is the leader in term ");
     let all = rows(&test_dir, "kept");
     assert_eq!(all.len(), 3);
     assert_eq!(all.iter().filter(|row| row["role"] == "leader").count(), 1);
 
     let killed = test_dir.json(&["dev", "kill", "leader", "-o", "json"]);
     let killed = killed["server"].as_str().expect("text").to_owned();
-    dev.wait_for(&format!("{killed} has ended (signal 9), 2 left"));
-    dev.wait(|line| line.contains(" leads in term ") && !line.contains(&killed));
+    dev.wait_for(&format!("{killed} exited (signal 9), 2 still running"));
+    dev.wait(|line| line.contains(" is the leader in term ") && !line.contains(&killed));
     let down = rows(&test_dir, "kept").into_iter().find(|row| row["address"] == *killed);
     assert_eq!(down.map(|row| row["process"].clone()), Some(Value::Null));
     assert_eq!(test_dir.run(&["dev", "kill", &killed]).code, Some(1), "the server is not running");
@@ -54,7 +54,7 @@ fn subcommands_control_the_local_cluster() {
     let id = all.iter().find(|row| row["address"] == *killed).expect("a row of this server")["id"]
         .clone();
     test_dir.ok(&["dev", "restart", &format!("n{id}")]);
-    dev.wait_for(&format!("{killed} is started again"));
+    dev.wait_for(&format!("{killed} restarted as process"));
     let line = dev.wait_for("listening at ");
     assert_eq!(
         line,
@@ -63,7 +63,7 @@ fn subcommands_control_the_local_cluster() {
     );
     test_dir.ok(&["dev", "restart", &killed]);
     let added = test_dir.json(&["dev", "add", "-o", "json"]);
-    dev.wait_for("is a member, n");
+    dev.wait_for("is a member with the ID n");
     assert_eq!(rows(&test_dir, "kept").len(), 4);
     let log = test_dir.ok(&["dev", "logs", added["server"].as_str().expect("text")]).out;
     assert!(log.contains("listening at "));
@@ -75,7 +75,7 @@ fn subcommands_control_the_local_cluster() {
 fn a_server_is_added_although_the_leader_is_cut_off() {
     let test_dir = TestDir::new();
     let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
-    dev.wait_until_said(" leads in term ");
+    dev.wait_until_said(" is the leader in term ");
     test_dir.ok(&["dev", "cut", "leader"]);
     test_dir.ok(&["dev", "add"]);
 }
@@ -86,7 +86,7 @@ fn clients_find_the_servers_by_default() {
     let mut dev = begin(&test_dir, &["dev", "--dir", "kept"]);
     let first = field(&rows(&test_dir, "kept")[0], "address").to_owned();
     test_dir.ok(&["dev", "kill", &first]);
-    dev.wait_for(&format!("{first} has ended"));
+    dev.wait_for(&format!("{first} exited"));
     test_dir.ok(&["log", "append", "again"]);
     test_dir.ok(&["-C", "clientcommand", "-m", "count"]);
     dev.wait_for(" Count 2");
@@ -113,7 +113,7 @@ fn a_kept_directory_can_be_started_again() {
 
     let second = test_dir.run(&["dev", "--dir", "kept"]);
     assert_eq!(second.code, Some(9));
-    assert!(second.err.contains("runs in") && second.err.contains("kept already (process "));
+    assert!(second.err.contains("already running in") && second.err.contains("kept (process "));
 
     // The servers end even if the parent is killed.
     dev.kill();
@@ -153,10 +153,10 @@ fn keys_in_the_foreground() {
     assert!(!mode().intersects(LocalModes::ICANON | LocalModes::ECHO));
     let mut press = |key: &[u8]| ours.write_all(key).expect("pressed");
     press(b"k");
-    dev.wait_for(" has ended (signal 9), 2 left");
-    dev.wait_for(" leads in term ");
+    dev.wait_for(" exited (signal 9), 2 still running");
+    dev.wait_for(" is the leader in term ");
     press(b"r");
-    dev.wait_for(" is started again");
+    dev.wait_for(" restarted as process");
     press(b"a");
     dev.wait_for(" is a member");
     press(b"?");

@@ -1,4 +1,4 @@
-//! Local cluster without output, for measurements.
+//! A local cluster that prints nothing, for benchmarks.
 
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -14,14 +14,14 @@ use super::cluster_dir::ClusterDir;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time that servers have to end before they are killed.
+/// How long servers may take to exit before they are killed.
 const END_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which the end of a server is checked.
+/// How often to check whether a server has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Local cluster without output, for the benchmark. Dropping this value ends the servers and
-/// removes a temporary directory.
+/// A local cluster that prints nothing. Dropping it stops the servers, and removes the directory if
+/// it is temporary.
 pub(crate) struct BackgroundCluster {
     cluster_dir: ClusterDir,
     servers: Vec<Child>,
@@ -63,13 +63,15 @@ impl BackgroundCluster {
 
 impl Drop for BackgroundCluster {
     fn drop(&mut self) {
-        // A server ends with its standard input.
-        self.servers.iter_mut().for_each(|server| drop(server.stdin.take()));
+        // A server exits when its standard input closes.
+        for server in &mut self.servers {
+            server.stdin = None;
+        }
         let deadline = Instant::now() + END_MAX;
         for server in &mut self.servers {
             while matches!(server.try_wait(), Ok(None)) {
                 if Instant::now() >= deadline {
-                    // It may have ended just now.
+                    // The server may have exited in the meantime.
                     let _ = server.kill();
                     let _ = server.wait();
                 }

@@ -1,4 +1,4 @@
-//! Servers of a local cluster as child processes.
+//! Runs the servers of a local cluster as child processes, and relays their output.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -35,9 +35,9 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 pub(super) struct ManagedServer {
     pub(super) address: Address,
     pub(super) child: Option<ServerProcess>,
-    /// `true` if the server was told to stop, so that its end is not reported as a failure.
+    /// `true` if the server was told to stop, so that its exit is not reported as a failure.
     pub(super) is_stopping: bool,
-    /// Channel for the answer to a restart request. The server starts again once it has ended.
+    /// The channel for the response to a pending restart, which proceeds once the server has exited.
     pub(super) restart_reply: Option<ReplySender>,
 }
 
@@ -52,15 +52,15 @@ pub(super) struct ServerProcess {
     pub(super) pid: u32,
     pub(super) is_paused: bool,
     pub(super) faults: Faults,
-    /// Standard input of the server, which ends when this closes.
+    /// The server's standard input. The server exits when it is closed.
     stdin: Option<ChildStdin>,
-    /// Receives one message when the process has ended and all its output is shown.
+    /// Receives one message when the process has exited and all its output is printed.
     ended: Receiver<()>,
 }
 
 impl ServerProcess {
     /// Starts a server's process and shows its standard output. `events` receives its lines on
-    /// standard error, and its end.
+    /// standard error, and its exit.
     pub(super) fn start(
         cluster_dir: &ClusterDir,
         address: &Address,
@@ -84,19 +84,19 @@ impl ServerProcess {
             LogFile::open(cluster_dir.server_log_path(address)).map_err(failed)?,
         ));
         let (name, copy) = (address.to_string(), Arc::clone(&log));
-        let shown = thread::Builder::new()
+        let stdout_reader = thread::Builder::new()
             .spawn(move || show_output_lines(out, &name, &copy))
             .map_err(failed)?;
-        let (name, told) = (address.clone(), events.clone());
-        let told = thread::Builder::new()
-            .spawn(move || send_notices(err, &name, &told, &log))
+        let (name, notices) = (address.clone(), events.clone());
+        let stderr_reader = thread::Builder::new()
+            .spawn(move || send_notices(err, &name, &notices, &log))
             .map_err(failed)?;
         let (sender, ended) = mpsc::channel();
         let (address, events) = (address.clone(), events.clone());
         let reap = move || {
             let status = child.wait();
-            // A server's last lines show why it ended, so they come first.
-            let _ = (shown.join(), told.join());
+            // A server's last lines show why it exited, so they are printed before the exit.
+            let _ = (stdout_reader.join(), stderr_reader.join());
             let _ = events.send(DevEvent::ServerExit(ServerExit::new(address, pid, status)));
             let _ = sender.send(());
         };
@@ -104,7 +104,7 @@ impl ServerProcess {
         Ok(Self { pid, is_paused: false, faults: Faults::default(), stdin, ended })
     }
 
-    /// Closes the server's standard input, which tells it to end.
+    /// Closes the server's standard input, which tells it to exit.
     pub(super) fn close_stdin(&mut self) {
         drop(self.stdin.take());
         self.set_paused(false);
@@ -117,11 +117,12 @@ impl ServerProcess {
         }
     }
 
-    /// Tells the server its faults. A paused server does not read, so it gets them when it continues.
+    /// Sends the active faults to the server. A paused server is skipped, and receives them when it
+    /// is resumed.
     pub(super) fn send_faults(&mut self, is_slow: bool) {
         self.faults.is_slow = is_slow;
         if let Some(stdin) = self.stdin.as_mut().filter(|_| !self.is_paused) {
-            // The end of the process is reported elsewhere.
+            // The write fails only if the process has exited, which is reported elsewhere.
             let _ = stdin.write_all(&[encode_faults(self.faults)]);
         }
     }
@@ -132,14 +133,13 @@ impl ServerProcess {
         }
     }
 
-    /// Waits for the end of the server's process until `deadline`. Returns `false` if it still
-    /// runs.
+    /// Waits until the process exits or `deadline` passes. Returns `false` if it is still running.
     pub(super) fn wait_for_end_until(&self, deadline: Instant) -> bool {
         let left = deadline.saturating_duration_since(Instant::now());
         !matches!(self.ended.recv_timeout(left), Err(mpsc::RecvTimeoutError::Timeout))
     }
 
-    /// Kills the server's process and waits for its end.
+    /// Kills the server's process and waits for it to exit.
     pub(super) fn kill(&self) {
         self.signal(Signal::KILL);
         let _ = self.ended.recv();
@@ -171,7 +171,7 @@ impl LogFile {
     }
 }
 
-/// Shows each line of a server's output after the server's address. Lines are read even if standard
+/// Prints each line of a server's output, prefixed with its address. Lines are read even if standard
 /// output is closed, because a full pipe would block the server. Their bytes stay unchanged, which
 /// `anstream`'s own writers do not guarantee.
 fn show_output_lines(from: Option<impl Read>, address: &str, log: &Mutex<LogFile>) {
@@ -187,7 +187,7 @@ fn show_output_lines(from: Option<impl Read>, address: &str, log: &Mutex<LogFile
     }
 }
 
-/// Shows a line of a server's standard error, after the server's address.
+/// Prints a line of a server's standard error, prefixed with its address.
 pub(super) fn show_server_line(address: &Address, line: &str, output: &Printer) {
     output.write_styled_note(&[
         (ADDRESS, &address.to_string()),

@@ -1,4 +1,4 @@
-//! Running local cluster: its servers and their events.
+//! Manages a running local cluster: starts and stops its servers, injects faults, and reports events.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -29,9 +29,9 @@ use super::show::{KEYS, show_started_cluster};
 const READY_MAX: Duration = Duration::from_secs(20);
 /// Timeout of each of the two requests that add a server.
 const ADD_MAX: Duration = Duration::from_secs(30);
-/// Time that servers have to end before they are killed.
+/// How long servers may take to exit before they are killed.
 const END_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of servers; more are of no use in a local trial.
+/// Maximum number of servers; more would not be useful for local experiments.
 const SERVERS_MAX: usize = 9;
 
 /// The local cluster of `raft dev`: its server processes, and the state of its display.
@@ -43,15 +43,15 @@ pub(super) struct DevCluster {
     output: Printer,
     events: Sender<DevEvent>,
     servers: Vec<ManagedServer>,
-    /// Known ids of members by address, also of those that are down.
+    /// Known IDs of members by address, also of those that are down.
     ids: BTreeMap<String, u64>,
     leader_tracker: LeaderTracker,
     /// Output of servers before the cluster is ready, shown only if startup fails. `None`
     /// afterwards.
     early: Option<Vec<(Address, String)>>,
-    /// Changes of the leader before the cluster is ready. They are shown after its table.
+    /// Leader changes before the cluster is ready. They are printed after the table of servers.
     early_changes: Vec<String>,
-    /// The servers run in slow motion.
+    /// Whether the servers run in slow motion.
     is_slow: bool,
 }
 
@@ -105,7 +105,9 @@ impl DevCluster {
                     }
                     show_started_cluster(&self.cluster_dir, &self.servers, &view, &self.output)?;
                     self.early = None;
-                    self.early_changes.iter().for_each(|change| self.show_with_time(change));
+                    for change in &self.early_changes {
+                        self.show_with_time(change);
+                    }
                     if keys {
                         self.output.write_note(KEYS);
                     }
@@ -129,7 +131,7 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Stops all servers of the local cluster, kills those that do not end in time, and waits for
+    /// Stops all servers of the local cluster, kills those that do not exit in time, and waits for
     /// every one of them, because their data directories are in use until then.
     pub(super) fn stop_all_servers(mut self) {
         let deadline = Instant::now() + END_MAX;
@@ -167,7 +169,7 @@ impl DevCluster {
     }
 
     fn handle_server_line(&mut self, from: Address, line: String) {
-        // A new server cannot know that this process is adding it already.
+        // Hide a new server's advice on how to add it, because this process is already adding it.
         let is_new = !self.ids.contains_key(&from.to_string());
         match &mut self.early {
             Some(early) => early.push((from, line)),
@@ -219,7 +221,7 @@ impl DevCluster {
         let arguments = self.cluster_dir.server_arguments(&ended.address, self.election_timeout);
         let (raft, address) = (program_name(), &ended.address);
         self.show_with_time(&format!(
-            "{address} has ended ({}), {left} left; to start it again: {raft} dev restart \
+            "{address} exited ({}), {left} still running; to restart it: {raft} dev restart \
              {address}, or run the server directly:",
             ended.how
         ));
@@ -240,7 +242,7 @@ impl DevCluster {
         }
     }
 
-    /// Carries out a request. Returns `None` if the answer is sent later.
+    /// Performs a request. Returns `None` if the response is sent later.
     fn carry_out(
         &mut self,
         request: ControlRequest,
@@ -328,8 +330,8 @@ impl DevCluster {
         Ok(json!({ "server": server.address.to_string(), "process": pid }))
     }
 
-    /// Restarts a server of the local cluster. A stopped one starts at once. A running one has to
-    /// end first: then the answer is sent later, and this returns `None`.
+    /// Restarts a server of the local cluster. A stopped server starts immediately. A running server
+    /// has to exit first, so this returns `None` and the response is sent later.
     fn restart_server(
         &mut self,
         name: &ServerName,
@@ -359,7 +361,7 @@ impl DevCluster {
 
     fn start_again(&mut self, at: usize) -> Result<Value, Problem> {
         let (pid, address) = (self.start_server(at)?, &self.servers[at].address);
-        self.show_with_time(&format!("{address} is started again, process {pid}"));
+        self.show_with_time(&format!("{address} restarted as process {pid}"));
         Ok(json!({ "server": address.to_string(), "process": pid }))
     }
 
@@ -376,7 +378,7 @@ impl DevCluster {
         self.servers.push(ManagedServer::new(address.clone()));
         let pid = self.start_server(self.servers.len() - 1)?;
         self.write_endpoints();
-        self.show_with_time(&format!("{address} is started, process {pid}, and is being added"));
+        self.show_with_time(&format!("{address} started as process {pid} and is being added"));
         let events = self.events.clone();
         spawn_thread("add", move || {
             let result = join_cluster(endpoints, &address);
@@ -393,7 +395,7 @@ impl DevCluster {
         match (&result, &answer) {
             (Ok(id), _) => {
                 self.ids.insert(address.to_string(), *id);
-                self.show_with_time(&format!("{address} is a member, n{id}"));
+                self.show_with_time(&format!("{address} is a member with the ID n{id}"));
             }
             (Err(problem), None) => self.output.write_problem(problem),
             (Err(problem), Some(_)) => self.show_with_time(&format!("{address}: {}", problem.what)),
@@ -414,14 +416,14 @@ impl DevCluster {
         at.ok_or_else(|| {
             let what = match name {
                 ServerName::Leader => "there is no leader at the moment".to_owned(),
-                ServerName::Id(_) => format!("no server has the id {name}"),
+                ServerName::Id(_) => format!("no server has the ID {name}"),
                 ServerName::Address(_) => format!("{name} is not a server of this local cluster"),
             };
             Problem::new(Exit::NotFound, what).hint(format!("the servers are {}", all.join(", ")))
         })
     }
 
-    /// Returns the position and the process of a server that runs.
+    /// Returns the position and the process of a running server.
     fn running_server(
         &mut self,
         name: &ServerName,
@@ -455,17 +457,18 @@ fn wait_for_leader(all: &[Address]) -> Result<MembersView, Problem> {
     Ok(last)
 }
 
-/// Waits until the new server answers, then adds it to the cluster. Returns its id.
+/// Waits until the new server responds, then adds it to the cluster. Returns its ID.
 fn join_cluster(endpoints: Vec<Address>, new: &Address) -> Result<u64, Problem> {
     let itself = ClientConfig::without_credentials(vec![new.clone()], Some(READY_MAX));
     itself.wait(itself.client_without_notices()?.status(), READ)?;
     let config = ClientConfig::without_credentials(endpoints, Some(ADD_MAX));
     let client = config.client_without_notices()?;
-    // A leader that was just cut off would refuse the server as unreachable. It cannot answer this read.
+    // A leader that was just isolated would reject the new server as unreachable. Such a leader
+    // cannot answer a linearizable read, so this waits for a working leader.
     config.wait(client.read(Vec::new(), Consistency::Linearizable), READ)?;
     match config.wait(client.add_member(new), "added")?.0 {
         Changed::Added { id, .. } | Changed::AlreadyMember { id, .. } => Ok(id.0),
-        // Any other answer means that the server is not a member.
+        // Any other response means that the server is not a member.
         _ => {
             let what = format!("{new} was not added: it did not catch up with the log");
             Err(Problem::new(Exit::Refused, what))

@@ -1,4 +1,4 @@
-//! Ports and directories of the servers of a local cluster.
+//! Assigns ports and data directories to the servers of a local cluster.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -22,13 +22,14 @@ const FIRST_PORT: u16 = 9990;
 const STATE_NAME: &str = "dev.json";
 const LOCK_NAME: &str = "dev.lock";
 
-/// Maximum time to wait for servers of a killed run to end.
+/// Maximum time to wait for the servers of a killed `raft dev` to exit.
 const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
 
-/// Port at which programs look for etcd.
+/// etcd's default client port.
 const ETCD_PORT: u16 = 2379;
 
-/// The variables `RAFT_…` that local servers get. Addresses, certificates and the like are meant for another server.
+/// The `RAFT_*` environment variables that local servers inherit. The others, such as addresses and
+/// certificates, are meant for a different server.
 const INHERITED: [&str; 12] = [
     "CLIENT_MEMORY",
     "HISTORY",
@@ -65,21 +66,23 @@ pub(super) struct ClusterDir {
 }
 
 impl ClusterDir {
-    /// Uses the directory `said` for a local cluster, or a new temporary one. If `said` already
+    /// Uses the directory `requested` for a local cluster, or a new temporary one. If `requested` already
     /// holds servers, the cluster continues with them and their ports.
     pub(super) fn open_or_create(
-        said: Option<&Path>,
+        requested: Option<&Path>,
         nodes: usize,
         output: &Printer,
     ) -> Result<Self, Problem> {
-        let dir = match said {
-            Some(said) => {
-                DirBuilder::new().mode(0o700).recursive(true).create(said).map(|()| said.to_owned())
-            }
+        let dir = match requested {
+            Some(requested) => DirBuilder::new()
+                .mode(0o700)
+                .recursive(true)
+                .create(requested)
+                .map(|()| requested.to_owned()),
             None => create_temporary_dir(),
         };
-        let dir =
-            dir.map_err(|error| unusable_dir_problem(said.unwrap_or(&env::temp_dir()), &error))?;
+        let dir = dir
+            .map_err(|error| unusable_dir_problem(requested.unwrap_or(&env::temp_dir()), &error))?;
         let failed = |error: io::Error| unusable_dir_problem(&dir, &error);
         let dir = dir.canonicalize().map_err(failed)?;
         let lock = lock_cluster_dir(&dir)?;
@@ -89,7 +92,7 @@ impl ClusterDir {
             initial_members: Vec::new(),
             page: None,
             etcd_ports: Vec::new(),
-            is_temporary: said.is_none(),
+            is_temporary: requested.is_none(),
             _lock: lock,
             reserved: Vec::new(),
             dir,
@@ -102,7 +105,9 @@ impl ClusterDir {
         } else {
             if kept.len() != nodes {
                 let (dir, count) = (cluster_dir.dir.display(), kept.len());
-                output.write_note(&format!("{dir} has data of {count} servers: starting these"));
+                output.write_note(&format!(
+                    "{dir} contains the data of {count} servers; starting those servers"
+                ));
             }
             cluster_dir.initial_members = initial_members_in(&cluster_dir.dir)
                 .unwrap_or_else(|| cluster_dir.addresses.clone());
@@ -120,8 +125,9 @@ impl ClusterDir {
         log_in(&self.dir, address)
     }
 
-    /// Returns `true` if all users of this machine may use the cluster. Where the system does not tell who connects,
-    /// a browser and etcdctl have no other way in. Data that is kept needs the user's consent for that.
+    /// Returns `true` if all users of this machine may use the cluster. If the system cannot
+    /// identify the connecting user, this is the only way to admit a browser or etcdctl. It is then
+    /// the default for a temporary cluster, but persistent data needs the user's consent.
     pub(super) fn is_open_to_all(&self) -> bool {
         match env::var_os("RAFT_LOCAL_USERS") {
             Some(users) => users == "all",
@@ -129,7 +135,7 @@ impl ClusterDir {
         }
     }
 
-    /// Returns the command line arguments with which this program runs a server of the local
+    /// Returns the command line arguments that run a server of the local
     /// cluster.
     pub(super) fn server_arguments(
         &self,
@@ -197,7 +203,7 @@ impl ClusterDir {
         let first = last.map_or(FIRST_PORT, |port| port.saturating_add(1));
         let free = (first..=u16::MAX).find_map(|port| Some((port, reserve_port(port)?)));
         let Some((port, reserved)) = free else {
-            return Err(Problem::new(Exit::Io, format!("no free port from {first} on")));
+            return Err(Problem::new(Exit::Io, format!("no free port at or above {first}")));
         };
         let address = Address::local(port);
         self.reserved.push(reserved);
@@ -229,7 +235,7 @@ impl ClusterDir {
         }
     }
 
-    /// Waits for servers of a killed run to end, and reserves the ports of the existing servers.
+    /// Waits for the servers of a killed `raft dev` to exit, and reserves the ports of the existing servers.
     fn reserve_existing_ports(&mut self) -> Result<(), Problem> {
         let deadline = Instant::now() + LEFT_OVER_MAX;
         for address in &self.addresses {
@@ -289,7 +295,7 @@ fn lock_cluster_dir(dir: &Path) -> Result<File, Problem> {
         Err(TryLockError::WouldBlock) => {
             let process = read_cluster_state(dir).and_then(|state| state.get("process")?.as_u64());
             let process = process.map_or(String::new(), |pid| format!(" (process {pid})"));
-            let what = format!("a local cluster runs in {} already{process}", dir.display());
+            let what = format!("a local cluster is already running in {}{process}", dir.display());
             let dir = super::shell::quote_for_shell(&dir.to_string_lossy());
             Err(Problem::new(Exit::Locked, what)
                 .hint(format!("to list its servers: raft dev ls --dir {dir}")))
@@ -297,8 +303,8 @@ fn lock_cluster_dir(dir: &Path) -> Result<File, Problem> {
     }
 }
 
-/// Creates a new directory that only this user can read. An existing one is never used: it may be a
-/// trap.
+/// Creates a new directory that only this user can read. An existing directory is never used,
+/// because another user may have planted it.
 fn create_temporary_dir() -> io::Result<PathBuf> {
     let mut number = process::id();
     loop {
@@ -364,10 +370,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (first, second) = (find_free_port(), find_free_port() + 1);
         for name in [first.to_string(), second.to_string(), "notes".into()] {
-            fs::create_dir(dir.path().join(name)).expect("made");
+            fs::create_dir(dir.path().join(name)).expect("the directory is created");
         }
-        let mut cluster_dir =
-            ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT).expect("chosen");
+        let mut cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT)
+            .expect("the cluster directory opens");
         assert_eq!(cluster_dir.addresses, [Address::local(first), Address::local(second)]);
         assert!(!cluster_dir.is_temporary);
         let list = format!(":{first},:{second}");
@@ -379,20 +385,24 @@ mod tests {
         assert_eq!(cluster(&cluster_dir), list);
 
         let added = cluster_dir.reserve_next_port().expect("a port");
-        fs::create_dir(cluster_dir.server_data_dir(&added)).expect("made");
-        cluster_dir.save_state(Some(Path::new("socket"))).expect("written");
+        fs::create_dir(cluster_dir.server_data_dir(&added)).expect("the directory is created");
+        cluster_dir.save_state(Some(Path::new("socket"))).expect("the state is saved");
         assert_eq!(socket_in(dir.path()), Some("socket".into()));
         drop(cluster_dir);
-        let cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT).expect("chosen");
+        let cluster_dir = ClusterDir::open_or_create(Some(dir.path()), 2, &OUTPUT)
+            .expect("the cluster directory opens");
         assert_eq!(cluster_dir.addresses.len(), 3);
-        assert_eq!(cluster(&cluster_dir), list, "an added server is no initial member");
+        assert_eq!(cluster(&cluster_dir), list, "an added server is not an initial member");
     }
 
     #[test]
     fn clusters_that_begin_at_once_have_ports_of_their_own() {
         let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
         let all: Vec<ClusterDir> = (dirs.iter())
-            .map(|dir| ClusterDir::open_or_create(Some(dir.path()), 3, &OUTPUT).expect("chosen"))
+            .map(|dir| {
+                ClusterDir::open_or_create(Some(dir.path()), 3, &OUTPUT)
+                    .expect("the cluster directory opens")
+            })
             .collect();
         let mut ports: Vec<u16> =
             all.iter().flat_map(|cluster_dir| &cluster_dir.addresses).map(Address::port).collect();

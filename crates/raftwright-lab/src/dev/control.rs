@@ -1,8 +1,8 @@
-//! Control socket of a running local cluster, for other terminals: a Unix socket that takes one
-//! request and returns one answer, each a line of JSON.
+//! The Unix socket through which other terminals control a running local cluster. Each connection
+//! carries one request and one response, each a line of JSON.
 //!
-//! The servers remain child processes of the one that listens on the socket, and end with it,
-//! however it ends. Commands that name no cluster use the newest socket.
+//! The process that listens on the socket performs every request, so restarted servers are still
+//! its children and exit with it. Commands that do not select a cluster use the newest socket.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -32,14 +32,14 @@ const STATUS_MAX: Duration = Duration::from_millis(500);
 /// Maximum time for a terminal to send its request.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
-/// Server of the local cluster as named on the command line: by address, by id, or as the leader.
+/// Server of the local cluster as named on the command line: by address, by ID, or as the leader.
 /// It is printed in the form that [`Self::parse`] accepts.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ServerName {
     /// The server at this address.
     #[display("{_0}")]
     Address(Address),
-    /// The member with this id.
+    /// The member with this ID.
     #[display("n{_0}")]
     Id(u64),
     /// The current leader.
@@ -58,38 +58,38 @@ impl ServerName {
         }
         address(text).map(Self::Address).map_err(|why| {
             Problem::usage(format!("ID '{text}': {why}"))
-                .hint("use an address (:9991), an id (n2) or leader")
+                .hint("use an address (:9991), an ID (n2) or leader")
         })
     }
 }
 
-/// Request of another terminal, or of the console, to a local cluster.
+/// A request from another terminal or from the console to a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlRequest {
     /// Lists all servers and the leader.
     Servers,
-    /// Names the file with the output of a server.
+    /// Returns the path of a server's log file.
     Logs(ServerName),
     /// Starts one more server, and adds it.
     Add,
     /// Kills a server.
     Kill(ServerName),
-    /// Starts a server again.
+    /// Restarts a server.
     Restart(ServerName),
-    /// Only reports the faults.
+    /// Reports the active faults without changing them.
     Faults,
     /// Pauses a server.
     Pause(ServerName),
-    /// Cuts a server off from the others.
+    /// Isolates a server from the other servers.
     Cut(ServerName),
-    /// Ends all pauses and cuts.
+    /// Resumes all paused servers and heals all partitions.
     Heal,
-    /// Begins or ends slow motion.
+    /// Turns slow motion on or off.
     Slow(bool),
 }
 
 impl ControlRequest {
-    /// Parses a line of JSON, such as `{"ask":"kill","server":"n2"}`. Anything else is an error of usage.
+    /// Parses a line of JSON, such as `{"ask":"kill","server":"n2"}`. Anything else is a usage error.
     pub fn parse(line: &str) -> Result<Self, Problem> {
         let request: Value = serde_json::from_str(line)
             .map_err(|error| Problem::usage(format!("invalid request: {error}")))?;
@@ -172,11 +172,11 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
     let _ = writeln!(stream, "{answer}");
 }
 
-/// Answers a request of the console. It can only ask for what its buttons do.
+/// Handles a request from the console, which may only request what its buttons offer.
 pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Result<Value, Problem> {
     match ControlRequest::parse(line)? {
         ControlRequest::Servers | ControlRequest::Logs(_) | ControlRequest::Add => {
-            Err(Problem::usage("the console cannot ask for this"))
+            Err(Problem::usage("this request is not available from the console"))
         }
         request => ask_cluster_thread(request, events),
     }
@@ -189,15 +189,18 @@ pub(super) fn etcd_port_of_leader(events: &Sender<DevEvent>) -> Option<u16> {
     leader["etcd_port"].as_u64()?.try_into().ok()
 }
 
-/// Sends a request to the thread that manages the local cluster, and waits for the answer.
-fn ask_cluster_thread(want: ControlRequest, events: &Sender<DevEvent>) -> Result<Value, Problem> {
+/// Sends a request to the thread that manages the local cluster, and waits for the response.
+pub(super) fn ask_cluster_thread(
+    want: ControlRequest,
+    events: &Sender<DevEvent>,
+) -> Result<Value, Problem> {
     let ending = || Problem::new(Exit::NotFound, "the local cluster is shutting down");
     let (sender, answer) = mpsc::channel();
     events.send(DevEvent::Asked(want, sender)).map_err(|_| ending())?;
     answer.recv().map_err(|_| ending())?
 }
 
-/// Requests the status of all servers in the local cluster at once, and adds the answers to their
+/// Requests the status of all servers in the local cluster at once, and adds the results to their
 /// rows.
 fn add_statuses(mut servers: Value) -> Value {
     let mut asked = Vec::new();

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::control::ControlRequest;
 
-/// Event for the thread that manages the local cluster, such as a key, a line of output or the end
-/// of a server.
+/// An event for the thread that manages the local cluster, such as a key press, a line of output or
+/// the exit of a server.
 pub(super) enum DevEvent {
     /// All members know the leader, or startup has failed.
     Ready(Result<MembersView, Problem>),
@@ -23,14 +23,14 @@ pub(super) enum DevEvent {
         address: Address,
         line: String,
     },
-    /// A server knows a new leader, or none any more.
+    /// A server has learned of a new leader, or has lost its leader.
     Leader {
         address: Address,
         notice: LeaderNotice,
     },
-    /// A server has ended.
+    /// A server has exited.
     ServerExit(ServerExit),
-    /// The addition of a member has ended.
+    /// Adding a member has succeeded or failed.
     Added {
         address: Address,
         result: Result<u64, Problem>,
@@ -42,10 +42,10 @@ pub(super) enum DevEvent {
     Stop,
 }
 
-/// Channel for the answer to a request.
+/// The channel for the response to a request.
 pub(super) type ReplySender = Sender<Result<Value, Problem>>;
 
-/// End of a server's process in the local cluster, with its exit status.
+/// The exit of a server process, with its status.
 #[derive(Debug)]
 pub(super) struct ServerExit {
     pub(super) address: Address,
@@ -67,11 +67,11 @@ impl ServerExit {
         Self { address, pid, how, code }
     }
 
-    /// Returns the error for a local cluster that cannot start, because this server has ended.
+    /// Returns the error for a local cluster that cannot start because this server has exited.
     pub(super) fn problem(&self) -> Problem {
         let exits = [Exit::Usage, Exit::Damaged, Exit::Locked, Exit::Identity, Exit::TooNew];
         let same = exits.into_iter().find(|exit| self.code == Some(exit.code().into()));
-        let what = format!("the server {} has ended: {}", self.address, self.how);
+        let what = format!("the server {} exited: {}", self.address, self.how);
         Problem::new(same.unwrap_or(Exit::Io), what).hint("see its output above")
     }
 }

@@ -1,4 +1,4 @@
-//! Calls of the console to etcd's API. This process has no store, so it passes them on to the leader.
+//! Proxies the console's etcd API requests to the leader, because this process has no store.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::control::etcd_port_of_leader;
 use super::event::DevEvent;
 
-/// The calls that the page makes.
+/// The API paths that the console uses.
 const PATHS: [&str; 5] = [
     "/v3/auth/authenticate",
     "/v3/console/keys",
@@ -29,41 +29,37 @@ const PATHS: [&str; 5] = [
     "/v3/kv/range",
 ];
 
-/// Maximum time for a call. The leader may have been paused.
+/// The timeout of a proxied request. It is needed because the leader may be paused.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Returns the routes for the calls of the page.
+/// Returns the routes that proxy these paths.
 pub(super) fn routes(events: &Sender<DevEvent>) -> Router {
     PATHS.into_iter().fold(Router::new(), |router, path| {
         let events = events.clone();
-        router.route(
-            path,
-            post(async move |headers, body| pass_on(events, path, headers, body).await),
-        )
+        router
+            .route(path, post(async move |headers, body| proxy(events, path, headers, body).await))
     })
 }
 
-async fn pass_on(
-    events: Sender<DevEvent>,
-    path: &str,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
+async fn proxy(events: Sender<DevEvent>, path: &str, headers: HeaderMap, body: Bytes) -> Response {
     if let Some((status, what)) = cross_site_refusal(&headers) {
         return not_attempted_response(status, &what);
     }
     let Ok(Some(port)) = spawn_blocking(move || etcd_port_of_leader(&events)).await else {
-        return not_attempted_response(StatusCode::SERVICE_UNAVAILABLE, "no server leads");
+        return not_attempted_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the cluster has no leader",
+        );
     };
     let token = headers.get(header::AUTHORIZATION);
     match timeout(CALL_TIMEOUT, call(port, path, token, &body)).await {
         Ok(Ok(response)) => response,
-        _ => (StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the leader did not answer\n")
+        _ => (StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the leader did not respond\n")
             .into_response(),
     }
 }
 
-/// Makes a call with HTTP/1.0, whose response ends with the connection.
+/// Sends a request with HTTP/1.0, so that the response ends when the connection closes.
 async fn call(
     port: u16,
     path: &str,

@@ -1,4 +1,4 @@
-//! `raft dev ls`, `kill` and the other verbs: control a local cluster that runs in another terminal.
+//! `raft dev ls`, `kill` and the other subcommands that control a local cluster in another terminal.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -27,9 +27,9 @@ pub(crate) enum DevCommand {
     Restart(DevServer),
     /// Stop a server with SIGSTOP, until `raft dev heal`
     Pause(DevServer),
-    /// Cut a server off from the other servers, until `raft dev heal` or its restart; clients still reach it
+    /// Isolate a server from the other servers until `raft dev heal` or its restart; clients can still reach it
     Cut(DevServer),
-    /// End all pauses and cuts
+    /// Resume all paused servers and heal all partitions
     Heal(DevWhich),
     /// Run the timers of all servers ten times slower, to watch an election
     Slow {
@@ -56,14 +56,14 @@ pub(crate) struct DevWhich {
 /// Selection of a server in a local cluster.
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct DevServer {
-    /// Address or id (n2) of the server, or `leader`
+    /// Address or ID (n2) of the server, or `leader`
     #[arg(value_name = "ID", value_parser = ServerName::parse)]
     server: ServerName,
     #[command(flatten)]
     which: DevWhich,
 }
 
-/// Maximum time for an answer. Adding a member takes longest.
+/// The timeout for a response. Adding a member takes longest.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 
 impl DevCommand {
@@ -81,7 +81,7 @@ impl DevCommand {
         };
         let dir = which.dir.as_deref();
         if let (Self::Logs(_), Some(ServerName::Address(address)), Some(dir)) = (self, who, dir) {
-            // The file can be read even after the cluster has ended.
+            // The file can be read even after the cluster has stopped.
             return show_server_log(&cluster_dir::log_in(dir, address), output);
         }
         let (stream, others) = connect_to_cluster(dir)?;
@@ -121,14 +121,14 @@ fn connect_to_cluster(dir: Option<&Path>) -> Result<(UnixStream, usize), Problem
         let stream =
             socket.and_then(|socket| local_cluster::connect_or_remove_socket(&socket).ok());
         return stream.map(|stream| (stream, 0)).ok_or_else(|| {
-            let what = format!("no local cluster runs in {}", dir.display());
+            let what = format!("no local cluster is running in {}", dir.display());
             let dir = super::shell::quote_for_shell(&dir.to_string_lossy());
             Problem::new(Exit::NotFound, what).hint(format!("to start one: raft dev --dir {dir}"))
         });
     }
     let mut running = local_cluster::connect_to_running_clusters().into_iter();
     let (_, newest) = running.next().ok_or_else(|| {
-        Problem::new(Exit::NotFound, "no local cluster of this user runs on this machine")
+        Problem::new(Exit::NotFound, "you have no local cluster running on this machine")
             .hint("to start one: raft dev; to select one by its directory: --dir DIR")
     })?;
     Ok((newest, running.count()))
@@ -136,7 +136,7 @@ fn connect_to_cluster(dir: Option<&Path>) -> Result<(UnixStream, usize), Problem
 
 fn send_control_request(mut stream: UnixStream, request: &Value) -> Result<Value, Problem> {
     let failed = |error: io::Error| {
-        Problem::new(Exit::Unknown, format!("the local cluster did not answer: {error}"))
+        Problem::new(Exit::Unknown, format!("the local cluster did not respond: {error}"))
             .hint("check its servers: raft dev ls")
     };
     stream.set_read_timeout(Some(ANSWER_MAX)).map_err(failed)?;
@@ -150,7 +150,7 @@ fn send_control_request(mut stream: UnixStream, request: &Value) -> Result<Value
     let Some(error) = answer.get("error") else { return Ok(answer) };
     let text = |name: &str| error.get(name).and_then(Value::as_str).map(str::to_owned);
     let exit = error.get("exit").and_then(Value::as_u64).and_then(Exit::of_code);
-    let what = text("what").unwrap_or_else(|| "it failed".into());
+    let what = text("what").unwrap_or_else(|| "the request failed".into());
     let mut problem = Problem::new(exit.unwrap_or(Exit::Unknown), what);
     problem.hint = text("hint");
     Err(problem)

@@ -1,4 +1,4 @@
-//! Texts that `raft dev` shows about the cluster.
+//! The summary that `raft dev` prints once the cluster has started.
 
 use raftwright_cli::errors::Problem;
 use raftwright_cli::output::{Printer, Table};
@@ -27,7 +27,7 @@ pub(super) fn show_started_cluster(
             server.address.to_string(),
             server.child.as_ref().map_or_else(|| "-".into(), |child| child.pid.to_string()),
             server_role(view, &server.address)
-                .map_or_else(|| "no member".into(), |role| role.to_string()),
+                .map_or_else(|| "not a member".into(), |role| role.to_string()),
             cluster_dir.server_data_dir(&server.address).display().to_string(),
         ]);
     }
@@ -37,7 +37,7 @@ pub(super) fn show_started_cluster(
         cluster_dir.addresses.iter().filter(|address| server_role(view, address).is_some());
     let (leader, followers): (Vec<_>, Vec<_>) = members.partition(leads);
     let (raft, all) = (program_name(), join_addresses(&cluster_dir.addresses));
-    // Prefers a follower: it forwards requests, and still runs after the leader was killed.
+    // Prefer a follower, because it forwards requests and keeps running if the leader is killed.
     let ask = followers.first().or(leader.first()).map_or(all.clone(), ToString::to_string);
     let console = cluster_dir.page.as_ref();
     let mut text = console
@@ -46,7 +46,7 @@ pub(super) fn show_started_cluster(
     text += &format!(
         "\nTry, in another terminal:\n  \
          {raft} put beer cold --endpoints '{all}'\n  \
-         {raft} learn    (a course on Raft)\n  \
+         {raft} learn    (interactive lessons on Raft)\n  \
          {raft} status --endpoints '{ask}'\n  \
          {raft} -C clientcommand -m 'I like beer.' -S '{ask}'\n"
     );
@@ -61,12 +61,12 @@ pub(super) fn show_started_cluster(
     text += if cluster_dir.is_temporary {
         "Ctrl-C stops all servers and removes their data (--dir DIR keeps it)."
     } else {
-        "Ctrl-C stops all servers; their data stays."
+        "Ctrl-C stops all servers; their data is kept."
     };
     output.write_line(&text, Value::Null)
 }
 
-/// Returns the role of a server; `None` if it is no member.
+/// Returns the role of a server; `None` if it is not a member.
 fn server_role(view: &MembersView, address: &Address) -> Option<ServerRole> {
     let row = view.members.iter().find(|row| row.address == address.to_string())?;
     Some(if row.leader { ServerRole::Leader } else { ServerRole::Follower.with_vote(row.voter) })

@@ -275,7 +275,7 @@ fn other_sites_cannot_disturb_the_servers() {
     let foreign = format!("{head}Sec-Fetch-Site: cross-site\r\n");
     assert_eq!(http::send(dev.port(), &foreign, r#"{"ask":"kill","server":"n1"}"#).status, 403);
     let logs = http::send(dev.port(), head, r#"{"ask":"logs","server":"n1"}"#).json();
-    assert_eq!(logs["error"]["what"], "the console cannot ask for this");
+    assert_eq!(logs["error"]["what"], "this request is not available from the console");
 }
 
 /// Kills the leader, and compares the votes in the drawing with the votes in the list of events.
