@@ -21,7 +21,7 @@ pub(crate) struct Browser {
     session: String,
     _profile: TempDir,
     /// Keeps the pipe open, because the driver may write more.
-    _said: BufReader<ChildStdout>,
+    _stdout: BufReader<ChildStdout>,
 }
 
 /// Options that prevent network access of the browser, among others.
@@ -44,8 +44,8 @@ impl Browser {
         let mut driver = Command::new("chromedriver");
         driver.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut driver = driver.spawn().expect("chromedriver starts");
-        let mut said = BufReader::new(driver.stdout.take().expect("a pipe"));
-        let port = said.by_ref().lines().find_map(|line| {
+        let mut stdout = BufReader::new(driver.stdout.take().expect("a pipe"));
+        let port = stdout.by_ref().lines().find_map(|line| {
             let line = line.expect("text");
             let port = line.strip_prefix("ChromeDriver was started successfully on port ")?;
             port.trim_end_matches('.').parse().ok()
@@ -55,7 +55,7 @@ impl Browser {
         flags.push(format!("--user-data-dir={}", profile.path().display()));
         let port = port.expect("the driver's port");
         let mut browser =
-            Self { driver, port, session: String::new(), _profile: profile, _said: said };
+            Self { driver, port, session: String::new(), _profile: profile, _stdout: stdout };
         let wanted = json!({
             "goog:chromeOptions": { "args": flags },
             // The issuer of the servers' certificates is made by the test.
@@ -93,7 +93,7 @@ impl Browser {
         ));
     }
 
-    /// Selects the dark colour scheme.
+    /// Selects the dark color scheme.
     pub(crate) fn prefer_dark(&self) {
         self.prefer(&[("prefers-color-scheme", "dark")]);
     }
@@ -185,7 +185,7 @@ impl Browser {
         format!("/element/{}", id.as_str().expect("an id"))
     }
 
-    /// The errors and warnings of the browser so far.
+    /// Returns the errors and warnings that the browser has logged.
     pub(crate) fn complaints(&self) -> Vec<String> {
         let log = self.post("/se/log", &json!({ "type": "browser" }));
         let entries = log.as_array().cloned().unwrap_or_default();
@@ -194,7 +194,7 @@ impl Browser {
         messages.filter(|message| !message.starts_with("chrome://")).map(str::to_owned).collect()
     }
 
-    /// Saves a screenshot in the folder for test files of cargo.
+    /// Saves a screenshot in Cargo's directory for temporary test files.
     pub(crate) fn screenshot(&self, name: &str) {
         let picture = self.call("GET", &format!("{}/screenshot", self.session), &Value::Null);
         let picture = BASE64_STANDARD.decode(picture.as_str().expect("base64")).expect("base64");
@@ -224,7 +224,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The browser ends with its session. Killing only the driver would leave it running.
+        // The browser exits when its session is deleted. Killing only the driver would leave it running.
         if !self.session.is_empty() {
             http::try_send(self.port, &format!("DELETE {} HTTP/1.1\r\n", self.session));
         }

@@ -6,15 +6,15 @@ use super::browser::Browser;
 /// A script that returns all texts with a contrast below 4.5.
 const FAINT: &str = "
 const canvas = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
-const painted = (colours) => {
+const painted = (colors) => {
   canvas.clearRect(0, 0, 1, 1);
-  for (const colour of colours) {
-    canvas.fillStyle = colour;
+  for (const color of colors) {
+    canvas.fillStyle = color;
     canvas.fillRect(0, 0, 1, 1);
   }
   return [...canvas.getImageData(0, 0, 1, 1).data].slice(0, 3);
 };
-const light = (colour) => colour
+const light = (color) => color
   .map((part) => part / 255)
   .map((part) => (part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4))
   .reduce((sum, part, place) => sum + part * [0.2126, 0.7152, 0.0722][place], 0);
@@ -35,7 +35,7 @@ for (const element of document.querySelectorAll('body *')) {
 return [...faint].join(', ');
 ";
 
-/// The texts with too little contrast. The result is empty if there are none.
+/// Returns the texts with too little contrast. The result is empty if there are none.
 pub(crate) fn faint_texts(browser: &Browser) -> String {
     browser.run(FAINT).as_str().expect("a list").to_owned()
 }

@@ -1,5 +1,5 @@
-//! Shared monitor of the cluster for all consoles. It requests every member's status while a page
-//! is open.
+//! Polls the status of every member while at least one console is open. All open consoles share one
+//! monitor.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,13 +19,13 @@ use super::cluster_state::{ClusterState, StateUpdate, TAIL};
 use crate::Credentials;
 use crate::http::source::HttpSource;
 
-/// Interval at which each member is asked, and at which pages receive updates.
+/// Interval at which each member is polled, and at which pages receive updates.
 const PERIOD: Duration = Duration::from_millis(200);
 
 /// Interval at which the list of members is requested.
 const MEMBERS_PERIOD: Duration = Duration::from_secs(1);
 
-/// Timeout after which a member counts as silent.
+/// Timeout after which a member counts as unresponsive.
 const TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Number of periods without an open page after which the requests stop. A page that is reloaded in
@@ -47,9 +47,9 @@ type TimedUpdate = (i64, StateUpdate);
 pub(crate) struct ClusterMonitor {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
     own: Option<String>,
-    /// That server, or else any member. It is asked for the members.
+    /// The server that is queried for the member list: the local one, or else any member.
     asked: Admin,
-    /// The API of that server, whose users decide who sees the page.
+    /// The local server's etcd API, whose user database controls access to the page.
     etcd: Option<Arc<Etcd>>,
     known: Vec<String>,
     credentials: Credentials,
@@ -85,7 +85,7 @@ impl ClusterMonitor {
     }
 
     /// Returns the console's current state and a channel for updates. Starts the monitor if it
-    /// does not run.
+    /// is not running.
     pub(crate) fn subscribe(self: &Arc<Self>) -> (String, broadcast::Receiver<Arc<str>>) {
         let mut shared = self.lock_state();
         let changes = shared.changes.subscribe();
@@ -103,9 +103,9 @@ impl ClusterMonitor {
 
     async fn run(self: Arc<Self>) {
         let (updates, mut seen) = mpsc::channel(UPDATES_MAX);
-        // Dropping the set ends all tasks.
+        // Dropping the set aborts all tasks.
         let mut tasks = JoinSet::new();
-        let mut looked_at = BTreeMap::<String, AbortHandle>::new();
+        let mut pollers = BTreeMap::<String, AbortHandle>::new();
         tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -118,11 +118,11 @@ impl ClusterMonitor {
                 shared.cluster.apply_update(update, at);
             }
             let addresses = shared.cluster.addresses();
-            for (_, task) in looked_at.extract_if(.., |address, _| !addresses.contains(address)) {
+            for (_, task) in pollers.extract_if(.., |address, _| !addresses.contains(address)) {
                 task.abort();
             }
             for address in addresses {
-                looked_at.entry(address).or_insert_with_key(|at| {
+                pollers.entry(address).or_insert_with_key(|at| {
                     tasks.spawn(Arc::clone(&self).poll_report(at.clone(), updates.clone()))
                 });
             }
@@ -136,7 +136,7 @@ impl ClusterMonitor {
         }
     }
 
-    /// Returns the way to the member at this address.
+    /// Returns a client for the member at this address.
     fn reach(&self, address: &str) -> Option<Admin> {
         if self.own.as_deref() == Some(address) {
             return Some(self.asked.clone());
@@ -149,13 +149,15 @@ impl ClusterMonitor {
         Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
     }
 
-    /// Removes the names of keys and users from another member's report, unless this server has all changes of users that
-    /// came before it. The rest is what people need when there is no leader.
+    /// Removes key and user names from another member's report, unless this server's user database
+    /// is up to date. Otherwise a revoked user could still see them. The rest of the report is kept,
+    /// because operators need it when there is no leader.
     async fn hide_unless_current(&self, address: &str, report: &mut ServerReport) {
         let Some(etcd) = self.etcd.as_ref().filter(|_| self.own.as_deref() != Some(address)) else {
             return;
         };
-        // Servers that have lost their data may have formed a new cluster, without users, beside the rest of the old one.
+        // Servers that lost their data may have formed a new cluster without users, while the rest of
+        // the old cluster is still running.
         let is_ours = etcd.own_status().await.is_ok_and(|own| own.cluster == report.status.cluster);
         if !is_ours || !etcd.is_serving() || !etcd.has_latest_users().await {
             report.tail.iter_mut().for_each(|entry| entry.text.clear());

@@ -1,11 +1,11 @@
-// Requests to the server, with the token of the login.
+// Sends requests to the server with the user's authentication token.
 //
-// The token travels in a header and is no cookie, so a page of another site cannot make the browser send it.
+// The token is sent in a header rather than a cookie, so a page of another site cannot make the browser send it.
 
 const TOKEN = "token";
 const NOTE = "note";
 
-/** A request that has failed. `status` is 0 if there was no answer. */
+/** A request that has failed. `status` is 0 if there was no response. */
 export class Failure extends Error {
   constructor(status, message) {
     super(message);
@@ -17,20 +17,20 @@ export function hasToken() {
   return sessionStorage.getItem(TOKEN) !== null;
 }
 
-/** Starts the page again with this token. */
+/** Reloads the page with this token. */
 export function beginLogin(token) {
   sessionStorage.setItem(TOKEN, token);
   location.reload();
 }
 
-/** Forgets the token and all that it has shown. The page then asks for a login, with this note. */
+/** Discards the token and all loaded data. The page then shows the login form with this note. */
 export function endLogin(note) {
   sessionStorage.removeItem(TOKEN);
   sessionStorage.setItem(NOTE, note);
   location.reload();
 }
 
-/** The note of `endLogin`, once. */
+/** Returns and clears the note that `endLogin` has left. */
 export function takeNote() {
   const note = sessionStorage.getItem(NOTE);
   sessionStorage.removeItem(NOTE);
@@ -41,26 +41,26 @@ export function takeNote() {
 export function request(path, options = {}) {
   // A form of another site cannot send this type.
   const headers = options.body ? { "content-type": "application/octet-stream" } : {};
-  // `raft top` leaves out the reads of the console.
+  // `raft top` excludes the console's own reads.
   headers["raft-console"] = "true";
   if (hasToken()) headers.authorization = sessionStorage.getItem(TOKEN);
-  // The server wants to know the origin of a POST.
+  // The server checks the origin of a POST.
   const fixed = { headers, cache: "no-store", referrerPolicy: "same-origin" };
   return fetch(path, { method: options.body ? "POST" : "GET", ...options, ...fixed });
 }
 
-/** The JSON at a path, or the answer to a message. Throws a `Failure`. */
+/** Fetches JSON from a path, or posts `message` and returns the response. Throws a `Failure`. */
 export async function ask(path, message) {
   let response, text;
   try {
     response = await request(path, { body: JSON.stringify(message) });
     text = await response.text();
   } catch {
-    throw new Failure(0, "the server does not answer");
+    throw new Failure(0, "the server is not responding");
   }
   if (response.ok) return JSON.parse(text);
   const error = text.startsWith("{") ? JSON.parse(text).error : text.trim();
   const reason = decodeURIComponent(response.headers.get("raft-reason") ?? "");
-  // etcd's API has no status of its own for a missing login.
+  // etcd's API has no dedicated status code for missing credentials.
   throw new Failure(error === "etcdserver: user name is empty" ? 401 : response.status, reason || (error.what ?? error));
 }

@@ -3,7 +3,7 @@
 /** Unchanged lines that are shown next to a change. */
 const CONTEXT = 3;
 
-/** Above so many pairs of lines, the changed part counts as replaced. */
+/** Above this many pairs of lines, the whole changed region is shown as replaced. */
 const PAIRS_MAX = 4e6;
 
 /** Returns `[kind, line]` for each line to show: `removed`, `added`, `same`, or `gap` for lines that are left out. */
@@ -23,7 +23,7 @@ export function differences(before, after) {
 /** Keeps the longest common subsequence. */
 function aligned(before, after) {
   const width = after.length + 1;
-  // The length of that subsequence for all ends of the two lists.
+  // The length of that subsequence for each pair of suffixes of the two lists.
   const common = new Uint16Array(before.length * after.length > PAIRS_MAX ? 0 : (before.length + 1) * width);
   const length = (one, other) => common[one * width + other] ?? 0;
   for (let one = common.length ? before.length - 1 : -1; one >= 0; one -= 1) {

@@ -1,16 +1,16 @@
-// Small helpers for elements.
+// Helpers for DOM elements and for formatting numbers.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** Hues of terms: neighbours differ clearly, and none is the red of errors. */
+/** Hues for terms. Consecutive terms differ clearly, and none uses the red of errors. */
 const HUES = [258, 165, 305, 80, 215, 345, 125];
 
-/** The element with this id. */
+/** Returns the element with this ID. */
 export function byId(id) {
   return document.getElementById(id);
 }
 
-/** A new element with a class, text or children. */
+/** Creates an element with a class, text or children. */
 export function make(tag, className = "", ...children) {
   const element = document.createElement(tag);
   if (className) element.className = className;
@@ -18,7 +18,7 @@ export function make(tag, className = "", ...children) {
   return element;
 }
 
-/** A new SVG element with attributes and children. */
+/** Creates an SVG element with attributes and children. */
 export function shape(tag, attributes = {}, ...children) {
   const element = document.createElementNS(SVG, tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
@@ -26,29 +26,29 @@ export function shape(tag, attributes = {}, ...children) {
   return element;
 }
 
-/** Sets a text only where it changes, so that selections and screen readers are left in peace. */
+/** Sets a text only if it differs, to avoid clearing selections and triggering screen readers. */
 export function setText(element, text) {
   if (element.textContent !== String(text)) element.textContent = text;
 }
 
-/** Sets an attribute only where it changes. */
+/** Sets an attribute only if it differs. */
 export function setAttribute(element, name, value) {
   if (element.getAttribute(name) !== String(value)) element.setAttribute(name, value);
 }
 
-/** Gives an element the colour of a term. */
+/** Gives an element the color of a term. */
 export function setTerm(element, term) {
   if (element.dataset.term === String(term)) return;
   element.dataset.term = term;
   element.style.setProperty("--hue", HUES[(term + HUES.length - 1) % HUES.length]);
 }
 
-/** Whether the person asked for less motion. */
+/** Returns whether the user prefers reduced motion. */
 export function isStill() {
   return matchMedia("(prefers-reduced-motion: reduce)").matches;
 }
 
-/** `1234567` bytes as `1.2 MiB`. */
+/** Formats `1234567` bytes as `1.2 MiB`. */
 export function bytes(count) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
@@ -59,7 +59,7 @@ export function bytes(count) {
   return `${unit && count < 10 ? count.toFixed(1) : Math.round(count)} ${units[unit]}`;
 }
 
-/** Microseconds as a person reads them. */
+/** Formats microseconds with a suitable unit. */
 export function micros(value) {
   if (!value) return "–";
   if (value < 1000) return `${value} µs`;
@@ -67,7 +67,7 @@ export function micros(value) {
   return `${(value / 1e6).toFixed(1)} s`;
 }
 
-/** Milliseconds of a life as `3 h 12 m`. */
+/** Formats a duration in milliseconds, such as `3 h 12 m`. */
 export function age(ms) {
   const seconds = Math.floor(ms / 1000);
   if (seconds < 60) return `${seconds} s`;

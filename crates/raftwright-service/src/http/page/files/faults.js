@@ -1,4 +1,4 @@
-// Buttons that disturb the servers. Only `raft dev` shows them.
+// Buttons that inject faults. Only `raft dev` shows them.
 
 import { ask } from "./api.js";
 import { byId, make, setAttribute, setText } from "./dom.js";
@@ -12,7 +12,7 @@ export function startFaults() {
   byId("heal").addEventListener("click", healAll);
   byId("slow").addEventListener("change", (event) => act({ ask: event.target.checked ? "slow" : "normal" }));
   refresh();
-  // Commands in a terminal change the servers too.
+  // Poll, because commands in a terminal can also inject faults.
   setInterval(refresh, REFRESH_MS);
 }
 

@@ -1,4 +1,4 @@
-// The view of the keys: the tree, and one key with its value and its history.
+// The Keys view: the key tree, and the selected key with its value and its history.
 
 import { ask } from "./api.js";
 import { counted, fromText, keyLink, keyText, leaseText, linkedKey, toArray } from "./bytes.js";
@@ -6,7 +6,7 @@ import { byId, bytes, make, setAttribute, setText } from "./dom.js";
 import { Tree } from "./tree.js";
 import { formatsOf, showDifferences, showValue } from "./value.js";
 
-/** The history grows by so many versions at a time. */
+/** The number of versions that are loaded at a time. */
 const VERSIONS_STEP = 6;
 
 let tree = null;
@@ -60,7 +60,7 @@ async function put(event) {
 
 const isCompacted = (failure) => failure.message.includes("compacted");
 
-/** The key that is shown. Each version is the record before the revision that has made the next one. */
+/** The key that is shown. Each older version is read at the revision just before the next version was written. */
 class ShownKey {
   constructor(key) {
     Object.assign(this, { key, versions: [], wanted: VERSIONS_STEP, chosen: null, format: null, values: new Map() });
@@ -76,7 +76,7 @@ class ShownKey {
     this.drawn = null;
   }
 
-  /** The record at a revision; 0 is the newest. The list of keys finds out whether this member is cut off. */
+  /** Reads the record at a revision; 0 is the newest. The request for the key list detects an isolated member. */
   async read(revision, keys_only) {
     const { header, kvs } = await ask("/v3/kv/range", { key: btoa(this.key), revision, keys_only, serializable: true });
     return kvs && { ...kvs[0], readAt: revision || header.revision };
@@ -92,11 +92,11 @@ class ShownKey {
       await this.readValues(this.versions.slice(place, place + 2));
       this.show(place, !newest);
     } catch (failure) {
-      // The user may read other keys, so this is no reason for another login.
+      // The user may read other keys, so this error does not require a new login.
       if (![400, 403, 429].includes(failure.status)) throw failure;
       this.versions = [];
       this.values.clear();
-      this.showOnly(failure.status === 403 ? "You may not read this key." : failure.message);
+      this.showOnly(failure.status === 403 ? "You do not have permission to read this key." : failure.message);
     }
   }
 
@@ -104,7 +104,7 @@ class ShownKey {
     const known = new Map(this.versions.map((record, place) => [record.mod_revision, this.versions[place + 1]]));
     const versions = [newest];
     try {
-      // A chosen version stays in the list for a while, as newer ones arrive.
+      // The selected version stays in the list for a while as newer ones arrive.
       const isWanted = (last) => versions.length < this.wanted
         || (versions.length < 10 * this.wanted && this.chosen && Number(last.mod_revision) >= Number(this.chosen));
       for (let last = newest; last?.version > 1 && last.mod_revision !== this.oldestKept && isWanted(last); ) {
@@ -118,7 +118,7 @@ class ShownKey {
     this.versions = versions;
   }
 
-  /** Keeps the values of these records and no others. That of a compacted one is null. */
+  /** Caches the values of exactly these records. The value of a compacted record is null. */
   async readValues(records) {
     const values = new Map();
     for (const { mod_revision, readAt } of records) {

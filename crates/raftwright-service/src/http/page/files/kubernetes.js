@@ -1,6 +1,6 @@
-// An object of Kubernetes as JSON. The API server stores most of them as protobuf, after a prefix of four bytes.
+// Converts a Kubernetes object to JSON. The API server stores most of them as protobuf, after a prefix of four bytes.
 //
-// Only the metadata, which all kinds share, has names here. Other fields have their numbers.
+// Only the metadata, which all kinds share, is decoded with field names. Other fields are shown by number.
 
 import { escaped, toText } from "./bytes.js";
 
@@ -23,7 +23,7 @@ const TYPE = { 1: ["apiVersion", TEXT], 2: ["kind", TEXT] };
 const OBJECT = { 1: ["metadata", METADATA] };
 const WITH_DATA = { ...OBJECT, 2: ["data", MAP] };
 
-/** The JSON of a value; null if it is no object of Kubernetes. */
+/** Returns a value as JSON, or null if it is not a Kubernetes object. */
 export function kubernetesJson(value) {
   const envelope = value.startsWith(PREFIX) && fieldsOf(value.slice(PREFIX.length));
   const [type, object] = [1, 2].map((number) => envelope && fieldsOf(bytesIn(envelope, number)));
@@ -32,7 +32,7 @@ export function kubernetesJson(value) {
   return `{${[...membersOf(type, TYPE, 0), ...membersOf(object, hasData ? WITH_DATA : OBJECT, 0)]}}`;
 }
 
-/** The fields of a message, each with its number and its bytes or integer; null if the bytes are no message. */
+/** Returns the number and the content of each field, or null if the bytes are not a protobuf message. */
 function fieldsOf(data) {
   let at = 0;
   const integer = () => {
@@ -59,7 +59,7 @@ function bytesIn(fields, number) {
   return fields.find((field) => field.number === number && typeof field.content === "string")?.content ?? "";
 }
 
-/** The members of a JSON object. A repeated field becomes a list, and an empty one is left out. */
+/** Returns the members of a JSON object. A repeated field becomes a list, and an empty one is left out. */
 function membersOf(fields, schema, depth) {
   const contents = new Map();
   for (const { number, content } of fields.filter((field) => field.content !== "")) {

@@ -1,10 +1,10 @@
-// The view of the leases: their remaining time and their keys.
+// The Leases view: the remaining time and the attached keys of each lease.
 
 import { ask } from "./api.js";
 import { counted, keyLink, keyText, leaseText } from "./bytes.js";
 import { age, byId, make, setAttribute, setText } from "./dom.js";
 
-/** Each list costs an entry in the log, so the page counts the time down by itself for so long. */
+/** Listing the leases appends a log entry, so the page counts down locally for this long between requests. */
 const LIST_MS = 3000;
 
 let list = null;
@@ -14,7 +14,7 @@ export const leasesView = {
   name: "leases",
   title: "Leases",
 
-  /** The argument is the first id to show. */
+  /** The argument is the first lease ID to show. */
   async refresh(argument) {
     const from = /^[\da-f]{1,16}$/.test(argument) ? BigInt(`0x${argument}`).toString() : "0";
     if (list?.from !== from || performance.now() > list.dueAt) {

@@ -1,4 +1,4 @@
-// The form for a name and a password, and the user in the line at the top.
+// The login form, and the user's name in the header.
 
 import { ask, beginLogin, endLogin, hasToken } from "./api.js";
 import { byId, setText } from "./dom.js";
@@ -28,10 +28,10 @@ export function showLogin(note) {
 
 export function showUser({ user }) {
   setText(byId("user"), user ?? "");
-  // The browser keeps a certificate until it is closed.
+  // A browser keeps using a client certificate until the browser is closed.
   byId("logout").hidden = !hasToken();
   byId("logout").addEventListener("click", () => {
-    // The address may name a key.
+    // The URL may contain the name of a key.
     history.replaceState(null, "", location.pathname);
     endLogin("You have logged out.");
   });

@@ -1,4 +1,4 @@
-// Two plots of the last minutes, as SVG.
+// The throughput and latency plots of the last minutes, as SVG.
 
 import { make, setText, shape } from "./dom.js";
 import { HISTORY_S } from "./state.js";
@@ -8,14 +8,14 @@ const LEFT = 54;
 const BOTTOM = 22;
 const TOP = 8;
 
-/** A new line begins after a gap of so long. */
+/** A gap of this length between samples breaks the line. */
 const GAP_MS = 5000;
 
-/** A sample that is older than this is not of now. */
+/** A sample that is older than this is not shown as the current value. */
 const NOW_MS = 3000;
 
 export function ratePlot(place) {
-  return new Plot(place, "Entries committed in each second", [
+  return new Plot(place, "Entries committed per second", [
     { name: "entries/s", value: (sample) => sample.rate, show: (value) => number(value) },
   ], 4, (value) => number(value));
 }
@@ -25,20 +25,20 @@ export function latencyPlot(place) {
     if (value >= 1e6) return `${number(value / 1e6)} s`;
     return value >= 1000 ? `${number(value / 1000)} ms` : `${Math.round(value)} µs`;
   };
-  return new Plot(place, "How long requests took at the leader", [
-    { name: "half of them", value: (sample) => sample.half, show },
-    { name: "99 of 100", value: (sample) => sample.most, show },
+  return new Plot(place, "Request latency at the leader", [
+    { name: "median", value: (sample) => sample.half, show },
+    { name: "p99", value: (sample) => sample.most, show },
   ], 1000, show);
 }
 
-/** Three digits are enough. */
+/** Formats a number with about three significant digits. */
 function number(value) {
   if (value >= 10000) return `${(value / 1000).toFixed(0)}k`;
   if (value >= 100 || Number.isInteger(value)) return String(Math.round(value));
   return value.toFixed(value < 10 ? 1 : 0);
 }
 
-/** The next of 1, 2, 5, 10, 20, ... that is not below. */
+/** Rounds up to the next of 1, 2, 5, 10, 20, ... */
 function ceiling(value) {
   const power = 10 ** Math.floor(Math.log10(value));
   return [1, 2, 5, 10].map((step) => step * power).find((step) => step >= value * 0.999) ?? value;
@@ -93,7 +93,7 @@ class Plot {
     this.tell(looked, time);
   }
 
-  /** Lines of the grid with their words. */
+  /** Draws the grid lines and their labels. */
   *frame(width, top, y) {
     for (const part of [0, 0.5, 1]) {
       const at = y(top * part);
@@ -109,7 +109,7 @@ class Plot {
     }
   }
 
-  /** The line, and for the first one the area below it. */
+  /** Draws the line of a series. The first series also fills the area below its line. */
   drawn(line, order, samples, x, y) {
     let path = "";
     let area = "";
@@ -124,7 +124,7 @@ class Plot {
       const [px, py] = [x(sample.time).toFixed(1), y(value).toFixed(1)];
       const isFirst = !before || sample.time - before.time > GAP_MS;
       if (isFirst && before) area += `V${y(0)}Z`;
-      // A value that stands alone is a dot.
+      // An isolated sample is drawn as a dot.
       path += isFirst ? `M${px} ${py}h0` : `L${px} ${py}`;
       area += isFirst ? `M${px} ${y(0)}V${py}` : `L${px} ${py}`;
       before = sample;
@@ -135,7 +135,7 @@ class Plot {
     return drawn;
   }
 
-  /** The sample under the pointer, or the one of now. */
+  /** Shows the sample under the pointer, or else the current one. */
   looked(samples, time, x) {
     if (this.pointer === null) return samples.findLast((sample) => time - sample.time < NOW_MS) ?? null;
     const away = (sample) => Math.abs(x(sample.time) - this.pointer);

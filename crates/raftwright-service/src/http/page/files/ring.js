@@ -1,4 +1,4 @@
-// The members in a ring: who they are, who leads, and what moves between them.
+// Draws the members in a ring, with their roles and the messages between them.
 
 import { isStill, setAttribute, setTerm, setText, shape } from "./dom.js";
 import { wordOf } from "./members.js";
@@ -8,18 +8,18 @@ const CENTRE = { x: 220, y: 200 };
 const RADIUS = 132;
 const DISC = 31;
 
-/** How far a member reaches, with its words. */
+/** The extent of a member including its labels. */
 const OUTER = 78;
 const HALF_WIDTH = 185;
 
-/** How close an edge may come to the words in the middle. */
+/** How close an edge may come to the text in the center. */
 const MIDDLE = 70;
 
 const PULSE_MS = 420;
-/** Votes are rare, and worth a longer look. */
+/** Votes are rare, so their animation lasts longer. */
 const VOTE_MS = 1000;
 
-/** A vote that is older than this when the page hears of it is told in the events only. */
+/** A vote that is older than this when it is reported appears only in the list of events. */
 const VOTE_AGE_MS = 10000;
 const PULSES_MAX = 60;
 
@@ -54,7 +54,7 @@ export class Ring {
     setAttribute(this.svg, "aria-label", described(state));
   }
 
-  /** Gives every member its place on the circle. */
+  /** Positions the members on the circle. */
   place(state) {
     const addresses = state.members.map((member) => member.address);
     if (addresses.join() === this.placed) return;
@@ -73,7 +73,7 @@ export class Ring {
       bottom = Math.max(bottom, y + OUTER);
       this.nodeLayer.append(this.nodes.get(address).group);
     });
-    // As much as is used, so that it stands in the middle of its card.
+    // Crop the view to the area in use, so that the ring is centered in its card.
     setAttribute(this.svg, "viewBox", `${CENTRE.x - HALF_WIDTH} ${top} ${2 * HALF_WIDTH} ${bottom - top}`);
   }
 
@@ -87,7 +87,7 @@ export class Ring {
     setText(node.role, member.leaving ? "leaving" : wordOf(role));
   }
 
-  /** The leader's edges; without a leader there are none. */
+  /** Draws an edge from the leader to each other member, if there is a leader. */
   showEdges(state) {
     const leader = state.leader;
     const wanted = new Set();
@@ -119,7 +119,7 @@ export class Ring {
     return this.edges.get(key);
   }
 
-  /** Lets move what has moved since the last picture: votes that members told of, and entries. */
+  /** Animates the votes and entries that were reported since the last update. */
   move(state) {
     this.place(state);
     if (isStill() || document.hidden) return;
@@ -143,11 +143,11 @@ export class Ring {
     }
   }
 
-  /** From the member that voted to its candidate. */
+  /** Animates a vote from the voter to the candidate. */
   moveVote(state, { member, vote, text }) {
     const candidate = state.members.find(({ id, status }) => (id ?? status?.id) === vote.for);
     const isKnown = candidate && candidate.address !== member && this.nodes.has(member);
-    // A member votes once in a term, but may tell it again.
+    // A member votes once in a term, but may report the vote again.
     if (!isKnown || this.votes.get(member) >= vote.term) return;
     this.votes.set(member, vote.term);
     const edge = this.edge(candidate.address, member);
@@ -155,7 +155,7 @@ export class Ring {
     this.pulse(edge, vote.term, "vote", true, 0).append(shape("title", {}, text));
   }
 
-  /** Something small that goes along an edge, or back. */
+  /** Animates a dot along an edge, in either direction. */
   pulse(edge, term, kind, isBack, delay) {
     const element = kind === "vote"
       ? shape("path", { class: "pulse", d: "M0-6 6 0 0 6-6 0z" })
@@ -186,14 +186,14 @@ export class Ring {
   }
 }
 
-/** By how much a counter grew since the last picture; a new start counts from zero. */
+/** Returns how much a counter has grown since the last update. After a restart, it counts from zero. */
 function grew(member, counter) {
   const { status, before } = member;
   return before && status ? Math.max(0, status.stats[counter] - before.stats[counter]) : 0;
 }
 
 function newNode(address, x, y) {
-  // Words stand on the outer side, where no edges are.
+  // Labels go on the outside of the ring, where there are no edges.
   const isAbove = y < CENTRE.y - RADIUS / 2;
   const [first, second] = isAbove ? [-DISC - 28, -DISC - 12] : [DISC + 24, DISC + 40];
   const name = shape("text", { class: "name" });
@@ -207,7 +207,7 @@ function newNode(address, x, y) {
   return { group, name, role, x, y };
 }
 
-/** From disc to disc, around the words in the middle. */
+/** Returns the path between two members, which avoids the text in the center. */
 function curve(from, to) {
   const middle = { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 };
   let out = { x: middle.x - CENTRE.x, y: middle.y - CENTRE.y };
@@ -216,12 +216,12 @@ function curve(from, to) {
   if (distance < 1) out = { x: from.y - to.y, y: to.x - from.x };
   const length = Math.hypot(out.x, out.y);
   const turn = { x: CENTRE.x + (out.x / length) * MIDDLE, y: CENTRE.y + (out.y / length) * MIDDLE };
-  // A quadratic curve comes half as far as its control point.
+  // A quadratic curve bends half as far as its control point is offset.
   const control = { x: 2 * turn.x - middle.x, y: 2 * turn.y - middle.y };
   return `M${from.x} ${from.y}Q${control.x} ${control.y} ${to.x} ${to.y}`;
 }
 
-/** The picture in words. */
+/** Describes the ring for screen readers. */
 function described(state) {
   const words = state.members.map((member) => `${member.address} ${wordOf(State.role(member))}`);
   return `Term ${state.term}: ${words.join(", ")}`;

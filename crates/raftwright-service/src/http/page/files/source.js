@@ -1,21 +1,21 @@
-// The stream of pictures, and how it heals. An `EventSource` could not send the token.
+// Reads the stream of cluster updates, and reconnects when it fails. `EventSource` is not used because it cannot send the token.
 
 import { request } from "./api.js";
 
-/** Without a picture for so long the connection counts as lost: one comes every 200 ms. */
+/** The connection counts as lost after this long without an update. Updates normally arrive every 200 ms. */
 const SILENCE_MS = 3000;
 
-/** How soon to try again. */
+/** The delay before reconnecting. */
 const RETRY_MS = 1000;
 
-/** The reason for the end of a stream that is no failure. */
+/** The abort reason when the stream is closed on purpose. */
 const PAGE_IS_HIDDEN = "hidden";
 
 /**
- * Calls `onPicture(picture, isWhole)` for each picture, and `onLost()` at each try that failed. Tries again for ever.
+ * Calls `onUpdate(update, isWhole)` for each update, and `onLost()` after each failed attempt. Retries forever.
  * A hidden page has no stream, because each event would extend the life of its token.
  */
-export async function follow(path, onPicture, onLost) {
+export async function follow(path, onUpdate, onLost) {
   for (;;) {
     while (document.hidden) {
       await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
@@ -23,7 +23,7 @@ export async function follow(path, onPicture, onLost) {
     const stream = new AbortController();
     const hide = () => stream.abort(PAGE_IS_HIDDEN);
     document.addEventListener("visibilitychange", hide);
-    await read(path, onPicture, stream).catch(() => {});
+    await read(path, onUpdate, stream).catch(() => {});
     document.removeEventListener("visibilitychange", hide);
     if (stream.signal.reason === PAGE_IS_HIDDEN) continue;
     onLost();
@@ -32,7 +32,7 @@ export async function follow(path, onPicture, onLost) {
 }
 
 /** Reads server-sent events until they end. */
-async function read(path, onPicture, stream) {
+async function read(path, onUpdate, stream) {
   const watch = () => setTimeout(() => stream.abort(), SILENCE_MS);
   let watchdog = watch();
   const response = await request(path, { signal: stream.signal });
@@ -44,7 +44,7 @@ async function read(path, onPicture, stream) {
     rest = events.pop();
     for (const lines of events.map((event) => event.split("\n"))) {
       const field = (name) => lines.find((line) => line.startsWith(`${name}:`))?.slice(name.length + 1).trim();
-      if (field("data")) onPicture(JSON.parse(field("data")), field("event") === "whole");
+      if (field("data")) onUpdate(JSON.parse(field("data")), field("event") === "whole");
     }
   }
 }

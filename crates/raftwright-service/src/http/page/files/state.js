@@ -1,6 +1,6 @@
-// What the page knows of the cluster, from the pictures that it got.
+// The cluster state, built from the updates that the page has received.
 
-/** Seconds that the plots show. */
+/** The time span of the plots, in seconds. */
 export const HISTORY_S = 180;
 
 const EVENTS_MAX = 300;
@@ -8,51 +8,51 @@ const EVENTS_MAX = 300;
 export class State {
   constructor() {
     this.time = 0;
-    /** The server that the page comes from; null if it is `raft dev`. */
+    /** The server that serves the page; null if it is `raft dev`. */
     this.own = null;
     this.cluster = null;
-    /** Entries of each log that are told at most. */
+    /** The maximum number of entries that the server sends for each log. */
     this.tailMax = 0;
     this.job = null;
-    /** Members as they were told, each with its `tail`; `before` is the status one picture ago. */
+    /** The members as reported, each with the `tail` of its log. `before` is a member's status in the previous update. */
     this.members = [];
     this.events = [];
-    /** Events that came with the last picture. */
+    /** Events that came with the last update. */
     this.changes = [];
     /** One sample a second for the plots. */
     this.samples = [];
-    /** Times at which another leader was seen. */
+    /** The times at which the leader changed. */
     this.elections = [];
     this.leaderBefore = null;
   }
 
-  /** Takes a picture in. A whole one stands for itself, others bring only what is new. */
-  take(picture, isWhole) {
+  /** Applies an update. A whole update replaces the state; any other contains only new log tails and events. */
+  take(update, isWhole) {
     const known = new Map(this.members.map((member) => [member.address, member]));
-    this.members = picture.members.map((member) => {
+    this.members = update.members.map((member) => {
       const before = known.get(member.address);
       member.tail ??= before?.tail ?? [];
       member.before = before?.error ? null : before?.status ?? null;
       return member;
     });
-    this.time = picture.time;
-    this.own = picture.own;
-    this.tailMax = picture.tail_max;
-    this.job = picture.job;
-    this.changes = picture.events;
-    this.events = (isWhole ? picture.events : this.events.concat(picture.events)).slice(-EVENTS_MAX);
+    this.time = update.time;
+    this.own = update.own;
+    this.tailMax = update.tail_max;
+    this.job = update.job;
+    this.changes = update.events;
+    this.events = (isWhole ? update.events : this.events.concat(update.events)).slice(-EVENTS_MAX);
     this.forgetOtherCluster();
     this.sample();
   }
 
-  /** The member that leads: the one of the highest term, if several think so. */
+  /** The leader. If several members claim the role, this is the one with the highest term. */
   get leader() {
     const leads = (member) => !member.error && member.status?.role === "leader";
     const byTerm = (a, b) => b.status.term - a.status.term;
     return this.members.filter(leads).sort(byTerm)[0] ?? null;
   }
 
-  /** The highest term that anybody told. */
+  /** The highest term that any responsive member reports. */
   get term() {
     return this.highest("term");
   }
@@ -66,12 +66,12 @@ export class State {
     return this.members.filter((member) => member.status && !member.error);
   }
 
-  /** The highest value of a figure among those that answer. */
-  highest(figure) {
-    return Math.max(0, ...this.answering.map((member) => member.status[figure]));
+  /** Returns the highest value of a status field among the responsive members. */
+  highest(field) {
+    return Math.max(0, ...this.answering.map((member) => member.status[field]));
   }
 
-  /** What a member is, in one word. */
+  /** Returns a member's role as one word. */
   static role(member) {
     if (member.error) return "silent";
     if (!member.status) return "unknown";
@@ -79,7 +79,7 @@ export class State {
     return role === "follower" && !member.voter ? "learner" : role;
   }
 
-  /** What was measured of one cluster says nothing about the next one at the same address. */
+  /** Discards the measurements if a different cluster is now running at the same address. */
   forgetOtherCluster() {
     const cluster = this.answering.find((member) => member.status.cluster)?.status.cluster;
     if (!cluster || cluster === this.cluster) return;
@@ -89,7 +89,7 @@ export class State {
     this.leaderBefore = null;
   }
 
-  /** Only a leader knows what is committed: without one there is nothing to measure. */
+  /** Adds a sample for the plots. Only a leader knows the current commit index, so there is no sample without one. */
   sample() {
     const leader = this.leader;
     if (!leader) return;
@@ -102,9 +102,9 @@ export class State {
     const seconds = last ? (this.time - last.time) / 1000 : Infinity;
     // A leader that has just started may not know yet what was committed before.
     const commit = Math.max(leader.status.commit_index, last?.commit ?? 0);
-    // After a gap the rate of the whole gap would be no answer for any of its seconds.
+    // The average over a long gap would misrepresent each second in it, so no rate is recorded.
     const rate = seconds > 5 ? null : (commit - last.commit) / seconds;
-    // The server tells latencies of the last minute: they count while entries are committed.
+    // The server reports latencies over the last minute, so they are plotted only while entries are being committed.
     const { request_p50_us, request_p99_us } = rate ? leader.status.stats : {};
     const [half, most] = [request_p50_us || null, request_p99_us || null];
     this.samples.push({ time: this.time, commit, rate, half, most });

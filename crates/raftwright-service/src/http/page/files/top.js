@@ -1,14 +1,14 @@
-// The view of `raft top`: who causes the load, and what fills the store.
+// The Top view. Like `raft top`, it shows which clients cause the load and which keys use the space.
 
 import { ask } from "./api.js";
 import { counted } from "./bytes.js";
 import { age, byId, bytes, make, micros, setText } from "./dom.js";
 
-/** For each answer, the server connects to all other members. */
+/** The refresh interval. Each refresh makes the server connect to all other members. */
 const ASK_MS = 2000;
 const ROWS = 7;
 
-/** What a row weighs in each order. In the load, 4 KiB count as one call. */
+/** The weight of a row for each sort order. For the load, 4 KiB count as one call. */
 const WEIGHTS = {
   load: (row) => row.calls * 4096 + WEIGHTS.bytes(row),
   calls: (row) => row.calls,
@@ -31,7 +31,7 @@ export const topView = {
   },
 
   async refresh() {
-    // A new table would end the selection of somebody who copies a name.
+    // Replacing the table would clear the user's text selection.
     const isSelected = !getSelection().isCollapsed && byId("rankings").contains(getSelection().anchorNode);
     if (isSelected || performance.now() < dueAt) return;
     dueAt = performance.now() + ASK_MS - 100;
@@ -68,7 +68,7 @@ function rates(load, report) {
   return [calls.toLocaleString("en", { maximumFractionDigits: calls < 10 ? 1 : 0 }), bytes(received), bytes(sent)];
 }
 
-/** A name is a text, and a remark in smaller type. */
+/** Returns a name, and a remark that is shown in a smaller font. */
 function clientName({ user, address, agent }) {
   return user ? [`${user} ${address || "(other addresses)"}`, agent] : ["(other clients)"];
 }
@@ -107,7 +107,7 @@ function watcherCard(watchers) {
     name: [...prefixName(row), clientName(row).join(" ")],
     cells: [row.watchers, counted(row.lag_revisions, "revision")],
   }));
-  return card("watchers", "Watchers", ["watchers", "lag"], rows, "Nobody watches.");
+  return card("watchers", "Watchers", ["watchers", "lag"], rows, "There are no watchers.");
 }
 
 function slowCard(slowest) {
@@ -118,7 +118,7 @@ function slowCard(slowest) {
   return card("slowest", "Slowest calls", ["time", "ago"], rows, "There were no calls.");
 }
 
-/** A table. Rows with a weight get their share, and a bar behind the name. */
+/** Builds a table. Rows with a weight get their share, and a bar behind the name. */
 function card(id, title, headings, rows, nothing) {
   const whole = rows.reduce((sum, row) => sum + (row.weight ?? 0), 0);
   const lines = rows.slice(0, ROWS).map(({ name: [name, remark = ""], cells, weight }) => {

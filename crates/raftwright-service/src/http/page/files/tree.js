@@ -1,22 +1,22 @@
-// The keys as a tree, or those that a search finds. The server sends one page of a folder at a time.
+// Shows the keys as a tree, or the results of a search. The server sends one page of a folder at a time.
 
 import { ask } from "./api.js";
 import { counted, keyLink, keyText } from "./bytes.js";
 import { byId, bytes, make, setAttribute, setText } from "./dom.js";
 
-/** A search ends when it has found so many keys. */
+/** A search stops after finding this many keys. */
 const FOUND_MAX = 100;
 
-/** A search is repeated after a pause that is so many times as long as it took. */
+/** A search is repeated after a pause of this many times its own duration. */
 const SEARCH_PAUSE = 20;
 
-/** Folders open by themselves only down to this depth. A key may have thousands of slashes. */
+/** Folders open automatically only down to this depth. A key may have thousands of slashes. */
 const OPENED_MAX = 12;
 
 export class Tree {
   constructor(refreshNow) {
     this.refreshNow = refreshNow;
-    /** By prefix: whether a folder is open, and the first keys of its pages up to the present one. */
+    /** By prefix: whether a folder is open, and the first keys of its pages up to the current page. */
     this.folders = new Map();
     this.items = new Map();
     this.lines = [];
@@ -52,14 +52,14 @@ export class Tree {
     return { rows: rows.map((row) => ({ ...row, key: atob(row.key) })), next };
   }
 
-  /** The lines of a folder, with those of its open folders. */
+  /** Returns the lines of a folder, including those of its open subfolders. */
   async list(prefix, depth) {
     const folder = this.folder(prefix);
     const { rows, next } = await this.page({ prefix: btoa(prefix), from: folder.pages.at(-1) });
     const lines = [];
     for (const row of rows) {
       const inner = row.count && this.folder(row.key);
-      // There is nothing to choose from, so a user with the rights for one prefix starts there.
+      // Open a folder that is the only item, so that a user with access to one prefix starts there.
       if (inner && depth < OPENED_MAX && (rows.length === 1 || row.key === "/")) inner.isOpen ??= true;
       lines.push({ ...row, id: `${inner ? "folder" : "key"} ${row.key}`, name: row.key.slice(prefix.length), depth, inner });
       if (inner?.isOpen) lines.push(...(await this.list(row.key, depth + 1)));
@@ -67,7 +67,7 @@ export class Tree {
     return lines.concat(pager(prefix, folder, next, depth));
   }
 
-  /** The lines of a search. The server looks through a part of the keys at each request. */
+  /** Returns the lines of a search. The server scans a limited number of keys per request. */
   async find(search) {
     const [begun, lines] = [performance.now(), []];
     let next = search.pages.at(-1);
@@ -77,12 +77,12 @@ export class Tree {
       lines.push(...page.rows.map((row) => ({ ...row, id: `found ${row.key}`, name: row.key, depth: 0 })));
       next = page.next;
     } while (next && lines.length < FOUND_MAX && search === this.search);
-    // It is 0 if somebody has turned the page meanwhile.
+    // It is 0 if the user has switched pages in the meantime.
     search.dueAt &&= performance.now() + SEARCH_PAUSE * (performance.now() - begun);
     return lines.concat(pager("", search, next, 0));
   }
 
-  /** Changes only what has changed, so that the focus stays where it is. */
+  /** Updates only the lines that have changed, to preserve the keyboard focus. */
   show() {
     const [list, before] = [byId("tree"), this.items];
     this.items = new Map(this.lines.map((line) => [line.id, before.get(line.id) ?? this.newItem(line)]));
@@ -146,7 +146,7 @@ export class Tree {
   }
 }
 
-/** The line with the buttons for other pages, if there are any. */
+/** Returns the line with the buttons for other pages, if there are any. */
 function pager(prefix, paged, next, depth) {
   return next || paged.pages.length > 1 ? [{ id: `pager ${prefix}`, paged, next, depth, page: paged.pages.length }] : [];
 }

@@ -1,11 +1,11 @@
-// A value as text, as JSON, as an object of Kubernetes or in hex, and its differences from another. Values only ever become text nodes.
+// Shows a value as text, JSON, a Kubernetes object or hex, and compares two values. Values are only inserted as text nodes.
 
 import { escaped, fromText, toHex, toText } from "./bytes.js";
 import { differences } from "./diff.js";
 import { make } from "./dom.js";
 import { kubernetesJson } from "./kubernetes.js";
 
-/** So much of a value is shown. More would make the page slow. */
+/** The limit on how much of a value is shown. More would make the page slow. */
 const BYTES_MAX = 64 << 10;
 const LINES_MAX = 2000;
 
@@ -13,10 +13,10 @@ const LINES_MAX = 2000;
 const JSON_BYTES_MAX = 2 << 20;
 const DEPTH_MAX = 32;
 
-/** In valid JSON: a string, an empty list or object, a sign, or any other value. */
+/** Matches a token of valid JSON: a string, an empty list or object, punctuation, or any other value. */
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[{}[\],:]|[^\s{}[\],:"]+/g;
 
-/** The formats that suit a value, the best first. */
+/** Returns the formats that suit a value, best first. */
 export function formatsOf(value) {
   if (value.length <= JSON_BYTES_MAX && kubernetesJson(value)) return ["kubernetes", "hex", "text"];
   const text = toText(value);
@@ -24,14 +24,14 @@ export function formatsOf(value) {
   try {
     if (value.length <= JSON_BYTES_MAX && typeof JSON.parse(text) === "object") return ["json", "text", "hex"];
   } catch {
-    // It is other text.
+    // The value is text, but not JSON.
   }
   return ["text", "hex"];
 }
 
 const isJson = (format) => format === "json" || format === "kubernetes";
 
-/** The first lines of a value, and whether there are more. */
+/** Returns the first lines of a value, and whether there are more. */
 function linesOf(value, format) {
   if (isJson(format) && !formatsOf(value).includes(format)) format = "text";
   const data = isJson(format) ? indented(format === "json" ? toText(value) : kubernetesJson(value)) : value;
@@ -63,8 +63,8 @@ function hexLines(data) {
   });
 }
 
-/** A line in colours. */
-function coloured(line, format) {
+/** Highlights the syntax of a line. */
+function highlighted(line, format) {
   if (format === "hex") return [make("span", "offset", line.slice(0, 4)), line.slice(4)];
   const parts = isJson(format) && line.match(/^( *)("[^"\\]*(?:\\.[^"\\]*)*"(?=: ))?(: )?(.*?)(,?)$/s);
   if (!parts) return [line];
@@ -78,8 +78,8 @@ const remark = (text) => make("div", "remark", text);
 export function showValue(place, value, format) {
   const { lines, isCut } = linesOf(value, format);
   place.dataset.format = format;
-  place.replaceChildren(...(value ? lines.map((line) => make("div", "", ...coloured(line, format))) : [remark("The value is empty.")]));
-  if (isCut) place.append(remark("This is only the beginning. The download has the whole value."));
+  place.replaceChildren(...(value ? lines.map((line) => make("div", "", ...highlighted(line, format))) : [remark("The value is empty.")]));
+  if (isCut) place.append(remark("The value is truncated. Download it to see all of it."));
 }
 
 export function showDifferences(place, before, after, format) {
