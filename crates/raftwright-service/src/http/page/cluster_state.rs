@@ -1,4 +1,4 @@
-//! State of the cluster for the console, combined from the answers of all members.
+//! Combines the reports of all members into the cluster state that the console displays.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 /// Maximum number of events that a new page receives.
 const EVENTS_MAX: usize = 300;
 
-/// Number of entries at the end of each log that the page receives. It shows fewer, because it
-/// leaves out session entries, and a load test ends with one for each client.
+/// Number of entries at the end of each log that the page receives. The page displays fewer,
+/// because it hides session entries, and a load test ends with one such entry per client.
 pub(super) const TAIL: u32 = 128;
 
-/// New data for the console: the list of members, or the answer of one of them.
+/// New data for the console: the list of members, or one member's report.
 pub(super) enum StateUpdate {
     /// List of the members, from the leader.
     Members(MembersView),
-    /// Answer of a member, or the error instead of one.
+    /// A member's report, or the reason why the request failed.
     Member { address: String, answer: Result<Box<ServerReport>, String> },
 }
 
-/// State of the cluster that the console shows, combined from the answers of all members.
+/// State of the cluster that the console shows, combined from the reports of all members.
 #[derive(Default)]
 pub(super) struct ClusterState {
     /// Address of the server that serves the page, unless the page shows a whole cluster.
@@ -70,7 +70,7 @@ impl ClusterState {
             }
             StateUpdate::Member { address, answer: Err(error) } => {
                 let Some(member) = self.find_member(&address) else { return };
-                let text = format!("{address} does not answer: {error}");
+                let text = format!("{address} is not responding: {error}");
                 if member.error.replace(error).is_none() {
                     self.add_event(&address, now, "watch", &text);
                 }
@@ -86,7 +86,7 @@ impl ClusterState {
             member.row = view.members.iter().find(|row| row.address == member.address).cloned();
             member.row.is_some() || Some(&member.address) == self.own.as_ref()
         });
-        // Sorted by id; members without one come last.
+        // Sort by ID; members without one come last.
         self.members.sort_by_key(|member| member.row.as_ref().map_or(u64::MAX, |row| row.id.0));
         self.view = Some(view);
     }
@@ -94,27 +94,31 @@ impl ClusterState {
     fn apply_answer(&mut self, address: &str, mut recent: ServerReport, now: i64) {
         let Some(member) = self.find_member(address) else { return };
         let known = std::mem::take(&mut recent.status.members);
-        let again = member
+        let has_restarted = member
             .status
             .as_ref()
             .is_some_and(|before| before.stats.uptime_ms > recent.status.stats.uptime_ms);
-        // The fastest answer gives the most exact start time.
+        // The response with the lowest latency gives the most accurate start time.
         let started = now - i64::try_from(recent.status.stats.uptime_ms).unwrap_or(0);
-        let known_start = member.started.filter(|_| !again);
+        let known_start = member.started.filter(|_| !has_restarted);
         let started = known_start.map_or(started, |known| known.min(started));
         member.started = Some(started);
-        let back = member.error.take().is_some() && member.status.is_some() && !again;
+        let is_back = member.error.take().is_some() && member.status.is_some() && !has_restarted;
+        let overwritten = member.describe_overwritten(&recent);
         if member.tail != recent.tail {
             member.tail = recent.tail;
             member.tail_is_new = true;
         }
         member.status = Some(recent.status);
-        if again {
-            self.add_event(address, now, "watch", &format!("{address} was started again"));
-        } else if back {
-            self.add_event(address, now, "watch", &format!("{address} answers again"));
+        if has_restarted {
+            self.add_event(address, now, "watch", &format!("{address} has restarted"));
+        } else if is_back {
+            self.add_event(address, now, "watch", &format!("{address} is responding again"));
         }
-        // Without a leader, the other members' addresses come from this answer.
+        if let Some(text) = overwritten {
+            self.add_event(address, now, "log", &text);
+        }
+        // Without a leader, the other members' addresses come from this report.
         if self.view.is_none() {
             for other in &known {
                 self.add_member(&other.address);
@@ -155,7 +159,7 @@ impl ClusterState {
         self.render_document(now, members.collect(), self.events.iter().cloned().collect())
     }
 
-    /// Returns the changes of the console's state since the last call as JSON: all figures, and
+    /// Returns the changes of the console's state since the last call as JSON: all statistics, and
     /// logs and events if there are new ones.
     pub(super) fn render_changes(&mut self, now: i64) -> String {
         let object =
@@ -186,6 +190,38 @@ impl ClusterState {
 }
 
 impl ObservedMember {
+    /// Describes the uncommitted entries that a leader has overwritten since this member's previous
+    /// report, if there are any.
+    ///
+    /// An entry was overwritten if its index now holds an entry of another term. A follower then
+    /// deletes all later entries too (section 5.3 of the paper).
+    fn describe_overwritten(&self, report: &ServerReport) -> Option<String> {
+        // A different cluster at the same address has an unrelated log.
+        if self.status.as_ref()?.cluster != report.status.cluster {
+            return None;
+        }
+        let (old, new) = self.tail.iter().find_map(|old| {
+            let position = report.tail.binary_search_by_key(&old.index, |new| new.index).ok()?;
+            let new = &report.tail[position];
+            (new.term != old.term).then_some((old, new))
+        })?;
+
+        let content = match entry_text(old) {
+            text if text.is_empty() => String::new(),
+            text => format!(" ({text})"),
+        };
+        let later = match self.tail.iter().filter(|entry| entry.index > old.index).count() {
+            0 => String::new(),
+            1 => ", and deleted the entry after it".into(),
+            count => format!(", and deleted the {count} entries after it"),
+        };
+        Some(format!(
+            "{} overwrote its uncommitted entry {}{content} from term {} with the leader's entry \
+             from term {}{later}",
+            self.address, old.index, old.term, new.term
+        ))
+    }
+
     fn object(&self, own: Option<&str>, with_tail: bool) -> Value {
         let row = self.row.as_ref();
         let mut object = json!({
@@ -208,11 +244,15 @@ impl ObservedMember {
 
 /// Returns the index, term, kind, text and size of a log entry as JSON.
 fn log_entry_object(entry: &TailEntry) -> Value {
-    let text = match entry.kind {
+    json!([entry.index, entry.term, entry.kind, entry_text(entry), entry.size])
+}
+
+/// Returns a short description of an entry's content.
+fn entry_text(entry: &TailEntry) -> String {
+    match entry.kind {
         TailKind::Command => raftwright_store::outline(&entry.text.clone().into()),
         _ => String::from_utf8_lossy(&entry.text).into_owned(),
-    };
-    json!([entry.index, entry.term, entry.kind, text, entry.size])
+    }
 }
 
 #[cfg(test)]
@@ -237,7 +277,7 @@ mod tests {
                 index: Index(*index),
                 term: Term(1),
                 kind: TailKind::Command,
-                // The text ends in the middle of a letter.
+                // The text ends in the middle of a UTF-8 character.
                 text: raftwright_store::message(&"I like caf\u{e9}".as_bytes()[..11]).into(),
                 size: 36,
             })
@@ -270,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_once() {
+    fn changes_are_sent_once() {
         let mut cluster =
             ClusterState::new(Some(":9990".into()), &[":9990".into(), ":9991".into()]);
         cluster.apply_update(answer_with_events(1_000, &["it leads"], &[1, 2]), 9_000);
@@ -288,7 +328,25 @@ mod tests {
     }
 
     #[test]
-    fn silence_and_new_starts_are_events() {
+    fn an_overwritten_entry_is_reported_once() {
+        let after_repair = || {
+            let mut update = answer_with_events(2_000, &[], &[1, 2]);
+            if let StateUpdate::Member { answer: Ok(report), .. } = &mut update {
+                report.tail[1].term = Term(2);
+            }
+            update
+        };
+        let mut cluster = ClusterState::new(Some(":9990".into()), &[]);
+        cluster.apply_update(answer_with_events(1_000, &[], &[1, 2, 3]), 1_000);
+        cluster.apply_update(after_repair(), 2_000);
+        cluster.apply_update(after_repair(), 2_200);
+        let expected = ":9990 overwrote its uncommitted entry 2 (I like caf) from term 1 with the \
+                        leader's entry from term 2, and deleted the entry after it";
+        assert_eq!(event_texts(&take_changes(&mut cluster)), [expected]);
+    }
+
+    #[test]
+    fn timeouts_and_restarts_are_events() {
         let mut cluster = ClusterState::new(Some(":9990".into()), &[]);
         cluster.apply_update(answer_with_events(5_000, &[], &[]), 5_000);
         cluster.apply_update(failed_answer(), 6_000);
@@ -297,9 +355,9 @@ mod tests {
         cluster.apply_update(failed_answer(), 8_000);
         cluster.apply_update(answer_with_events(10, &["it follows"], &[]), 9_000);
         let all = take_changes(&mut cluster);
-        let silent = ":9990 does not answer: connection refused";
+        let silent = ":9990 is not responding: connection refused";
         let expected =
-            [silent, ":9990 answers again", silent, ":9990 was started again", "it follows"];
+            [silent, ":9990 is responding again", silent, ":9990 has restarted", "it follows"];
         assert_eq!(event_texts(&all), expected);
         assert_eq!(all["events"][4]["time"], 9_000);
     }

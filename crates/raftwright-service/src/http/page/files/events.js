@@ -1,15 +1,15 @@
-// What happened, in words.
+// The list of events.
 
 import { byId, make } from "./dom.js";
 
-/** Several members tell of one election: within this time it is one event. */
+/** Several members report the same election. Identical events within this time are merged. */
 const SAME_MS = 5000;
 
 const SHOWN_MAX = 120;
 
 const KINDS = {
   role: "leadership", vote: "vote", membership: "members", snapshot: "snapshot", link: "connection",
-  notice: "notice", watch: "health",
+  notice: "notice", watch: "health", log: "log repair",
 };
 
 let shownLast = null;
@@ -27,7 +27,7 @@ export function showEvents(state) {
   list.scrollTop = top;
 }
 
-/** Events in the order of time, those that several members tell of as one. */
+/** Sorts events by time, and merges those that several members reported. */
 function grouped(events) {
   const groups = [];
   for (const event of [...events].sort((a, b) => a.time - b.time)) {
@@ -43,7 +43,7 @@ function line(event) {
   const when = new Date(event.time);
   const time = make("time", "", when.toLocaleTimeString([], { hour12: false }));
   time.dateTime = when.toISOString();
-  const seen = event.kind === "watch" ? "" : `at ${[...event.members].sort().join(", ")}`;
+  const seen = ["watch", "log"].includes(event.kind) ? "" : `at ${[...event.members].sort().join(", ")}`;
   const item = make("li", "", time, make("span", "kind", KINDS[event.kind] ?? event.kind),
     make("p", "", event.text), make("span", "seen", seen));
   item.dataset.kind = event.kind;
