@@ -8,7 +8,7 @@ macro_rules! files {
 
 /// Paths and contents of the source files that implement the rules of the paper.
 #[doc(hidden)]
-pub const SOURCES: [(&str, &str); 9] = files![
+pub const SOURCES: [(&str, &str); 10] = files![
     "rules/change.rs",
     "rules/election.rs",
     "rules/following.rs",
@@ -16,6 +16,7 @@ pub const SOURCES: [(&str, &str); 9] = files![
     "state/log.rs",
     "state/quorum.rs",
     "raft.rs",
+    "rules/reads.rs",
     "rules/replication.rs",
     "rules/snapshots.rs"
 ];

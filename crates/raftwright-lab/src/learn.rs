@@ -1,4 +1,5 @@
-//! `raft learn`: a page that replays simulated runs of the production code, and explains each event.
+//! `raft learn`: interactive lessons in the browser. They replay simulated runs of the production
+//! code and explain each event.
 
 mod data;
 mod page;
@@ -20,13 +21,15 @@ use raftwright_protocol::Address;
 use raftwright_service::http;
 use serde_json::json;
 
-/// First port that is tried for the page, and the number of ports.
+pub(crate) use page::console_routes;
+
+/// The first port to try for the page, and how many ports to try.
 const FIRST_PORT: u16 = 19_900;
 const PORTS: u16 = 80;
 
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct LearnArgs {
-    /// Write the page to this file instead of serving it; it works without a network
+    /// Write the lessons to this HTML file instead of serving them; the file works offline
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
 }
@@ -50,7 +53,7 @@ fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> 
             .hint("choose another file: raft learn --write FILE")
     })?;
     let text = format!(
-        "wrote {} ({} kB); it opens in a browser without a network",
+        "wrote {} ({} kB); open it in a browser, no network is needed",
         path.display(),
         page.len() / 1000
     );
@@ -59,18 +62,19 @@ fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> 
 
 fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
     let mut ports = FIRST_PORT..FIRST_PORT + PORTS;
-    // The lessons have no data to protect, so they also open where users are not identified.
+    // The lessons have no data to protect, so they are also served on systems that cannot
+    // identify the connecting user.
     let local_users =
         if LocalUsers::are_identified() { LocalUsers::default() } else { LocalUsers::all() };
     let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
     let listeners = ports.find_map(|port| http::bind(Address::local(port), access.clone()).ok());
     let listeners = listeners.ok_or_else(|| {
-        Problem::new(Exit::Io, format!("no free port from {FIRST_PORT} on"))
+        Problem::new(Exit::Io, format!("no free port at or above {FIRST_PORT}"))
             .hint("to write the page to a file: raft learn --write FILE")
     })?;
     let url = listeners.url();
     output.write_line(
-        &format!("Open {url} in a browser. Ctrl-C ends this program."),
+        &format!("Open {url} in a browser. Press Ctrl-C to stop."),
         json!({ "url": url }),
     )?;
     open_in_browser(&url);
@@ -78,12 +82,12 @@ fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
         .map_err(|error| Problem::new(Exit::Io, format!("cannot serve the page: {error}")))
 }
 
-/// Opens the page, if a person sits at a desktop.
+/// Opens the page in a browser, if the command runs in a terminal on a desktop.
 fn open_in_browser(url: &str) {
     if let Some(opener) = system::browser_opener().filter(|_| io::stdout().is_terminal()) {
         let mut command = Command::new(opener);
         command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        // The address is printed anyway.
+        // A failure is harmless, because the URL has been printed.
         drop(command.spawn());
     }
 }

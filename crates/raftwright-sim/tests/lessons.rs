@@ -1,12 +1,12 @@
-//! Tests of the stories: each lesson reaches the events that it explains.
+//! Checks that each lesson reaches the events that it explains, and that its recording is faithful.
 
-use raftwright_sim::story::{Action, Idea, LESSONS, Lesson, Recording, Rule};
+use raftwright_sim::story::{Action, Flight, Idea, LESSONS, Lesson, Recording, Rule};
 
 fn lesson(name: &str) -> Lesson {
     LESSONS.into_iter().find(|lesson| lesson.name == name).expect("a lesson")
 }
 
-/// Checks that the rules act in this order after the replay begins. Others may act in between.
+/// Checks that the rules apply in this order after the replay begins. Other rules may come between.
 fn assert_rules(recording: &Recording, expected: &[Rule]) {
     let shown = recording.sentences.iter().filter(|(at, _)| *at >= recording.begin);
     let mut rules = shown.filter_map(|(_, sentence)| sentence.rule);
@@ -15,7 +15,7 @@ fn assert_rules(recording: &Recording, expected: &[Rule]) {
     }
 }
 
-/// Checks the rules of a lesson, and that its actions alone give the same run.
+/// Checks the rules of a lesson, and that its actions alone reproduce the run.
 fn assert_lesson(name: &str, branches: usize, expected: &[Rule]) {
     let recorded = lesson(name).record().expect("a recording");
     assert_rules(&recorded.main, expected);
@@ -28,14 +28,14 @@ fn assert_lesson(name: &str, branches: usize, expected: &[Rule]) {
 #[test]
 fn copying_a_log() {
     assert_lesson("replication", 1, &[Rule::Answer]);
-    // One server is the whole cluster until the story adds the others.
+    // One server is the whole cluster until the lesson adds the others.
     let run = lesson("replication").record().expect("a recording").main;
     let (added, _) = run.ideas.iter().find(|(_, idea)| *idea == Idea::Cluster).expect("the idea");
     assert!(
         run.states.iter().all(|(at, host, state)| at > added || *host == 0 || state.log.is_empty())
     );
-    let fates = run.calls.iter().map(|call| call.end.map(|(_, is_confirmed)| is_confirmed));
-    assert_eq!(fates.collect::<Vec<_>>(), [true, true, false, true, true].map(Some));
+    let outcomes = run.calls.iter().map(|call| call.end.map(|(_, is_confirmed)| is_confirmed));
+    assert_eq!(outcomes.collect::<Vec<_>>(), [true, true, false, true, true].map(Some));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn the_first_lessons_introduce_all_ideas_in_order() {
         LESSONS[..2].iter().flat_map(|lesson| lesson.record().expect("a recording").main.ideas);
     let mut numbers: Vec<_> = ideas.map(|(_, idea)| idea as usize).collect();
     numbers.dedup();
-    assert_eq!(numbers, Vec::from_iter(0..=Idea::Index as usize));
+    assert_eq!(numbers, Vec::from_iter(0..=Idea::Progress as usize));
 }
 
 #[test]
@@ -111,16 +111,94 @@ fn of_two_majorities_only_one_commits() {
     assert_eq!((is_confirmed(old), is_confirmed(new)), (true, false));
 }
 
-/// A person may do anything at any moment, also before the cluster exists.
+/// Returns the fields of a message as one line, such as `term=1 voteGranted=true`.
+fn fields_of(flight: &Flight) -> String {
+    let fields = flight.fields.iter().map(|(name, value)| format!("{name}={value}"));
+    fields.collect::<Vec<_>>().join(" ")
+}
+
+fn assert_message(run: &Recording, name: &str, fields: &str) {
+    let all: Vec<_> = run.flights.iter().filter(|it| it.name == name).map(fields_of).collect();
+    assert!(all.iter().any(|it| it.starts_with(fields)), "no {name} has {fields}: {all:#?}");
+}
+
+#[test]
+fn messages_have_the_fields_of_the_paper() {
+    let run = lesson("election").record().expect("a recording").main;
+    assert_message(&run, "RequestVote", "term=2 candidateId=n2 lastLogIndex=3 lastLogTerm=1");
+    assert_message(&run, "RequestVote response", "term=2 voteGranted=true");
+    let append =
+        "term=2 leaderId=n2 prevLogIndex=4 prevLogTerm=2 entries=5: x=2 (term 2) leaderCommit=4";
+    assert_message(&run, "AppendEntries", append);
+    assert_message(&run, "AppendEntries response", "term=2 success=true matchIndex=5");
+}
+
+#[test]
+fn the_leader_lowers_next_index_until_the_logs_match() {
+    let run = lesson("figure-7").record().expect("a recording").main;
+    assert_message(&run, "AppendEntries response", "term=8 success=false rejectedIndex=10");
+    let leader = run.states.iter().filter(|(_, host, state)| *host == 0 && state.term == 8);
+    let followers = leader.flat_map(|(.., state)| &state.followers);
+    let of_n7: Vec<_> =
+        followers.filter(|it| it.server == 7).map(|it| (it.next_index, it.match_index)).collect();
+    assert_eq!((of_n7[0].1, of_n7.last()), (0, Some(&(12, 11))), "{of_n7:?}");
+    assert!(of_n7.iter().any(|(next, _)| *next < of_n7[0].0), "{of_n7:?}");
+}
+
+#[test]
+fn a_lagging_follower_gets_a_snapshot() {
+    assert_lesson("snapshots", 1, &[Rule::Compaction, Rule::Snapshot]);
+    let run = lesson("snapshots").record().expect("a recording").main;
+    let offer = "term=1 leaderId=n1 lastIncludedIndex=5 lastIncludedTerm=1";
+    assert_message(&run, "InstallSnapshot offer", offer);
+    assert_message(&run, "InstallSnapshot chunk", "offset=0");
+    assert_message(&run, "InstallSnapshot response", "result=installed");
+    let mut to_n3 = run.flights.iter().filter(|flight| flight.hosts.1 == 2).map(fields_of);
+    assert!(!to_n3.any(|fields| fields.contains(": x=2")), "n3 received a compacted entry");
+    let (.., n3) = run.states.iter().rfind(|(_, host, _)| *host == 2).expect("a state");
+    assert_eq!((n3.compacted, n3.commit, &*n3.log[4].text), (5, 6, "x=3"));
+    assert!(run.sentences.is_sorted_by_key(|(at, _)| *at));
+}
+
+#[test]
+fn only_an_unchecked_read_is_stale() {
+    assert_lesson("reads", 2, &[Rule::ReadIndex, Rule::Read, Rule::Answer, Rule::CheckQuorum]);
+    let recorded = lesson("reads").record().expect("a recording");
+    let reads = |run: &Recording| -> Vec<String> {
+        let calls = run.calls.iter().filter(|call| call.text == "read x");
+        calls
+            .map(|call| format!("n{} {}", call.server, call.value.as_deref().unwrap_or("fails")))
+            .collect()
+    };
+    assert_eq!(reads(&recorded.main), ["n1 x=1", "n1 fails", "n2 x=2"]);
+    let [(_, at_follower), (_, unchecked)] = &recorded.branches[..] else { panic!("two branches") };
+    assert_eq!(reads(at_follower), ["n1 x=1", "n3 x=1"]);
+    assert!(at_follower.flights.iter().any(|flight| fields_of(flight).ends_with("readIndex=3")));
+    assert_eq!(reads(unchecked), ["n1 x=1", "n1 x=1"]);
+}
+
+/// The reader may do anything at any moment, also before the cluster exists.
 #[test]
 fn any_actions_give_a_run() {
     let verbs = [
-        "kill", "restart", "timeout", "isolate", "command", "cut", "slow", "repair", "add",
-        "remove", "replace",
+        "kill",
+        "restart",
+        "timeout",
+        "isolate",
+        "command",
+        "cut",
+        "slow",
+        "repair",
+        "add",
+        "remove",
+        "replace",
+        "read",
+        "local-read",
+        "snapshot",
     ];
-    for seed in 0..40 {
+    for seed in 0..45 {
         let mut random = raftwright_core::Random::new(seed);
-        let lesson = lesson(if seed % 2 == 0 { "members" } else { "split-vote" });
+        let lesson = lesson(["members", "split-vote", "snapshots"][seed as usize % 3]);
         let (mut at, mut actions) = (0, vec![]);
         for step in 0..20 {
             at += [0, 3, 100, 900][random.below(4) as usize];

@@ -1,9 +1,10 @@
-//! Lessons and their runs as JSON, for the page. Long lists have arrays instead of objects, to keep it small.
+//! Converts lessons and their runs to JSON for the page. Items of long lists are arrays instead of
+//! objects, which keeps the page small.
 
 use std::collections::BTreeMap;
 
 use raftwright_sim::story::{
-    Call, Flight, Idea, LESSONS, Lesson, LogEntry, MessageKind, Recording, Rule, Sentence,
+    Call, Fields, Flight, Idea, LESSONS, Lesson, LogEntry, MessageKind, Recording, Rule, Sentence,
     ServerState, Sketch,
 };
 use serde::Deserialize;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::source::function_source;
 
-/// Request of the page for a run.
+/// The page's request to simulate a lesson with the reader's actions.
 #[derive(Deserialize)]
 struct RunRequest {
     lesson: String,
@@ -19,7 +20,8 @@ struct RunRequest {
     actions: Vec<(u64, String)>,
 }
 
-/// Returns all lessons and rules. `can_run` tells the page that it may ask for other runs.
+/// Returns all lessons and rules. `can_run` tells the page that a server is available to simulate
+/// further runs.
 pub(super) fn lessons(can_run: bool) -> Result<Value, String> {
     let lessons = LESSONS.iter().map(lesson_object).collect::<Result<Vec<_>, _>>()?;
     Ok(
@@ -27,14 +29,12 @@ pub(super) fn lessons(can_run: bool) -> Result<Value, String> {
     )
 }
 
-/// Answers the page's request for a run.
+/// Simulates the run that a [`RunRequest`] in JSON describes.
 pub(super) fn run(request: &[u8]) -> Result<Value, String> {
     let request: RunRequest =
         serde_json::from_slice(request).map_err(|error| format!("invalid request: {error}"))?;
-    let lesson = LESSONS
-        .iter()
-        .find(|lesson| lesson.name == request.lesson)
-        .ok_or("no lesson has this name")?;
+    let lesson =
+        LESSONS.iter().find(|lesson| lesson.name == request.lesson).ok_or("unknown lesson")?;
     let actions = request.actions.iter().map(|(at, action)| Ok((*at, action.parse()?)));
     let actions = actions.collect::<Result<Vec<_>, String>>()?;
     Ok(run_object(&lesson.run(request.seed, &actions)?))
@@ -67,7 +67,7 @@ fn rule_object(rule: Rule) -> Value {
 }
 
 fn run_object(run: &Recording) -> Value {
-    // Most changes of a state leave its log as it is, so each log is there once.
+    // Most state changes leave the log unchanged, so each distinct log is stored only once.
     let mut logs: BTreeMap<&[LogEntry], usize> =
         run.states.iter().map(|(.., state)| (&*state.log, 0)).collect();
     logs.values_mut().enumerate().for_each(|(place, number)| *number = place);
@@ -75,6 +75,9 @@ fn run_object(run: &Recording) -> Value {
         log.iter().map(|entry| json!([entry.term, entry.kind, entry.text])).collect::<Value>()
     };
     let state = |(at, host, state): &(u64, usize, ServerState)| {
+        let followers = state.followers.iter();
+        let followers: Value =
+            followers.map(|it| json!([it.server, it.next_index, it.match_index])).collect();
         json!([
             at,
             host,
@@ -82,18 +85,30 @@ fn run_object(run: &Recording) -> Value {
             state.term,
             state.commit,
             state.timeout,
-            logs.get(&*state.log)
+            logs.get(&*state.log),
+            state.compacted,
+            followers,
         ])
     };
     let event = |(at, Sentence { host, rule, text }): &(u64, Sentence)| {
-        let idea = in_force(&run.ideas, *at).unwrap_or(Idea::Index);
+        let idea = in_force(&run.ideas, *at).unwrap_or(Idea::Progress);
         let Sketch { groups, lists } = in_force(&run.sketches, *at).unwrap_or_default();
         json!({
             "at": at, "host": host, "rule": rule.map(|rule| rule as usize), "text": text,
             "idea": format!("{idea:?}"), "groups": groups, "lists": lists,
         })
     };
-    let call = |Call { server, text, sent, end }: &Call| json!([sent, server, text, end]);
+    let call =
+        |Call { server, text, value, sent, end }: &Call| json!([sent, server, text, end, value]);
+
+    // Heartbeats repeat, so each distinct message content is stored only once too.
+    let mut contents: Vec<(&str, &Fields)> =
+        run.flights.iter().map(|flight| (flight.name, &flight.fields)).collect();
+    contents.sort_unstable();
+    contents.dedup();
+    let message = |flight: &Flight| {
+        message_array(flight, contents.partition_point(|it| *it < (flight.name, &flight.fields)))
+    };
     json!({
         "begin": run.begin,
         "end": run.end,
@@ -102,16 +117,18 @@ fn run_object(run: &Recording) -> Value {
         "calls": run.calls.iter().map(call).collect::<Value>(),
         "states": run.states.iter().map(state).collect::<Value>(),
         "logs": logs.keys().map(log).collect::<Value>(),
-        "messages": run.flights.iter().map(message_array).collect::<Value>(),
+        "messages": run.flights.iter().map(message).collect::<Value>(),
+        "contents": contents,
     })
 }
 
-/// Returns the last value that was set up to a time.
+/// Returns the last value that was set at or before `time`.
 fn in_force<T: Copy>(changes: &[(u64, T)], time: u64) -> Option<T> {
     changes.iter().rfind(|(at, _)| *at <= time).map(|(_, value)| *value)
 }
 
-fn message_array(flight: &Flight) -> Value {
+/// Encodes a message. `content` is the position of its name and fields in the run's `contents`.
+fn message_array(flight: &Flight, content: usize) -> Value {
     let kind = match flight.kind {
         MessageKind::VoteRequest => "ask",
         MessageKind::Vote => "vote",
@@ -119,6 +136,16 @@ fn message_array(flight: &Flight) -> Value {
         MessageKind::Entries => "entry",
         MessageKind::Ack => "ack",
         MessageKind::Refusal => "no",
+        MessageKind::Snapshot => "snapshot",
+        MessageKind::Read => "read",
     };
-    json!([flight.sent.0, flight.arrived.0, flight.hosts.0, flight.hosts.1, kind, flight.term.0])
+    json!([
+        flight.sent.0,
+        flight.arrived.0,
+        flight.hosts.0,
+        flight.hosts.1,
+        kind,
+        flight.term.0,
+        content
+    ])
 }

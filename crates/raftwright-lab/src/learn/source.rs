@@ -1,8 +1,9 @@
-//! Source code of the functions that implement the rules. The page shows it without a network.
+//! Extracts the source code of the functions that implement the Raft rules, so that the page can
+//! show it offline.
 
 use raftwright_core::SOURCES;
 
-/// Returns the line at which a method begins, and its source with its comment.
+/// Returns the line at which a method begins, and its source code including the doc comment.
 pub(super) fn function_source(file: &str, function: &str) -> Option<(usize, String)> {
     let (_, text) = SOURCES.iter().find(|(name, _)| *name == file)?;
     let lines: Vec<&str> = text.lines().collect();

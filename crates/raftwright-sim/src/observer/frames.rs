@@ -20,10 +20,8 @@ impl Observer {
         if self.trace.is_some() {
             let FrameDescription { text, brief, idle } = describe_frame(frame);
             self.record_event(|| TraceEvent::Frame { from, to, text, brief, idle });
-            if let (Participant::Host(from), Participant::Host(to), Frame::Message(message)) =
-                (from, to, frame)
-            {
-                self.narrator.flights.arrive(self.now, (from, to), &message.content);
+            if let (Participant::Host(from), Participant::Host(to)) = (from, to) {
+                self.narrator.deliver(self.now, (from, to), frame);
             }
         }
         match frame {

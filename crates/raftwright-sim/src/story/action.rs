@@ -1,24 +1,24 @@
-//! Things that a script or a person can do to the cluster of a lesson.
+//! Actions that a lesson's script or its reader can apply to the simulated cluster.
 
 use std::str::FromStr;
 
 /// Maximum number of characters in a command.
 const COMMAND_MAX: usize = 24;
 
-/// An action. Servers are named by their numbers, from 1 on.
-/// It is printed as a verb and its arguments, such as `cut 1 2`.
+/// An action on the cluster. Servers are identified by their numbers, starting at 1.
+/// The text form is a verb and its arguments, such as `cut 1 2`.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Action {
     /// Cuts the power of a server.
     #[display("kill {_0}")]
     Kill(usize),
-    /// Starts a server again.
+    /// Restarts a server.
     #[display("restart {_0}")]
     Restart(usize),
-    /// Lets the election timer of a server run out.
+    /// Advances a server's clock until its election timer expires.
     #[display("timeout {_0}")]
     Timeout(usize),
-    /// Cuts a server off from all others.
+    /// Isolates a server from all other servers.
     #[display("isolate {_0}")]
     Isolate(usize),
     /// Cuts the connection between two servers.
@@ -36,9 +36,18 @@ pub enum Action {
     /// Opens the session of the client at a server.
     #[display("register {_0}")]
     Register(usize),
-    /// Gives a server a command.
+    /// Sends a command to a server.
     #[display("command {_0} {_1}")]
     Command(usize, String),
+    /// Sends a linearizable read of x to a server.
+    #[display("read {_0}")]
+    Read(usize),
+    /// Reads x from a server's own state, without confirming the leader.
+    #[display("local-read {_0}")]
+    LocalRead(usize),
+    /// Makes a server take a snapshot.
+    #[display("snapshot {_0}")]
+    Snapshot(usize),
     /// Asks the first server to add the second one.
     #[display("add {_0} {_1}")]
     Add(usize, usize),
@@ -60,6 +69,9 @@ impl Action {
             | Self::Timeout(one)
             | Self::Isolate(one)
             | Self::Register(one)
+            | Self::Read(one)
+            | Self::LocalRead(one)
+            | Self::Snapshot(one)
             | Self::Command(one, _) => vec![one],
             Self::Cut(one, other)
             | Self::Slow(one, other)
@@ -70,11 +82,11 @@ impl Action {
         }
     }
 
-    /// Returns the sentence that announces the action, unless its effect has one.
+    /// Returns the sentence that announces the action, or `None` if the narrator reports its effect.
     pub(super) fn describe(&self) -> Option<String> {
         Some(match self {
             Self::Kill(_) | Self::Restart(_) | Self::Timeout(_) | Self::Register(_) => return None,
-            Self::Isolate(one) => format!("n{one} is cut off from all other servers."),
+            Self::Isolate(one) => format!("n{one} is isolated from all other servers."),
             Self::Cut(one, other) => format!("The connection between n{one} and n{other} is cut."),
             Self::Slow(one, other) => {
                 format!("The connection between n{one} and n{other} becomes slow.")
@@ -83,7 +95,12 @@ impl Action {
                 format!("The connection between n{one} and n{other} works again.")
             }
             Self::Heal => "All connections work again.".into(),
-            Self::Command(one, text) => format!("A client gives n{one} the command \"{text}\"."),
+            Self::Command(one, text) => format!("A client sends the command \"{text}\" to n{one}."),
+            Self::Read(one) => format!("A client asks n{one} for x."),
+            Self::LocalRead(one) => {
+                format!("A client asks n{one} for x, and accepts a stale value.")
+            }
+            Self::Snapshot(one) => format!("An operator asks n{one} to take a snapshot."),
             Self::Add(one, other) => format!("An operator asks n{one} to add n{other}."),
             Self::Remove(one, other) => format!("An operator asks n{one} to remove n{other}."),
             Self::Replace(one, old, new) => {
@@ -98,7 +115,8 @@ impl FromStr for Action {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no action; examples are \"kill 1\" and \"cut 1 2\"");
+        let wrong =
+            || format!("{text:?} is not a valid action; examples are \"kill 1\" and \"cut 1 2\"");
         let number = |word: &str| word.parse().map_err(|_| wrong());
         Ok(match *text.splitn(3, ' ').collect::<Vec<_>>() {
             ["heal"] => Self::Heal,
@@ -107,6 +125,9 @@ impl FromStr for Action {
             ["timeout", one] => Self::Timeout(number(one)?),
             ["isolate", one] => Self::Isolate(number(one)?),
             ["register", one] => Self::Register(number(one)?),
+            ["read", one] => Self::Read(number(one)?),
+            ["local-read", one] => Self::LocalRead(number(one)?),
+            ["snapshot", one] => Self::Snapshot(number(one)?),
             ["cut", one, other] => Self::Cut(number(one)?, number(other)?),
             ["slow", one, other] => Self::Slow(number(one)?, number(other)?),
             ["repair", one, other] => Self::Repair(number(one)?, number(other)?),
@@ -120,7 +141,7 @@ impl FromStr for Action {
                 Self::Command(number(one)?, command.into())
             }
             ["command", _, _] => {
-                return Err(format!("a command has 1 to {COMMAND_MAX} characters"));
+                return Err(format!("a command must have 1 to {COMMAND_MAX} characters"));
             }
             _ => return Err(wrong()),
         })

@@ -1,15 +1,15 @@
-//! Messages between members, with the times at which they left and arrived.
+//! Records the messages between members: their contents, and when each was sent and delivered.
 
 use raftwright_core::{AppendResult, Message, Term, Time};
-use raftwright_protocol::wire::PeerContent;
+use raftwright_protocol::wire::{Frame, PeerContent};
 
-/// Time in milliseconds after which a message counts as lost.
+/// Time in milliseconds after which an undelivered message counts as lost.
 const FLIGHT_MAX: u64 = 600;
 
-/// Kind of a message, as far as a picture tells kinds apart.
+/// The kind of a message, which selects its symbol on the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind {
-    /// Request for a vote or a pre-vote.
+    /// A request for a vote or a pre-vote.
     VoteRequest,
     /// A granted vote or pre-vote.
     Vote,
@@ -17,76 +17,107 @@ pub enum MessageKind {
     Heartbeat,
     /// `AppendEntries` with entries.
     Entries,
-    /// Acknowledgement of `AppendEntries`.
+    /// A successful response to anything but a vote request.
     Ack,
-    /// Refusal of a vote, a pre-vote or `AppendEntries`.
+    /// A response that rejects a request.
     Refusal,
+    /// The offer of a snapshot, or a chunk of its data.
+    Snapshot,
+    /// A follower's request for a read index.
+    Read,
 }
 
-/// A message that has arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A message that was delivered.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flight {
-    /// Indexes of the hosts of sender and receiver.
+    /// Host indexes of the sender and the receiver.
     pub hosts: (usize, usize),
-    /// Kind of the message.
+    /// The kind of the message.
     pub kind: MessageKind,
-    /// Term of the sender.
+    /// The sender's current term.
     pub term: Term,
-    /// Time of sending.
+    /// When the message was sent.
     pub sent: Time,
-    /// Time of arrival.
+    /// When the message was delivered.
     pub arrived: Time,
+    /// The name of the RPC, such as `AppendEntries`.
+    pub name: &'static str,
+    /// The name and value of each field. Fields that the paper defines have the paper's names.
+    pub fields: Fields,
 }
 
-/// Messages that are under way, and those that have arrived.
+/// The name and value of each field of a message.
+pub type Fields = Vec<(&'static str, String)>;
+
+/// The messages that are in flight, and the ones that were delivered.
 #[derive(Debug, Default)]
-pub(crate) struct Flights {
-    pub(super) under_way: Vec<Flight>,
+pub(super) struct Flights {
+    pub(super) under_way: Vec<(Message, Flight)>,
     pub(super) arrived: Vec<Flight>,
 }
 
 impl MessageKind {
-    fn of(message: &Message) -> Option<Self> {
+    /// Returns the kind of a Raft message, or `None` if lessons do not show it.
+    pub(super) fn of(message: &Message) -> Option<Self> {
         Some(match message {
             Message::PreVote(_) | Message::RequestVote(_) => Self::VoteRequest,
-            Message::PreVoteResponse(answer) | Message::RequestVoteResponse(answer) => {
-                answer.refusal.map_or(Self::Vote, |_| Self::Refusal)
+            Message::PreVoteResponse(response) | Message::RequestVoteResponse(response) => {
+                if response.refusal.is_none() {
+                    Self::Vote
+                } else {
+                    Self::Refusal
+                }
             }
             Message::AppendEntries(append) if append.entries.is_empty() => Self::Heartbeat,
             Message::AppendEntries(_) => Self::Entries,
-            Message::AppendEntriesResponse(answer) => match answer.result {
+            Message::AppendEntriesResponse(response) => match response.result {
                 AppendResult::Match(_) => Self::Ack,
                 AppendResult::Conflict { .. } | AppendResult::StaleTerm => Self::Refusal,
             },
-            Message::TimeoutNow { .. } | Message::ReadIndex(_) | Message::ReadIndexResponse(_) => {
-                return None;
-            }
+            Message::ReadIndex(_) => Self::Read,
+            Message::ReadIndexResponse(response) if response.result.is_ok() => Self::Ack,
+            Message::ReadIndexResponse(_) => Self::Refusal,
+            Message::TimeoutNow { .. } => return None,
         })
     }
 }
 
 impl Flights {
-    pub(super) fn send(&mut self, now: Time, hosts: (usize, usize), term: Term, message: &Message) {
-        self.under_way.retain(|flight| now - flight.sent < FLIGHT_MAX);
-        let flight = |kind| Flight { hosts, kind, term, sent: now, arrived: now };
-        self.under_way.extend(MessageKind::of(message).map(flight));
+    /// Records that a Raft message was sent.
+    pub(super) fn send(&mut self, message: &Message, flight: Flight) {
+        self.under_way.retain(|(_, earlier)| flight.sent - earlier.sent < FLIGHT_MAX);
+        self.under_way.push((message.clone(), flight));
     }
 
-    /// Records an arrival. A connection keeps the order, so it is the oldest message of its kind.
-    pub(crate) fn arrive(&mut self, now: Time, hosts: (usize, usize), content: &PeerContent) {
-        let kind = match content {
-            PeerContent::Whole(message) => MessageKind::of(message),
-            PeerContent::Append(head, _) if head.count == 0 => Some(MessageKind::Heartbeat),
-            PeerContent::Append(..) => Some(MessageKind::Entries),
-        };
-        let is_it = |flight: &Flight| flight.hosts == hosts && Some(flight.kind) == kind;
-        if let Some(place) = self.under_way.iter().position(is_it) {
-            self.arrived.push(Flight { arrived: now, ..self.under_way.remove(place) });
+    /// Records the delivery of a frame, if it carries a Raft message. Connections preserve order,
+    /// so the frame is the oldest message in flight with the same contents.
+    pub(super) fn arrive(&mut self, now: Time, hosts: (usize, usize), frame: &Frame) {
+        let Frame::Message(received) = frame else { return };
+        let position = self.under_way.iter().position(|(sent, flight)| {
+            flight.hosts == hosts && is_same_message(sent, &received.content)
+        });
+        if let Some(position) = position {
+            let (_, flight) = self.under_way.remove(position);
+            self.arrived.push(Flight { arrived: now, ..flight });
         }
     }
 
-    /// Forgets the messages between two hosts, because their connections broke.
+    /// Forgets the messages in flight between two hosts, because their connections broke.
     pub(super) fn lose(&mut self, one: usize, other: usize) {
-        self.under_way.retain(|flight| ![(one, other), (other, one)].contains(&flight.hosts));
+        self.under_way.retain(|(_, flight)| ![(one, other), (other, one)].contains(&flight.hosts));
+    }
+}
+
+fn is_same_message(sent: &Message, received: &PeerContent) -> bool {
+    match (sent, received) {
+        (_, PeerContent::Whole(message)) => sent == message,
+        (Message::AppendEntries(append), PeerContent::Append(head, _)) => {
+            append.term == head.term
+                && append.prev_log_id == head.prev_log_id
+                && append.commit_index == head.commit_index
+                && append.round == head.round
+                && append.entries.len() == head.count as usize
+        }
+        (_, PeerContent::Append(..)) => false,
     }
 }

@@ -1,6 +1,8 @@
-//! The ideas that the first stories introduce one at a time, and sketches that explain a moment.
+//! The concepts that the first two lessons introduce one at a time, and the sketches that highlight
+//! groups of servers.
 
-/// An idea of Raft. A page shows nothing that belongs to an idea before a story has introduced it.
+/// A concept of Raft. The page hides everything that belongs to a concept until a lesson has
+/// introduced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Idea {
     /// One server, and its client.
@@ -15,15 +17,15 @@ pub enum Idea {
     Pending,
     /// Messages with entries.
     Replication,
-    /// Their acknowledgements.
+    /// Acknowledgments of entries.
     Ack,
     /// Committed entries.
     Commit,
-    /// Heartbeats, and their acknowledgements.
+    /// Heartbeats, and their acknowledgments.
     Heartbeat,
     /// Election timers, and the clock.
     Timer,
-    /// Terms and their colours.
+    /// Terms and their colors.
     Term,
     /// Requests for votes.
     VoteRequest,
@@ -33,21 +35,23 @@ pub enum Idea {
     NoOp,
     /// The entry that opens the session of a client.
     Session,
-    /// The numbers of entries. This is the last idea: the page now shows everything.
+    /// Log indexes. From here on, the page shows every entry.
     Index,
+    /// The leader's `nextIndex` and `matchIndex`. This is the last idea, so nothing is hidden.
+    Progress,
 }
 
-/// Something that a page draws over the cluster. Servers are named by their numbers.
+/// An annotation that the page draws over the cluster. Servers are identified by their numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sketch {
-    /// Groups of servers that are neighbours in the ring, each with a label, which may be empty.
+    /// Groups of servers that are neighbors in the ring, each with a label, which may be empty.
     pub groups: &'static [(&'static str, &'static [usize])],
     /// Lists of voters, each with its name. The page shows which group has a majority in each.
     pub lists: &'static [(&'static str, &'static [usize])],
 }
 
 impl Sketch {
-    /// Returns a sketch of groups alone.
+    /// Returns a sketch without voter lists.
     pub(super) const fn of(groups: &'static [(&'static str, &'static [usize])]) -> Self {
         Self { groups, lists: &[] }
     }

@@ -1,10 +1,13 @@
-//! Runs as stories: a sentence for each event, with the rule of Raft that caused it.
+//! Narrates simulation runs: one sentence for each event, with the Raft rule that caused it.
 //!
-//! The trace of every run has these sentences. A [`Lesson`] is a run without random
-//! faults, in which a script kills servers, cuts connections and sends commands. Its [`Recording`] has
-//! the state of all servers over time, so that a page can replay it.
+//! The trace of every run contains these sentences, and `raft sim --story` prints them.
+//!
+//! A [`Lesson`] of `raft learn` is a run without random faults. Instead, a script kills servers,
+//! cuts connections and sends commands. The lesson's [`Recording`] contains the state of all servers
+//! and their messages over time, so that a web page can replay the run.
 
 mod action;
+mod fields;
 mod flights;
 mod idea;
 mod lessons;
@@ -17,38 +20,41 @@ mod stage;
 use std::collections::BTreeMap;
 
 pub use action::Action;
-pub use flights::{Flight, MessageKind};
+pub use flights::{Fields, Flight, MessageKind};
 pub use idea::{Idea, Sketch};
 pub use lessons::{LESSONS, Lesson, RecordedLesson};
 pub(crate) use narrator::Narrator;
-pub use recording::{Call, LogEntry, Recording, ServerState};
+pub use recording::{Call, FollowerProgress, LogEntry, Recording, ServerState};
 pub use rule::{Rule, RuleText};
 pub use stage::{ACTIONS_MAX, TIME_MAX};
 
 use crate::host::address;
 use crate::trace::{TraceEvent, TraceLine};
 
-/// An event of a run as a sentence.
+/// A sentence that describes one event of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sentence {
-    /// Index of the host that acts, if it is a single one.
+    /// The index of the host that acted, or `None` if the event has no single actor.
     pub host: Option<usize>,
-    /// Rule that caused the event; `None` for faults, and for the explanations of a lesson.
+    /// The rule that caused the event; `None` for faults and for most explanations of a lesson.
     pub rule: Option<Rule>,
     /// The text.
     pub text: String,
 }
 
-/// Returns the events of a trace that matter for its story, with their times in milliseconds. Entries that are
-/// appended and committed as usual are left out.
+/// Returns the notable events of a trace, with their times in milliseconds. Routine appends and
+/// commits are omitted.
 #[must_use]
 pub fn story_of(trace: &[TraceLine]) -> Vec<(u64, Sentence)> {
     let (mut story, mut names, mut now) = (Vec::new(), BTreeMap::new(), 0);
     for line in trace {
-        // A paused server handles its inputs later, and the trace has the times at which they came.
+        // A paused server handles its inputs late, but the trace has their arrival times. Keep the
+        // times monotonic.
         now = line.at.0.max(now);
         match &line.what {
-            TraceEvent::Started { host, id } => drop(names.insert(address(*host), id.to_string())),
+            TraceEvent::Started { host, id } => {
+                names.insert(address(*host), id.to_string());
+            }
             TraceEvent::Story(sentence) if !sentence.rule.is_some_and(Rule::is_routine) => {
                 story.push((now, sentence.clone()))
             }

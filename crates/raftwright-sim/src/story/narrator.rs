@@ -1,4 +1,4 @@
-//! Finds the events that matter in the steps of members, and the rule behind each.
+//! Watches each step of each member, and describes the notable events with the Raft rule behind them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,20 +10,26 @@ use raftwright_core::{
 use raftwright_log::{Entry, Write, decode_entries};
 use raftwright_protocol::Answer;
 use raftwright_protocol::payload::Payload;
+use raftwright_protocol::wire::Frame;
 use raftwright_server::replica::{OutgoingMessage, Ready, Replica};
 use raftwright_server::server::LOCAL;
 
+use super::fields;
 use super::flights::Flights;
 use super::sentences::{self, Names, entries};
-use super::{LogEntry, Rule, Sentence};
+use super::{Flight, LogEntry, MessageKind, Rule, Sentence};
 use crate::trace::{TraceEvent, TraceLine};
 
 /// Writes the sentences of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Narrator {
     pub(super) names: Names,
-    pub(crate) flights: Flights,
-    /// Time of the answer to each request of a lesson, and `true` if it confirms a command.
+    /// The minimum delay of a message in a lesson, in milliseconds.
+    pub(super) latency: u64,
+    pub(super) flights: Flights,
+    /// The result of each successful read in a lesson, by request number.
+    pub(super) values: BTreeMap<u64, String>,
+    /// When each request of a lesson was answered, and `true` if the read or write succeeded.
     pub(super) answers: BTreeMap<u64, (u64, bool)>,
     /// Contents of every entry that a leader has appended.
     pub(super) entries: BTreeMap<(Index, Term), LogEntry>,
@@ -35,12 +41,12 @@ pub(crate) struct Narrator {
     /// Voters of each candidate in each term.
     votes: BTreeMap<(Term, NodeId), BTreeSet<NodeId>>,
     /// Term of each committed entry.
-    committed: BTreeMap<Index, Term>,
-    /// Entries that the leader of a term had on a majority, and could not commit.
+    pub(super) committed: BTreeMap<Index, Term>,
+    /// Entries of previous terms that a leader has replicated to a majority but may not commit yet.
     held_back: BTreeSet<(Term, Index)>,
-    /// Commands by the text that announced them.
+    /// The log position of each command, keyed by the sentence that announced it.
     appended: BTreeMap<String, LogId>,
-    /// Sentences that are not repeated, with the term of their member.
+    /// Sentences that must not be repeated, each with the member's term at the time.
     pub(super) said: BTreeSet<(Term, String)>,
 }
 
@@ -54,7 +60,7 @@ struct Step<'a> {
 }
 
 impl Narrator {
-    /// Returns the sentence about the start of a member, unless it is the first one.
+    /// Returns the sentence about a member's restart, or `None` at its first startup.
     pub(crate) fn start(
         &mut self,
         host: usize,
@@ -66,12 +72,13 @@ impl Narrator {
         self.hosts.insert(id, host)?;
         let name = self.names.of(id);
         let text = format!(
-            "{name} starts again, as a follower. Its disk has term {term}, its vote, and its log up to entry {last}."
+            "{name} restarts as a follower. From its disk it recovers term {term}, its vote, and \
+             its log up to entry {last}."
         );
         Some(Sentence { host: Some(host), rule: Some(Rule::Persistence), text })
     }
 
-    /// Returns the sentence about the end of a member's process.
+    /// Returns the sentence about a member that crashes or stops.
     pub(crate) fn stop(&mut self, host: usize, has_lost_power: bool) -> Option<Sentence> {
         let (status, _) = self.members.remove(&host)?;
         let role = if status.role == RoleKind::Leader { ", the leader," } else { "" };
@@ -98,9 +105,6 @@ impl Narrator {
             &mut Step { replica, status: &status, before: &before, name, sentences: Vec::new() };
         self.role_change(step);
         for OutgoingMessage { to, message, .. } in &ready.messages {
-            if let Some(receiver) = self.hosts.get(to) {
-                self.flights.send(now, (host, *receiver), status.term, message);
-            }
             self.sent_message(step, *to, message);
         }
         if status.role == RoleKind::Leader {
@@ -122,10 +126,17 @@ impl Narrator {
         if let Some((_, write)) = &ready.write {
             self.log_write(step, write);
         }
+        if self.is_lesson() {
+            // This follows `log_write`, which records the contents of new entries.
+            self.record_messages(now, host, step, &ready.messages);
+        }
         for (origin, reply) in ready.replies.iter().filter(|(origin, _)| origin.connection == LOCAL)
         {
-            let is_confirmed = matches!(reply.answer, Answer::Written { .. });
+            let is_confirmed = matches!(reply.answer, Answer::Written { .. } | Answer::Read(_));
             self.answers.insert(origin.request, (now.0, is_confirmed));
+            if self.is_lesson() {
+                self.lesson_reply(step, origin.request, &reply.answer);
+            }
             step.sentences.extend(
                 sentences::answer(&step.name, &reply.answer).map(|text| (Rule::Answer, text)),
             );
@@ -134,7 +145,89 @@ impl Narrator {
         std::mem::take(&mut step.sentences).into_iter().map(sentence).collect()
     }
 
-    /// Marks the commands in a trace at whose index another entry was committed.
+    /// Records a frame that one server has received from another.
+    pub(crate) fn deliver(&mut self, now: Time, hosts: (usize, usize), frame: &Frame) {
+        if !self.is_lesson() {
+            return;
+        }
+        self.flights.arrive(now, hosts, frame);
+
+        // Snapshot transfers bypass the Raft core, so the narrator sees only their delivery. The
+        // time of sending is estimated from the network latency.
+        let Some((sender, _)) = self.members.get(&hosts.0) else { return };
+        if let Some((kind, name, fields)) =
+            fields::of_snapshot_frame(frame, &self.names.of(sender.id))
+        {
+            let (term, sent) = (sender.term, Time(now.0.saturating_sub(self.latency)));
+            let flight = Flight { hosts, kind, term, sent, arrived: now, name, fields };
+            self.flights.arrived.push(flight);
+        }
+    }
+
+    const fn is_lesson(&self) -> bool {
+        self.names.hosts > 0
+    }
+
+    /// Records the Raft messages that a member sends in a step.
+    fn record_messages(
+        &mut self,
+        now: Time,
+        host: usize,
+        step: &Step<'_>,
+        messages: &[OutgoingMessage],
+    ) {
+        for OutgoingMessage { to, message, .. } in messages {
+            let (Some(receiver), Some(kind)) = (self.hosts.get(to), MessageKind::of(message))
+            else {
+                continue;
+            };
+            let (name, fields) =
+                fields::of_message(message, &step.name, &self.names, &self.entries);
+            let (hosts, term) = ((host, *receiver), step.status.term);
+            self.flights
+                .send(message, Flight { hosts, kind, term, sent: now, arrived: now, name, fields });
+        }
+    }
+
+    /// Describes the response to a read or to a snapshot request in a lesson.
+    fn lesson_reply(&mut self, step: &mut Step<'_>, request: u64, answer: &Answer) {
+        let name = &step.name;
+        match answer {
+            Answer::Read(read) => {
+                let value = self.value_at(read.applied);
+                let text = if read.stale {
+                    format!("{name} answers from its own state, without any check: {value}.")
+                } else {
+                    format!(
+                        "A majority has confirmed the leader, so {name} answers the read: \
+                         {value}."
+                    )
+                };
+                step.sentences.push((Rule::Read, text));
+                self.values.insert(request, value);
+            }
+            Answer::Snapshot { at, .. } => {
+                let text = format!("{name} has a snapshot of the entries up to {}.", at.index);
+                step.sentences.push((Rule::Compaction, text));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the last command that sets x among the entries up to `applied`, such as `x=1`.
+    fn value_at(&self, applied: Index) -> String {
+        for (index, term) in self.committed.range(..=applied).rev() {
+            if let Some(entry) = self.entries.get(&(*index, *term))
+                && entry.text.starts_with("x=")
+            {
+                return entry.text.clone();
+            }
+        }
+        "no x".into()
+    }
+
+    /// Marks the commands in a trace that were lost because another entry was committed at their
+    /// index.
     pub(crate) fn mark_lost_entries(&self, trace: &mut [TraceLine]) {
         for line in trace {
             if let TraceEvent::Story(Sentence { rule, text, .. }) = &mut line.what
@@ -147,7 +240,7 @@ impl Narrator {
         }
     }
 
-    /// Adds a sentence, unless the member has said it before in this term.
+    /// Adds a sentence, unless it was already added in the member's current term.
     fn say_once(&mut self, step: &mut Step<'_>, rule: Rule, text: String) {
         if self.said.insert((step.status.term, text.clone())) {
             step.sentences.push((rule, text));
@@ -167,7 +260,8 @@ impl Narrator {
             (Follower, PreCandidate) => (
                 Rule::Timeout,
                 format!(
-                    "{name} hears from no leader, and its timer runs out. It asks the others if they would vote for it (a pre-vote)."
+                    "The election timer of {name} expires. It asks the other servers whether they \
+                     would vote for it (a pre-vote)."
                 ),
             ),
             (Candidate, PreCandidate) => {
@@ -175,14 +269,16 @@ impl Narrator {
                 (
                     Rule::SplitVote,
                     format!(
-                        "{name} has not won term {term}: its votes came from {voters}. Its timer runs out, and it tries again."
+                        "{name} has not won term {term}: it has only the votes of {voters}. Its \
+                         election timer expires, and it tries again."
                     ),
                 )
             }
             (before, Candidate) if before != Candidate || term > old_term => (
                 Rule::Campaign,
                 format!(
-                    "{name} becomes a candidate in term {term}. It votes for itself, and asks the others for their real votes."
+                    "{name} becomes a candidate in term {term}. It votes for itself and sends \
+                     RequestVote to the other servers."
                 ),
             ),
             (Follower | PreCandidate | Candidate, Leader) => {
@@ -191,14 +287,16 @@ impl Narrator {
                 (
                     Rule::Majority,
                     format!(
-                        "{name} wins term {term} with the votes of {majority}. It begins with an empty entry (a no-op)."
+                        "{name} wins term {term} with the votes of {majority}. It appends a no-op \
+                         entry."
                     ),
                 )
             }
             (Leader, Follower) if term > old_term => (
                 Rule::HigherTerm,
                 format!(
-                    "{name}, the leader of term {old_term}, hears of term {term} and becomes a follower."
+                    "{name}, the leader of term {old_term}, hears of term {term} and becomes a \
+                     follower."
                 ),
             ),
             (Leader, Follower) if !membership.is_voter(step.status.id) => {
@@ -207,12 +305,13 @@ impl Narrator {
             (Leader, Follower) => (
                 Rule::CheckQuorum,
                 format!(
-                    "{name} cannot make progress with a majority, and steps down as the leader of term {term}."
+                    "{name} cannot make progress without a majority, so it steps down as the \
+                     leader of term {term}."
                 ),
             ),
             _ => return,
         };
-        // A server that is cut off asks again and again.
+        // An isolated server repeats its pre-vote indefinitely.
         self.say_once(step, rule, text);
     }
 
@@ -225,26 +324,30 @@ impl Narrator {
             }
             Message::RequestVoteResponse(answer) if answer.refusal.is_none() => {
                 self.votes.entry((answer.term, to)).or_default().insert(step.status.id);
-                let why =
-                    format!("it has not voted yet, and the log of {other} is not behind its own");
+                let why = format!(
+                    "it has not voted yet, and the log of {other} is at least as up-to-date \
+                         as its own"
+                );
                 (Rule::Vote, format!("{name} votes for {other} in term {}: {why}.", answer.term))
             }
             Message::RequestVoteResponse(answer) | Message::PreVoteResponse(answer) => {
                 let Some(refusal) = answer.refusal else { return };
                 let (rule, why) = self.refusal(step, to, refusal);
-                (rule, format!("{name} refuses {other}: {why}."))
+                (rule, format!("{name} denies its vote to {other}: {why}."))
             }
             Message::AppendEntriesResponse(answer) => match answer.result {
                 AppendResult::Conflict { .. } => (
                     Rule::LogMatching,
                     format!(
-                        "{name} rejects entries from {other}, because its log lacks the entry before them. {other} goes back to where their logs agree, and sends from there."
+                        "{name} rejects AppendEntries from {other}, because it has no entry that \
+                         matches prevLogIndex and prevLogTerm."
                     ),
                 ),
                 AppendResult::StaleTerm => (
                     Rule::HigherTerm,
                     format!(
-                        "{name} rejects entries from {other}, whose term is over: {name} is in term {}.",
+                        "{name} rejects AppendEntries from {other}, whose term is stale: {name} \
+                         is in term {}.",
                         answer.term
                     ),
                 ),
@@ -255,11 +358,11 @@ impl Narrator {
         self.say_once(step, rule, text);
     }
 
-    /// Returns the reason for a refused vote.
+    /// Returns the rule and the reason for a denied vote.
     fn refusal(&self, step: &Step<'_>, candidate: NodeId, refusal: VoteRefusal) -> (Rule, String) {
         let term = step.status.term;
         match refusal {
-            VoteRefusal::StaleTerm => (Rule::HigherTerm, format!("it is in term {term} already")),
+            VoteRefusal::StaleTerm => (Rule::HigherTerm, format!("it is already in term {term}")),
             VoteRefusal::AlreadyVoted { candidate } if candidate == step.status.id => {
                 (Rule::OneVote, format!("it has voted for itself in term {term}"))
             }
@@ -298,15 +401,14 @@ impl Narrator {
         let holders =
             |index| membership.members.keys().copied().filter(|id| stored(*id) >= index).collect();
         if status.commit_index > before.commit_index {
-            // A new leader may not know all that earlier leaders have committed.
+            // A new leader's commit index may lag behind what earlier leaders have committed.
             let known = self.committed.keys().next_back().copied().unwrap_or_default();
             let (first, last) = (before.commit_index.max(known).next(), status.commit_index);
             let terms = (first.0..=last.0)
                 .filter_map(|index| Some((Index(index), raft.term_at(Index(index)).ok()?)));
             self.committed.extend(terms);
             let majority = self.names.majority(&holders(last), membership);
-            let mut text =
-                format!("{name} commits entry {last}. It is on the disks of {majority}.");
+            let mut text = format!("{name} commits entry {last}. It is stored on {majority}.");
             if first < last {
                 text += &format!(" This commits {} too.", entries(first, last.previous()));
             }
@@ -314,16 +416,18 @@ impl Narrator {
         }
         let agreed =
             membership.highest_quorum_value(stored).filter(|index| *index > status.commit_index);
-        // Earlier leaders may have committed it.
+        // Earlier leaders may already have committed this entry.
         if let Some(index) = agreed.filter(|index| !self.committed.contains_key(index))
             && let Some(term) = raft.term_at(index).ok().filter(|term| *term < status.term)
             && self.held_back.insert((status.term, index))
         {
             let majority = self.names.majority(&holders(index), membership);
-            let why =
-                format!("the entry is from term {term}, and {name} leads term {}", status.term);
+            let why = format!(
+                "the entry is from term {term}, and {name} is the leader of term {}",
+                status.term
+            );
             let text = format!(
-                "Entry {index} is now on the disks of {majority}. But {name} does not commit it: {why}."
+                "Entry {index} is now stored on {majority}. But {name} does not commit it: {why}."
             );
             step.sentences.push((Rule::OldTerm, text));
         }
@@ -335,7 +439,8 @@ impl Narrator {
         {
             let removed = entries(first, step.before.last_log_id.index);
             let text = format!(
-                "{} removes {removed}, where its log differs from the leader's. Nothing committed is lost.",
+                "{} deletes {removed}, where its log conflicts with the leader's. No committed \
+                 entry is lost.",
                 step.name
             );
             step.sentences.push((Rule::Repair, text));

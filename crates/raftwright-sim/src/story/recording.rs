@@ -1,4 +1,4 @@
-//! The recording of a lesson: everything that a page needs to replay it.
+//! The recording of a lesson: everything that the page needs to replay it.
 
 use raftwright_protocol::ServerRole;
 
@@ -14,11 +14,11 @@ const TEXT_MAX: usize = 24;
 /// A run of a lesson. Times are milliseconds since its start.
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
-    /// Time from which the run is worth watching.
+    /// When the replay begins. The time before that only sets up the cluster.
     pub begin: u64,
-    /// Time of its end.
+    /// When the run ends.
     pub end: u64,
-    /// Actions, which give the same run again.
+    /// The actions. Applying them with the same seed reproduces the run.
     pub actions: Vec<(u64, Action)>,
     /// Events and explanations.
     pub sentences: Vec<(u64, Sentence)>,
@@ -26,24 +26,26 @@ pub struct Recording {
     pub states: Vec<(u64, usize, ServerState)>,
     /// Messages between the servers.
     pub flights: Vec<Flight>,
-    /// Commands of the client.
+    /// The client's requests.
     pub calls: Vec<Call>,
-    /// The newest idea that the reader knows, from each time on. Without any, the reader knows all.
+    /// When each idea is introduced. If this is empty, the reader already knows all ideas.
     pub ideas: Vec<(u64, Idea)>,
-    /// The sketch that is shown from each time on.
+    /// When each sketch replaces the previous one.
     pub sketches: Vec<(u64, Sketch)>,
 }
 
-/// A command of the client, and its fate.
+/// A request of the client, and its outcome.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Number of the server that gets it.
+    /// The number of the server that receives the request.
     pub server: usize,
-    /// The command.
+    /// The command, or `read x`.
     pub text: String,
-    /// Time of sending.
+    /// The result of a successful read, such as `x=1`.
+    pub value: Option<String>,
+    /// When the request was sent.
     pub sent: u64,
-    /// Time at which the client stops waiting, and `true` if the command was confirmed.
+    /// When the client stopped waiting, and `true` if the request succeeded.
     pub end: Option<(u64, bool)>,
 }
 
@@ -56,10 +58,25 @@ pub struct ServerState {
     pub term: u64,
     /// Commit index.
     pub commit: u64,
-    /// Time at which the election timer runs out; 0 if it does not run.
+    /// When the election timer expires; 0 if it is not running.
     pub timeout: u64,
-    /// The log, from index 1 on.
+    /// The log, starting at index 1. It includes the compacted entries, which define the state.
     pub log: Vec<LogEntry>,
+    /// The last index that log compaction has discarded, or 0.
+    pub compacted: u64,
+    /// The replication progress of each follower; empty unless this server is a leader.
+    pub followers: Vec<FollowerProgress>,
+}
+
+/// What a leader knows about the log of one follower (figure 2 of the paper).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FollowerProgress {
+    /// The number of the follower.
+    pub server: u64,
+    /// The index of the next entry to send.
+    pub next_index: u64,
+    /// The highest index that is known to be replicated on the follower.
+    pub match_index: u64,
 }
 
 /// An entry of a log.
@@ -91,7 +108,7 @@ impl LogEntry {
                 let text = match (membership.is_joint(), has_learner) {
                     (true, _) => "joint",
                     (false, true) => "learner",
-                    (false, false) => "new list",
+                    (false, false) => "new config",
                 };
                 ("voters", text.into())
             }

@@ -1,4 +1,4 @@
-//! The rules of Raft that stories name, each with its place in the paper and in the code.
+//! The Raft rules that narrated events refer to, each with its location in the paper and the code.
 
 /// A rule of Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +26,9 @@ pub enum Rule {
     Learner,
     Joint,
     NewConfiguration,
+    Compaction,
+    ReadIndex,
+    Read,
 }
 
 /// Description of a rule.
@@ -43,51 +46,57 @@ pub struct RuleText {
 
 /// Each rule with its section, file, function and statement.
 #[rustfmt::skip]
-const TEXTS: [(Rule, &str, &str, &str, &str); 22] = [
+const TEXTS: [(Rule, &str, &str, &str, &str); 25] = [
     (Rule::Timeout, "§5.2", "rules/election.rs", "on_election_timeout",
-     "A follower whose timer runs out tries to become the leader. It begins a new term only if a majority would vote for it (pre-vote), so that it does not disturb a working leader."),
+     "When its election timer expires, a follower tries to become the leader. It starts a new term only if a majority would vote for it (pre-vote), so that it cannot disrupt a working leader."),
     (Rule::Campaign, "§5.2", "raft.rs", "become_candidate",
-     "A candidate begins a new term, votes for itself, and asks all others for their votes."),
+     "A candidate increments its term, votes for itself, and sends RequestVote to all other servers."),
     (Rule::Vote, "§5.2", "rules/election.rs", "on_request_vote",
-     "A server votes for the first candidate of a term that asks, unless the candidate's log is behind its own."),
+     "In each term, a server votes for the first candidate that asks and whose log is at least as up-to-date as its own."),
     (Rule::OneVote, "§5.2", "rules/election.rs", "find_vote_refusal",
-     "A server has one vote in each term, and any two majorities share a server. So a term has at most one leader."),
+     "A server votes at most once per term, and any two majorities overlap. A term therefore has at most one leader."),
     (Rule::UpToDate, "§5.4.1", "state/log.rs", "is_up_to_date",
-     "A server refuses a candidate whose log is behind its own: the term of the last entry counts first, then the length. So every leader has all committed entries."),
+     "A server denies its vote if its own log is more up-to-date: the later last term wins, then the longer log. This ensures that every leader has all committed entries."),
     (Rule::LiveLeader, "thesis 4.2.3", "rules/election.rs", "live_leader",
-     "A server that still hears from a leader helps no candidate."),
+     "A server that has recently heard from a leader denies all votes and pre-votes."),
     (Rule::Majority, "§5.2", "rules/election.rs", "advance_campaign",
-     "A candidate with the votes of a majority of all voters is the leader for that term."),
+     "A candidate that receives votes from a majority of all voters becomes the leader of that term."),
     (Rule::SplitVote, "§5.2", "rules/election.rs", "draw_election_deadline",
-     "If no candidate wins, each waits for a new random time. So one of them is usually first in the next term."),
+     "If no candidate wins, each waits for a new random election timeout. Usually one of them times out well before the others."),
     (Rule::HigherTerm, "§5.1", "raft.rs", "observe_term",
-     "A server that sees a higher term takes that term and becomes a follower. A lower term is refused."),
+     "A server that sees a higher term adopts it and becomes a follower. Requests with a lower term are rejected."),
     (Rule::CheckQuorum, "thesis 6.2", "rules/leading.rs", "step_down_deadline",
-     "A leader steps down if no majority answers it. In this program, it also does if it cannot commit."),
+     "A leader steps down if no majority responds within an election timeout. In this implementation, it also steps down if it cannot commit."),
     (Rule::Append, "§5.3", "rules/leading.rs", "on_propose",
-     "Only the leader adds entries. It appends a command to its own log, and sends it to the followers."),
+     "Only the leader creates entries. It appends a command to its own log and replicates it with AppendEntries."),
     (Rule::LostEntry, "§5.3", "rules/leading.rs", "advance_commit",
-     "An entry that is not committed is not applied and not confirmed. A later leader may replace it."),
+     "An uncommitted entry is neither applied nor acknowledged to the client. A later leader may overwrite it."),
     (Rule::Commit, "§5.3", "rules/leading.rs", "advance_commit",
-     "A leader commits an entry of its own term when a majority has it on disk. All entries before it are committed too."),
+     "A leader commits an entry of its own term once a majority has stored it. This also commits all earlier entries."),
     (Rule::OldTerm, "§5.4.2", "rules/leading.rs", "advance_commit",
-     "A leader never commits an entry of an earlier term by counting its copies."),
+     "A leader never commits an entry from a previous term by counting replicas."),
     (Rule::LogMatching, "§5.3", "rules/following.rs", "on_append_entries",
-     "A follower accepts entries only if its log has the entry before them, with the same term."),
+     "A follower accepts AppendEntries only if its log has an entry at prevLogIndex whose term is prevLogTerm. Otherwise the leader lowers nextIndex and retries."),
     (Rule::Repair, "§5.3", "rules/following.rs", "merge_entries",
-     "If a follower's entry differs from the leader's, the follower removes it and all entries after it."),
+     "If an existing entry conflicts with a new one (same index, different term), the follower deletes it and all that follow it."),
     (Rule::Persistence, "figure 2", "raft.rs", "restore",
-     "Term, vote and log are on disk before a server answers, so they survive a crash."),
+     "currentTerm, votedFor and the log are written to disk before a server responds, so they survive a crash."),
     (Rule::Answer, "§8", "rules/replication.rs", "advance_apply",
-     "A server applies only committed entries. The client gets its confirmation after that."),
+     "A server applies only committed entries, and responds to the client after applying the command."),
     (Rule::Snapshot, "§7", "rules/snapshots.rs", "on_install_snapshot",
-     "A follower gets a snapshot if the leader no longer has the entries that it lacks."),
+     "The leader sends InstallSnapshot if it has already discarded the next entry that a follower needs."),
     (Rule::Learner, "§6", "rules/change.rs", "advance_catch_up",
-     "A new member first copies the log without a vote, so that commits do not wait for it."),
+     "A new server first catches up as a non-voting member, so that commits do not have to wait for it."),
     (Rule::Joint, "§6", "state/quorum.rs", "highest_quorum_value",
-     "While the voters change, each election and each commit needs a majority of the old voters and a majority of the new voters."),
+     "During joint consensus, elections and commits need separate majorities of both the old and the new configuration."),
     (Rule::NewConfiguration, "§6", "rules/change.rs", "final_configuration",
-     "When the joint configuration is committed, the leader appends one with only the new voters."),
+     "Once the joint configuration is committed, the leader appends the new configuration."),
+    (Rule::Compaction, "§7", "rules/snapshots.rs", "on_compacted",
+     "A server may discard log entries once they are applied and a snapshot on its disk covers them."),
+    (Rule::ReadIndex, "thesis 6.4", "rules/reads.rs", "begin_read_round",
+     "A leader that has committed an entry of its own term uses its commit index as the read index."),
+    (Rule::Read, "thesis 6.4", "rules/reads.rs", "end_read_round",
+     "A read is answered once a majority has confirmed the leader and the read index is applied."),
 ];
 
 impl Rule {
@@ -103,7 +112,7 @@ impl Rule {
         RuleText { statement, section, file, function }
     }
 
-    /// Returns `true` if the rule acts for every command.
+    /// Returns `true` if the rule applies to every command.
     #[must_use]
     pub const fn is_routine(self) -> bool {
         matches!(self, Self::Append | Self::Commit | Self::Answer)

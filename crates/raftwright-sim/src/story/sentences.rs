@@ -1,4 +1,4 @@
-//! Names of members, and the longer sentences of a story.
+//! Names the members, and builds the longer sentences of the narrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use crate::host::address;
 /// Milliseconds within which similar events count as one.
 const SIMILAR_MS: u64 = 20;
 
-/// Names of members. A member's name is its id. In a lesson it is the number of its host, because a member that
-/// joins later has a much higher id.
+/// The names of the members. A member is normally named after its ID. A lesson uses the number of
+/// its host instead, because a member that joins later gets a much higher ID.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     /// Number of hosts in a lesson; 0 in other runs.
@@ -21,7 +21,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Finds the hosts of the members.
+    /// Records the host of each member in a configuration.
     pub(super) fn learn(&mut self, membership: &Membership) {
         for (id, member) in &membership.members {
             let host = (0..self.hosts).find(|host| address(*host) == member.address);
@@ -29,8 +29,14 @@ impl Names {
         }
     }
 
+    /// Returns the number in a member's name.
+    pub(super) fn number_of(&self, id: NodeId) -> u64 {
+        self.numbers.get(&id).copied().unwrap_or(id.0)
+    }
+
+    /// Returns the name of a member, such as `n2`.
     pub(super) fn of(&self, id: NodeId) -> String {
-        format!("n{}", self.numbers.get(&id).unwrap_or(&id.0))
+        format!("n{}", self.number_of(id))
     }
 
     /// Returns a list such as `n1, n2 and n3`.
@@ -57,8 +63,8 @@ impl Names {
     }
 }
 
-/// Shortens a lesson. It leaves out a sentence that was just said, such as the second refusal after that of a
-/// pre-vote, and joins those that differ only in the server that acts.
+/// Shortens a lesson. Drops a sentence that repeats a recent one, such as a denied vote right after
+/// the denied pre-vote, and merges sentences that differ only in the server that acts.
 pub(super) fn merge_similar(all: impl Iterator<Item = (u64, Sentence)>) -> Vec<(u64, Sentence)> {
     let predicate =
         |sentence: &Sentence| sentence.text.split_once(' ').map(|(_, rest)| rest.to_owned());
@@ -100,18 +106,22 @@ pub(super) fn entries(first: Index, last: Index) -> String {
     }
 }
 
-/// Explains why the log of a candidate is behind that of a voter.
+/// Explains why a candidate's log is less up-to-date than the voter's.
 pub(super) fn log_behind(own: LogId, candidate: &str, theirs: LogId) -> String {
     if own.term == theirs.term {
         let (term, own, theirs) = (own.term, own.index, theirs.index);
         format!(
-            "both logs end in term {term}, but its own is longer: {own} entries against {theirs}"
+            "both logs end in term {term}, but its own is longer: {own} entries instead of {theirs}"
         )
     } else {
-        let length =
-            if theirs.index >= own.index { ". The length does not count then" } else { "" };
+        let length = if theirs.index >= own.index {
+            ". The length matters only if the terms are equal"
+        } else {
+            ""
+        };
         format!(
-            "its own log ends in term {}, that of {candidate} in the older term {}{length}",
+            "its own log ends in term {}, but the log of {candidate} ends in the older term \
+             {}{length}",
             own.term, theirs.term
         )
     }
@@ -129,7 +139,8 @@ pub(super) fn configuration(
         Some(old_voters) if !old.is_joint() => {
             let old_voters = names.list(old_voters.iter().copied());
             let text = format!(
-                "{leader} appends a joint configuration: the old voters are {old_voters}, the new ones {}.",
+                "{leader} appends a joint configuration: the old voters are {old_voters}, and the \
+                 new voters are {}.",
                 voters()
             );
             (Rule::Joint, text)
@@ -143,7 +154,7 @@ pub(super) fn configuration(
             (
                 Rule::Learner,
                 format!(
-                    "{leader} adds {} as a learner: it gets the log, but has no vote.",
+                    "{leader} adds {} as a learner: it receives the log but does not vote.",
                     names.of(*learner)
                 ),
             )
@@ -151,17 +162,20 @@ pub(super) fn configuration(
     })
 }
 
-/// Describes the answer of a server to the client of a lesson.
+/// Describes a server's response to the client of a lesson.
 pub(super) fn answer(server: &str, answer: &Answer) -> Option<String> {
     Some(match answer {
         Answer::Written { at, .. } => {
-            format!("Entry {} is applied. {server} confirms the command to the client.", at.index)
+            format!(
+                "Entry {} is applied. {server} acknowledges the command to the client.",
+                at.index
+            )
         }
         Answer::Changed(_) => {
-            format!("{server} tells the operator that the change of members has ended.")
+            format!("{server} tells the operator that the membership change has finished.")
         }
         Answer::Refused(refusal) => format!(
-            "{server} does not confirm the request. The client gets an error: {}.",
+            "{server} cannot complete the request. The client gets an error: {}.",
             refusal.reason
         ),
         _ => return None,

@@ -1,17 +1,21 @@
-//! The cluster of a lesson: it has no random faults, carries out actions, and is recorded.
+//! Runs the simulated cluster of a lesson without random faults, applies actions to it, and records
+//! the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use raftwright_core::{Index, Raft, RequestId, Time};
-use raftwright_protocol::{MemberChange, MemberName, Request, ServerRole};
-use raftwright_server::replica::Origin;
+use raftwright_protocol::{Consistency, MemberChange, MemberName, Request, ServerRole, fill};
+use raftwright_server::replica::{Origin, SnapshotLimits};
 use raftwright_server::server::LOCAL;
+use raftwright_store::Query;
 
 use super::sentences::merge_similar;
-use super::{Action, Call, Lesson, MessageKind, Recording, Rule, Sentence, ServerState};
+use super::{
+    Action, Call, FollowerProgress, Lesson, MessageKind, Recording, Rule, Sentence, ServerState,
+};
 use crate::cluster::Cluster;
-use crate::faults::{FaultKind, RunSettings, T};
+use crate::faults::{FaultKind, RunSettings, SEGMENT_BYTES_MIN, T};
 use crate::host::{Incoming, address};
 use crate::network::{Delays, LinkFault, Participant, WireEnd};
 use crate::plan::{Plan, Reach, Storage};
@@ -27,8 +31,12 @@ pub const ACTIONS_MAX: usize = 300;
 /// Additional delay of a slow connection in milliseconds.
 const SLOW_MS: u64 = 300;
 
-/// The session of the client. Its id is the index of its entry, which follows the first no-op.
+/// The client's session. Its ID is the index of its entry, which follows the first no-op.
 const SESSION: u64 = 2;
+
+/// Padding that makes a command too large for a regular log segment. The log then creates a segment
+/// of twice the size, which is too small for a second command.
+const COMMAND_PADDING: usize = SEGMENT_BYTES_MIN as usize;
 
 /// A running lesson.
 #[derive(Debug)]
@@ -39,23 +47,25 @@ pub(super) struct Stage {
     states: Vec<ServerState>,
     /// Number of requests so far.
     requests: u64,
-    /// Lines of the trace whose sentences are left out.
+    /// The number of bytes that are added to each command. See [`Lesson::compacts_log`].
+    padding: usize,
+    /// Lines of the trace whose sentences are omitted from the lesson.
     pub(super) skipped: Vec<Range<usize>>,
-    /// Lines of the trace with the script's own sentences, which are never left out.
+    /// Lines of the trace with the script's own sentences, which are never omitted.
     own: BTreeSet<usize>,
-    /// First line of the trace in which [`Self::until_rule`] looks.
+    /// First line of the trace that [`Self::until_rule`] has not examined yet.
     unread: usize,
-    /// Commands by the numbers of their requests.
+    /// The client's reads and writes, by request number.
     calls: BTreeMap<u64, Call>,
-    /// Question of the branch that the script takes; `None` for the main run.
+    /// The "What if" question of the branch that this run takes; `None` for the main run.
     pub(super) branch: Option<&'static str>,
-    /// Questions of the branches so far.
+    /// The questions of all branches that the script has offered so far.
     pub(super) questions: Vec<&'static str>,
 }
 
 /// Returns the settings of a run in which only the actions disturb the cluster.
 fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
-    RunSettings {
+    let settings = RunSettings {
         initial_members: lesson.members,
         joiners: lesson.joiners,
         clients: 0,
@@ -86,10 +96,23 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         has_leases: false,
         has_wrong_states: false,
         ..RunSettings::draw(plan)
+    };
+    if !lesson.compacts_log {
+        return settings;
+    }
+    RunSettings {
+        // Servers take snapshots only on request, and keep no entries that a snapshot covers.
+        snapshots: Some(fill!(SnapshotLimits { keep_bytes: 0 })),
+        segment_bytes_max: SEGMENT_BYTES_MIN,
+        chunk_bytes: 1 << 20,
+        has_files: false,
+        commit_interval: None,
+        verify_interval: None,
+        ..settings
     }
 }
 
-/// Returns the number under which the faults of the connection between two hosts are kept.
+/// Returns the ID that the network uses for the faults between two hosts.
 fn fault_number(one: usize, other: usize) -> u32 {
     (1 + 16 * one.min(other) + one.max(other)) as u32
 }
@@ -109,6 +132,7 @@ impl Stage {
         cluster.resting = true;
         let hosts = cluster.hosts.len();
         cluster.world.checkers.observer.narrator.names.hosts = hosts;
+        cluster.world.checkers.observer.narrator.latency = lesson.latency;
         for (from, to) in (0..hosts * hosts).map(|pair| (pair / hosts, pair % hosts)) {
             let link = (Participant::Host(from), Participant::Host(to));
             cluster.world.network.link_faults.add_fault(0, link, LinkFault::Delay(lesson.latency));
@@ -119,6 +143,7 @@ impl Stage {
             recording: Recording::default(),
             states,
             requests: 0,
+            padding: if lesson.compacts_log { COMMAND_PADDING } else { 0 },
             skipped: Vec::new(),
             own: BTreeSet::new(),
             unread: 0,
@@ -141,17 +166,17 @@ impl Stage {
         &self.states[number - 1]
     }
 
-    /// Returns the core of a server, if it runs as a member.
+    /// Returns a server's Raft core, if the server is running as a member.
     pub(super) fn raft(&self, number: usize) -> Option<&Raft> {
         self.cluster.hosts[number - 1].raft()
     }
 
-    /// Makes this the moment at which a page begins the replay.
+    /// Makes the replay begin at the current time.
     pub(super) const fn begin(&mut self) {
         self.recording.begin = self.now();
     }
 
-    /// Returns `true` if a server obeys a joint configuration.
+    /// Returns `true` if a server uses a joint configuration.
     pub(super) fn is_joint(&self, number: usize) -> bool {
         self.raft(number).is_some_and(|raft| raft.membership().is_joint())
     }
@@ -163,18 +188,22 @@ impl Stage {
         })
     }
 
-    /// Adds a sentence of the script. The next action comes a millisecond later, so that the page does not show it
-    /// yet.
+    /// Adds a sentence of the script. Then waits a millisecond, so that the page does not show the
+    /// effect of the next action together with this sentence.
     pub(super) fn tell(&mut self, sentence: Sentence) {
+        self.tell_at(self.now(), sentence);
+    }
+
+    /// Like [`Self::tell`], for a time that has passed. No other sentence may be later than `at`.
+    pub(super) fn tell_at(&mut self, at: u64, sentence: Sentence) {
         self.own.insert(self.trace_length());
-        self.record_sentence(sentence);
+        self.record_sentence(at, sentence);
         self.wait(1);
     }
 
-    fn record_sentence(&mut self, sentence: Sentence) {
-        let now = self.cluster.world.time();
+    fn record_sentence(&mut self, at: u64, sentence: Sentence) {
         let observer = &mut self.cluster.world.checkers.observer;
-        observer.now = now;
+        observer.now = Time(at);
         observer.record_event(|| TraceEvent::Story(sentence));
     }
 
@@ -190,7 +219,7 @@ impl Stage {
         }
     }
 
-    /// Runs the cluster until a condition holds. Returns `None` if it does not within some milliseconds.
+    /// Runs the cluster until a condition holds. Returns `None` after `limit` milliseconds.
     pub(super) fn until(&mut self, limit: u64, holds: impl Fn(&Self) -> bool) -> Option<()> {
         for _ in 0..limit {
             if holds(self) {
@@ -201,8 +230,9 @@ impl Stage {
         None
     }
 
-    /// Runs the cluster until a rule acts, and returns the narrator's sentence about that. The rule may have acted
-    /// already, after the last action and the last rule that was waited for.
+    /// Runs the cluster until a rule applies, and returns the narrator's sentence about the event.
+    /// An event that has already happened counts too, if it came after the last action and after
+    /// the event that the previous call returned.
     pub(super) fn until_rule(&mut self, rule: Rule) -> Option<Sentence> {
         for _ in 0..4 * T {
             let trace = self.cluster.world.checkers.observer.trace();
@@ -220,19 +250,41 @@ impl Stage {
         None
     }
 
-    /// Runs the cluster until a message of this kind is under way.
+    /// Runs the cluster until a message of this kind is in flight.
     pub(super) fn until_sent(&mut self, kind: MessageKind) -> Option<()> {
         for _ in 0..T {
             self.wait(1);
             let flights = &self.cluster.world.checkers.observer.narrator.flights;
-            if flights.under_way.iter().any(|flight| flight.kind == kind) {
+            if flights.under_way.iter().any(|(_, flight)| flight.kind == kind) {
                 return Some(());
             }
         }
         None
     }
 
-    /// Returns `true` if a rule has acted since the replay begins.
+    /// Runs the cluster until a message with this name has been delivered.
+    pub(super) fn until_delivered(&mut self, name: &str) -> Option<()> {
+        self.until(T, |stage| {
+            let flights = &stage.cluster.world.checkers.observer.narrator.flights;
+            flights.arrived.iter().any(|flight| flight.name == name)
+        })
+    }
+
+    /// Runs the cluster until the last request, a read, has returned this value.
+    pub(super) fn until_read(&mut self, value: &str) -> Option<()> {
+        self.until(T, |stage| {
+            let values = &stage.cluster.world.checkers.observer.narrator.values;
+            values.get(&stage.requests).is_some_and(|read| read == value)
+        })
+    }
+
+    /// Returns `true` if the last request, a read, was rejected.
+    pub(super) fn has_read_failed(&self) -> bool {
+        let answers = &self.cluster.world.checkers.observer.narrator.answers;
+        matches!(answers.get(&self.requests), Some((_, false)))
+    }
+
+    /// Returns `true` if a rule has applied since the beginning of the replay.
     pub(super) fn has_seen(&self, rule: Rule) -> bool {
         let trace = self.cluster.world.checkers.observer.trace();
         let mut shown = trace.iter().filter(|line| line.at.0 >= self.recording.begin);
@@ -241,11 +293,11 @@ impl Stage {
         )
     }
 
-    /// Carries out an action. It must name servers that exist.
+    /// Applies an action. The servers that it names must exist.
     pub(super) fn act(&mut self, action: Action) {
         self.unread = self.trace_length();
         if let Some(text) = action.describe() {
-            self.record_sentence(Sentence { host: None, rule: None, text });
+            self.record_sentence(self.now(), Sentence { host: None, rule: None, text });
         }
         let now = self.cluster.world.time();
         self.cluster.world.checkers.observer.now = now;
@@ -253,7 +305,7 @@ impl Stage {
         match action {
             Action::Kill(server) => self.kill(server - 1),
             Action::Restart(server) => {
-                // A server that was down never answers.
+                // Requests that were sent to a crashed server never get a response.
                 if self.server(server).role.is_none() {
                     let calls = self.calls.values_mut().filter(|call| call.server == server);
                     calls.for_each(|call| call.end = call.end.or(Some((now.0, false))));
@@ -262,7 +314,7 @@ impl Stage {
                 self.cluster.start_server(server - 1);
             }
             Action::Timeout(server) => {
-                // The reader has asked for this campaign, so it is told even if it equals the last one.
+                // The reader asked for this election, so narrate it even if it repeats the last one.
                 self.cluster.world.checkers.observer.narrator.said.clear();
                 let timeout = self.server(server).timeout;
                 self.cluster.world.jump_clock_ahead(server - 1, timeout.saturating_sub(self.now()));
@@ -280,6 +332,9 @@ impl Stage {
             }
             Action::Register(server) => self.request(server, Request::Register { one_shot: false }),
             Action::Command(server, ref text) => self.send_command(server, text),
+            Action::Read(server) => self.send_read(server, Consistency::Linearizable),
+            Action::LocalRead(server) => self.send_read(server, Consistency::Local),
+            Action::Snapshot(server) => self.request(server, Request::Snapshot),
             Action::Add(server, new) => self.change(server, MemberChange::Add(address(new - 1))),
             Action::Remove(server, old) => {
                 self.change(server, MemberChange::Remove(MemberName::Address(address(old - 1))));
@@ -290,22 +345,24 @@ impl Stage {
             }
         }
         self.recording.actions.push((now.0, action));
-        // The state at this time must show what the sentences at this time say.
+        // The state recorded for this millisecond must match the sentences of this millisecond.
         self.cluster.run_until(now);
         self.record_states();
     }
 
-    /// Ends the run. The error is the violation that a checker has found.
+    /// Finishes the run. Fails if a checker has found a violation.
     pub(super) fn finish(mut self) -> Result<Recording, String> {
         if let Some(violation) = self.cluster.world.checkers.violation() {
-            return Err(format!("the simulator found a fault: {violation}"));
+            return Err(format!("the simulator found a violation: {violation}"));
         }
         let end = self.now();
         let observer = &mut self.cluster.world.checkers.observer;
         let flights = std::mem::take(&mut observer.narrator.flights.arrived);
         let answers = std::mem::take(&mut observer.narrator.answers);
+        let values = std::mem::take(&mut observer.narrator.values);
         let answered = |(request, call): (u64, Call)| Call {
             end: answers.get(&request).copied().or(call.end),
+            value: values.get(&request).cloned(),
             ..call
         };
         let calls = self.calls.into_iter().map(answered).collect();
@@ -351,10 +408,11 @@ impl Stage {
     }
 
     fn send_command(&mut self, server: usize, text: &str) {
-        let call = Call { server, text: text.into(), sent: self.now(), end: None };
+        let call = Call { server, text: text.into(), value: None, sent: self.now(), end: None };
         self.calls.insert(self.requests + 1, call);
-        // The checkers tell commands apart by their texts. The page does not show the line breaks at the end.
-        let text = format!("{text}{}", "\n".repeat(1 + self.requests as usize));
+        // The checkers identify commands by their text, so trailing line breaks make each one unique.
+        // The page does not show them.
+        let text = format!("{text}{}", "\n".repeat(1 + self.padding + self.requests as usize));
         let now = self.cluster.world.time();
         let _started = self.cluster.world.checkers.write_started(0, now, &text.clone().into());
         let (sequence, command) = (self.requests + 1, raftwright_store::message(text.as_bytes()));
@@ -370,13 +428,24 @@ impl Stage {
         );
     }
 
+    /// Sends a read. The query is irrelevant: the narrator derives x from the index that the server
+    /// had applied when it answered.
+    fn send_read(&mut self, server: usize, consistency: Consistency) {
+        let call = Call { server, text: "read x".into(), value: None, sent: self.now(), end: None };
+        self.calls.insert(self.requests + 1, call);
+        self.request(
+            server,
+            Request::Read { query: Query::Count.encode(), consistency, wait: None },
+        );
+    }
+
     fn change(&mut self, server: usize, change: MemberChange) {
         let request = RequestId(u128::from(self.requests) + 1);
         self.cluster.world.checkers.change_requested(request, &change);
         self.request(server, Request::Change { request, change });
     }
 
-    /// Sends a request once, as a program that embeds the server. A real client would repeat it.
+    /// Sends a request once, like an application that embeds the server. A real client would retry.
     fn request(&mut self, server: usize, request: Request) {
         self.requests += 1;
         let origin = Origin { connection: LOCAL, request: self.requests, ..Origin::default() };
@@ -392,7 +461,7 @@ impl Stage {
         }
     }
 
-    /// Returns the state of a server, if it differs from the last one.
+    /// Returns the state of a server, if it differs from the last recorded state.
     fn changed_state(&mut self, host: usize) -> Option<ServerState> {
         let (old, Cluster { hosts, world, .. }) = (&self.states[host], &mut self.cluster);
         let Some(raft) = hosts[host].raft() else {
@@ -401,7 +470,12 @@ impl Stage {
                 (true, true) => Some(ServerRole::Waiting),
                 (true, false) => Some(ServerRole::Removed),
             };
-            return (old.role != role).then(|| ServerState { role, timeout: 0, ..old.clone() });
+            return (old.role != role).then(|| ServerState {
+                role,
+                timeout: 0,
+                followers: Vec::new(),
+                ..old.clone()
+            });
         };
         let (status, is_voter) = (raft.status(), raft.membership().is_voter(raft.id()));
         let deadline = raft.next_deadline().filter(|_| is_voter && !raft.is_leader());
@@ -409,15 +483,31 @@ impl Stage {
             deadline.map_or(0, |deadline| world.clock_of(host).true_time_when(deadline).0);
         let role = Some(ServerRole::from(status.role).with_vote(is_voter));
         let (term, commit, last) = (status.term.0, status.commit_index.0, status.last_log_id);
+        let compacted = status.log_start.index.0;
+        let narrator = &world.checkers.observer.narrator;
+        let mut followers = Vec::new();
+        for peer in &status.peers {
+            followers.push(FollowerProgress {
+                server: narrator.names.number_of(peer.id),
+                next_index: peer.next_index.0,
+                match_index: peer.match_index.0,
+            });
+        }
+
         let old_last = (old.log.len() as u64, old.log.last().map_or(0, |entry| entry.term));
         if (&role, term, commit, timeout, (last.index.0, last.term.0))
             == (&old.role, old.term, old.commit, old.timeout, old_last)
+            && (compacted, &followers) == (old.compacted, &old.followers)
         {
             return None;
         }
-        let entries = &world.checkers.observer.narrator.entries;
-        let entry = |index| entries.get(&(Index(index), raft.term_at(Index(index)).ok()?)).cloned();
-        let log = (1..=last.index.0).map(|index| entry(index).unwrap_or_default()).collect();
-        Some(ServerState { role, term, commit, timeout, log })
+
+        let entry = |index: Index| {
+            // The server no longer knows the term of a compacted entry, but the entry is committed.
+            let term = raft.term_at(index).ok().or(narrator.committed.get(&index).copied())?;
+            narrator.entries.get(&(index, term)).cloned()
+        };
+        let log = (1..=last.index.0).map(|index| entry(Index(index)).unwrap_or_default()).collect();
+        Some(ServerState { role, term, commit, timeout, log, compacted, followers })
     }
 }

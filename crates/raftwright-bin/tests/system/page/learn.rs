@@ -15,9 +15,10 @@ use super::http;
 const TAB: char = '\u{e004}';
 const ENTER: char = '\u{e007}';
 const ESCAPE: char = '\u{e00c}';
+const UP: char = '\u{e013}';
 const RIGHT: char = '\u{e014}';
 
-/// With this preference, a step to the next event takes no time.
+/// With this preference, steps are not animated.
 const NO_MOTION: (&str, &str) = ("prefers-reduced-motion", "reduce");
 
 /// A running `raft learn`.
@@ -54,15 +55,15 @@ fn is_at_end(browser: &Browser) -> bool {
     browser.run("return document.body.dataset.atEnd") == "true"
 }
 
-/// Goes from event to event until the sentence contains a text.
+/// Steps forward until the sentence contains a text.
 fn read_until(browser: &Browser, text: &str) {
     while !text_of(browser, "document.querySelector('#sentence')").contains(text) {
-        assert!(!is_at_end(browser), "the story ends without: {text}");
+        assert!(!is_at_end(browser), "the lesson ends without: {text}");
         browser.key(RIGHT);
     }
 }
 
-/// Goes to the end of the story, presses a button with the keyboard, and waits for the run that it opens.
+/// Goes to the end of the lesson, presses a button with the keyboard, and waits for the run that it opens.
 fn press_at_end(browser: &Browser, label: &str) {
     while !is_at_end(browser) {
         browser.key(RIGHT);
@@ -107,7 +108,7 @@ fn read_everything(browser: &Browser, picture: &str) {
 }
 
 #[test]
-fn the_stories_work_by_keyboard_and_fit_a_laptop() {
+fn the_lessons_work_by_keyboard_and_fit_a_laptop() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);
     browser.use_laptop();
@@ -115,7 +116,7 @@ fn the_stories_work_by_keyboard_and_fit_a_laptop() {
 }
 
 #[test]
-fn the_stories_fit_a_phone_in_dark_colours() {
+fn the_lessons_fit_a_phone_in_dark_colors() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION, ("prefers-color-scheme", "dark")]);
     browser.use_phone();
@@ -127,7 +128,7 @@ fn each_press_counts_while_the_picture_moves() {
     let browser = Browser::open();
     let learn = Learn::start();
     browser.go(&format!("{}#election", learn.url));
-    // No frame is drawn within one script, so no movement ends by itself.
+    // No frame is drawn within one script, so no animation finishes on its own.
     browser.run("for (let left = 6; left; left -= 1) document.querySelector('#next').click()");
     browser.until("document.querySelector('#step').value === '7'");
     browser.run("for (const id of ['next', 'next', 'back']) document.getElementById(id).click()");
@@ -151,8 +152,8 @@ fn clicks_on_servers_and_connections_change_the_run() {
     browser.click("#cluster .connection[data-name='1 2'] .target");
     act("Cut", "between n1 and n2 is cut");
     browser.click("#cluster .node[data-role=leader] .name");
-    act("Send y=1", "A client gives n1");
-    read_until(&browser, "It is on the disks of n1 and n3");
+    act("Send y=1", "A client sends the command");
+    read_until(&browser, "It is stored on n1 and n3");
 
     browser.click("#function");
     assert!(
@@ -164,6 +165,97 @@ fn clicks_on_servers_and_connections_change_the_run() {
     browser.press("#speed", "real");
     browser.click("#play");
     browser.until("document.body.dataset.atEnd === 'true'");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
+/// Returns the inspector's title and fields as one line.
+fn inspected(browser: &Browser) -> String {
+    let script =
+        "return [...document.querySelectorAll('#inspector[open] :is(h2, dt, .field-value)')]
+        .map((element) => element.textContent).join(' ')";
+    browser.run(script).as_str().expect("text").to_owned()
+}
+
+#[test]
+fn messages_and_the_progress_of_followers_can_be_inspected() {
+    let browser = Browser::open();
+    browser.prefer(&[NO_MOTION]);
+    browser.use_phone();
+    let learn = Learn::start();
+    browser.go(&format!("{}#snapshots", learn.url));
+    let row_of_n3 = "return [...document.querySelectorAll('#log-table tbody tr:last-child :is(.slot b, .progress)')]
+        .map((element) => element.textContent).join()";
+    assert_eq!(browser.run(row_of_n3), "no-op,session,x=1,4,3");
+
+    read_until(&browser, "InstallSnapshot");
+    browser.click("#messages .pulse-snapshot");
+    let offer =
+        "n1 → n3: InstallSnapshot offer term 1 leaderId n1 lastIncludedIndex 5 lastIncludedTerm 1";
+    assert!(inspected(&browser).starts_with(offer), "{}", inspected(&browser));
+    assert_eq!(faint_texts(&browser), "");
+    browser.key(ESCAPE);
+    read_until(&browser, "Normal replication resumes");
+    assert_eq!(browser.run(row_of_n3), "snapshot,x=4,7,6");
+
+    // The keyboard reaches the same dialog through the button, and moves through its list.
+    browser.go(&format!("{}#election", learn.url));
+    read_until(&browser, "votes for n2");
+    browser.press("#inspect", &ENTER.to_string());
+    assert_eq!(inspected(&browser), "n3 → n2: RequestVote response term 2 voteGranted true");
+    browser.key(UP);
+    let request = "n2 → n3: RequestVote term 2 candidateId n2 lastLogIndex 3 lastLogTerm 1";
+    assert!(inspected(&browser).starts_with(request), "{}", inspected(&browser));
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
+/// Waits until the URL has this fragment, and the page shows this lesson and step.
+fn wait_for_step(browser: &Browser, fragment: &str, title: &str, step: u32) {
+    // A change of the URL is not a mutation of the document, so `Browser::until` would miss it.
+    browser.run(&format!(
+        "return new Promise(function check(resolve) {{
+             if (location.hash === '{fragment}') resolve();
+             else requestAnimationFrame(() => check(resolve));
+         }})"
+    ));
+    browser.until(&format!(
+        "document.querySelector('#title').textContent === '{title}'
+         && document.querySelector('#step').value === '{step}'"
+    ));
+}
+
+#[test]
+fn the_url_follows_the_step() {
+    let browser = Browser::open();
+    browser.prefer(&[NO_MOTION]);
+    let learn = Learn::start();
+    browser.go(&format!("{}#reads/3", learn.url));
+    wait_for_step(&browser, "#reads/3", "Reads", 3);
+    browser.key(RIGHT);
+    wait_for_step(&browser, "#reads/4", "Reads", 4);
+    browser.reload();
+    wait_for_step(&browser, "#reads/4", "Reads", 4);
+    browser.run("history.back()");
+    wait_for_step(&browser, "#reads/3", "Reads", 3);
+
+    press_at_end(&browser, "What if n1 answers from its own state?");
+    browser.key(RIGHT);
+    wait_for_step(&browser, "#reads/what-if-2/2", "Reads", 2);
+    browser.reload();
+    browser.until("document.querySelector('#sentence').textContent.includes('stale read')");
+
+    let invalid_links = [
+        ("#paxos/3", "#replication", "Log replication", 1),
+        ("#reads/0", "#reads", "Reads", 1),
+        ("#reads/%zz", "#reads", "Reads", 1),
+        ("#reads/what-if-3/2", "#reads", "Reads", 1),
+        ("#reads/what-if-2/99", "#reads/what-if-2/2", "Reads", 2),
+    ];
+    for (link, corrected, title, step) in invalid_links {
+        browser.go(&format!("{}{link}", learn.url));
+        wait_for_step(&browser, corrected, title, step);
+        let notice = text_of(&browser, "document.querySelector('#link-problem:not([hidden])')");
+        assert!(notice.contains("does not exist"), "{link}: {notice}");
+    }
     assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
@@ -191,8 +283,7 @@ fn wrong_requests_for_runs_are_refused() {
 fn the_written_file_is_small_and_needs_no_network() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("raft.html");
-    let written =
-        raft(&dir, &["learn", "--write"]).arg(&path).output().expect("the program starts");
+    let written = raft(&dir, &["learn", "--write"]).arg(&path).output().expect("raft starts");
     assert!(written.status.success(), "{written:?}");
     let page = fs::read(&path).expect("the file");
     assert!(page.len() < 1_000_000, "{} bytes", page.len());
@@ -200,10 +291,10 @@ fn the_written_file_is_small_and_needs_no_network() {
     let browser = Browser::open();
     browser.prefer(&[NO_MOTION]);
     browser.go(&format!("file://{}#figure-8", path.display()));
-    press_at_end(&browser, "What if n1 lives until its own entry 5 is on a majority?");
-    read_until(&browser, "x=1 stays");
+    press_at_end(&browser, "What if n1 survives until its own entry 5 is on a majority?");
+    read_until(&browser, "x=1 survives");
     browser.click("#lessons a[href='#members']");
-    browser.until("document.querySelector('#title').textContent === 'Changing members'");
+    browser.until("document.querySelector('#title').textContent === 'Membership'");
     read_until(&browser, "two majorities with no server in common");
     let majorities = "return [...document.querySelectorAll('.band text:last-child, #lists em')].map((it) => it.textContent)";
     assert_eq!(

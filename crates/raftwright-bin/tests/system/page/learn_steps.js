@@ -1,4 +1,4 @@
-// Visits every step of every story and of its branches. Returns the number of steps, and all faults.
+// Visits every step of every lesson and of its branches. Returns the number of steps, and all faults.
 
 const one = (selector) => document.querySelector(selector);
 const all = (selector) => [...document.querySelectorAll(selector)]
@@ -29,17 +29,18 @@ const IDEAS = [
   ["is committed", null, /commit/],
   ["sends a heartbeat", ".pulse-beat", /heartbeat/],
   ["election timer", ".timer:not([stroke-dasharray^='0 '])", /timer/],
-  ["leads term 1", "#stage [data-term]:not([data-term='1'])", /\bterm/],
+  ["leader of term 1", "#stage [data-term]:not([data-term='1'])", /\bterm/],
   ["pre-vote", ".pulse-ask", /vote|candidate/],
   ["says yes", ".pulse-vote", null],
   ["a no-op", "[data-kind=noop]", /no-op/],
   ["a session", "[data-kind=session]", /session/],
   ["its index", "[data-kind=voters], [data-kind=audit], #target", /index/],
+  ["nextIndex", ".progress", /nextIndex|matchIndex/],
 ];
 
 const faults = [];
 let steps = 0;
-/** Number of ideas that the stories have introduced. */
+/** Number of ideas that the lessons have introduced. */
 let known = 0;
 
 function layoutFaults() {
@@ -54,6 +55,8 @@ function layoutFaults() {
       .filter((element) => !isIn(box(element), box(one(part))));
     found.push(...outside.map((element) => `"${element.textContent}" is outside of ${part}`));
   }
+  const labels = all("#cluster :is(.disc, text)").filter((element) => element.textContent || element.matches(".disc"));
+  found.push(all("#inspect").length > 0 && labels.some((label) => overlap(box(label), box(one("#inspect")))) && "#inspect covers the cluster");
   found.push(known > 0 && all("#log-table tbody tr").length !== all(".disc").length && "a log is missing");
   return [...found, visualViewport.scale !== 1 && "the page is zoomed"];
 }
@@ -65,13 +68,33 @@ function earlyIdeas() {
     ((elements && all(elements).length) || pattern?.test(text)) && `it shows too early what "${words}" introduces`);
 }
 
-/** Goes through a run with the button Next. The slider must count the steps. */
+/** The messages whose fields have been checked. */
+const explained = new Set();
+
+/** Opens the inspector, and checks that every field has an explanation. */
+function unexplainedFields() {
+  if (one("#inspect").hidden || one("#inspect").ariaDisabled === "true") return [];
+  one("#inspect").click();
+  const found = [];
+  for (const option of one("#message-list").options) {
+    const name = option.text.split(": ")[1];
+    if (explained.has(name)) continue;
+    explained.add(name);
+    option.selected = true;
+    one("#message-list").dispatchEvent(new Event("change"));
+    found.push(...all("#fields .field-help:empty").map((help) => `${name} does not explain ${help.parentNode.firstChild.textContent}`));
+  }
+  one("#inspector").close();
+  return found;
+}
+
+/** Steps through a run with the Next button. The slider must count the steps. */
 function visit(name) {
   for (let step = 1; ; step += 1) {
     const { value, max } = one("#step");
     const isAtEnd = document.body.dataset.atEnd === "true";
     const isCounted = Number(value) === step && isAtEnd === (value === max);
-    const found = [...earlyIdeas(), ...layoutFaults(), !isCounted && `the slider is at ${value} of ${max}`];
+    const found = [...earlyIdeas(), ...layoutFaults(), ...unexplainedFields(), !isCounted && `the slider is at ${value} of ${max}`];
     faults.push(...found.filter(Boolean).map((fault) => `${name}, step ${step}: ${fault}`));
     steps += 1;
     if (isAtEnd || !isCounted) return;
@@ -79,21 +102,22 @@ function visit(name) {
   }
 }
 
-function openStory(hash) {
+function openLesson(hash) {
   history.replaceState(null, "", hash);
   dispatchEvent(new Event("hashchange"));
 }
 
 for (const { hash } of all("#lessons a")) {
-  openStory(hash);
+  openLesson(hash);
   visit(hash);
   for (const [place, { textContent }] of all("#onward .quiet").entries()) {
-    openStory(hash);
+    openLesson(hash);
     one("#step").value = one("#step").max;
     one("#step").dispatchEvent(new Event("input"));
     all("#onward .quiet")[place].click();
     visit(textContent);
   }
 }
+if (!explained.size) faults.push("no message was inspected");
 if (known < IDEAS.length) faults.push(`no sentence has "${IDEAS[known][0]}"`);
 return { steps, faults };

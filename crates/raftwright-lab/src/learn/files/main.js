@@ -1,6 +1,8 @@
-// The page of `raft learn`: replays a lesson, and explains each event.
+// The page of `raft learn`: replays a lesson and explains each event.
 
 import { byId, make, setAttribute, setText } from "./dom.js";
+import { cancelLink, linkTo, readLink, writeLink } from "./links.js";
+import { inspect, messagesOfStep } from "./messages.js";
 import { Picture } from "./picture.js";
 import { Player } from "./player.js";
 import { course, knows, Run } from "./run.js";
@@ -15,42 +17,61 @@ const player = new Player(show);
 const whatIf = new WhatIf(player, load);
 
 let lesson;
-let story;
 let picture;
 let shownEvent;
 
-function openLesson() {
-  lesson = lessons.find(({ name }) => `#${name}` === location.hash) ?? lessons[0];
-  story = new Run(lesson.run, lesson);
-  picture = new Picture(story.servers, (target) => {
-    if (!canRun || byId("what-if").hidden) return;
-    whatIf.select(target);
-    byId("actions").firstChild.focus();
-  });
-  whatIf.offer(lesson, story.servers);
-  for (const link of byId("lessons").children) {
-    setAttribute(link, "aria-current", link.hash === `#${lesson.name}` ? "page" : "false");
-  }
-  load(story);
+/** Shows the step that the URL names. */
+function openLink() {
+  const link = readLink(lessons);
+  lesson = link.lesson;
+  const run = recordedRun(link.branch);
+  picture = new Picture(run.servers, { select, inspect: openInspector, pause: () => player.pause() });
+  whatIf.offer(lesson, run.servers);
+  for (const tab of byId("lessons").children) setAttribute(tab, "aria-current", tab.hash === linkTo(lesson) ? "page" : "false");
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+
+  const step = Math.min(link.step, run.events.length - run.first);
+  load(run, run.first + step - 1, false);
+  const problem = step < link.step ? "The step in this link does not exist. This is the last step." : link.problem;
+  setText(byId("link-problem"), problem);
+  byId("link-problem").hidden = !problem;
+  // Correct the URL in place. A new history entry would make the Back button return to the same step.
+  writeLink(linkTo(lesson, link.branch, step), true);
 }
 
-function load(run, place) {
+/** Returns the lesson's main run for 0, or else the "What if" branch with this number. */
+function recordedRun(branch) {
+  const { question, run: data } = branch ? lesson.branches[branch - 1] : lesson;
+  const run = Object.assign(new Run(data, lesson), { branch });
+  if (branch) run.first = run.events.findIndex(({ text }) => text === question);
+  return run;
+}
+
+function select(target) {
+  if (!canRun || byId("what-if").hidden) return;
+  whatIf.select(target);
+  byId("actions").firstChild.focus();
+}
+
+function openInspector(message) {
+  player.pause();
+  show();
+  inspect(player, lesson.run.begin, message);
+}
+
+function load(run, place = run.first, movesFocus = true) {
   byId("step").max = run.events.length - run.first;
   shownEvent = null;
   player.load(run, place);
-  if (place !== undefined) byId("next").focus();
+  if (movesFocus) byId("next").focus();
 }
 
 function backButton() {
-  return button("Back to the story", () => load(story, story.first));
+  return button("Back to the lesson", () => load(recordedRun(0)));
 }
 
-function branchButton({ question, run }) {
-  return button(question, () => {
-    const branch = new Run(run, lesson);
-    branch.first = branch.events.findIndex(({ text }) => text === question);
-    load(branch, branch.first);
-  });
+function branchButton({ question }, place) {
+  return button(question, () => load(recordedRun(place + 1)));
 }
 
 function show() {
@@ -59,7 +80,11 @@ function show() {
   if (event !== shownEvent) showEvent((shownEvent = event));
   if (canRun) whatIf.show();
   showTables(player, servers);
-  // The picture comes last, because it takes the room that is left.
+  const count = messagesOfStep(player).length;
+  byId("inspect").hidden = !knows(event, "Replication");
+  setAttribute(byId("inspect"), "aria-disabled", !count);
+  setText(byId("message-count"), `(${count})`);
+  // The picture is drawn last, because it fills the remaining space.
   picture.show(player, servers, whatIf.selected);
   setText(byId("clock"), knows(event, "Timer") ? `${((time - lesson.run.begin) / 1000).toFixed(3)} s` : "");
   setText(byId("play"), player.isPlaying ? "Pause" : "Play");
@@ -68,16 +93,19 @@ function show() {
 function showEvent(event) {
   const step = player.place - player.run.first + 1;
   byId("step").value = step;
+  byId("link-problem").hidden = true;
+  // A run with the reader's own actions has no URL. Playback does not add an entry to the history for every step.
+  if (player.run.branch !== undefined) writeLink(linkTo(lesson, player.run.branch, step), player.isPlaying);
   setText(byId("position"), `step ${step} of ${byId("step").max}`);
   setText(byId("title"), lesson.title);
   byId("sentence").replaceChildren(...event.text.split("*").map((part, place) => (place % 2 ? make("b", "", part) : part)));
   byId("story-card").scrollTop = 0;
-  // The statements of the rules speak of terms.
+  // The rules mention terms, so they stay hidden until terms are introduced.
   const rule = knows(event, "Term") && rules[event.rule];
   byId("rule").hidden = !rule;
   if (rule) showRule(rule);
   byId("welcome").hidden = knows(event, "Log") || step > 1;
-  // The reader's own actions can cause anything.
+  // The reader's own actions can produce any kind of event, so they require all basic ideas.
   byId("what-if").hidden = !knows(event, "Index");
   byId("onward").replaceChildren(...(player.isAtEnd ? onwardButtons() : []));
   setAttribute(byId("back"), "aria-disabled", step === 1);
@@ -85,14 +113,15 @@ function showEvent(event) {
   document.body.dataset.atEnd = player.isAtEnd;
 }
 
-/** The ways to go on after the last event. */
+/** Returns the buttons that are offered after the last step. */
 function onwardButtons() {
   const next = lessons[lessons.indexOf(lesson) + 1];
-  const onward = next && button(`Next story: ${next.title}`, () => {
+  const onward = next && button(`Next lesson: ${next.title}`, () => {
+    cancelLink();
     location.hash = next.name;
     byId("next").focus();
   }, "");
-  return [...(onward ? [onward] : []), ...(player.run === story ? lesson.branches.map(branchButton) : [backButton()])];
+  return [...(onward ? [onward] : []), ...(player.run.branch === 0 ? lesson.branches.map(branchButton) : [backButton()])];
 }
 
 function showRule(rule) {
@@ -134,7 +163,8 @@ byId("function").addEventListener("click", (event) => {
   show();
   byId("code").showModal();
 });
+byId("inspect").addEventListener("click", () => openInspector());
 addEventListener("keydown", handleKey);
-addEventListener("hashchange", openLesson);
+addEventListener("hashchange", openLink);
 addEventListener("resize", show);
-openLesson();
+openLink();

@@ -1,15 +1,15 @@
-// The ring: the servers with their timers, the client, the connections, and single messages.
+// Draws the cluster: the servers with their election timers, the client, the connections and the messages in flight.
 
 import { byId, setAttribute, setTerm, setText, shape } from "./dom.js";
 import { connectionOf, knows } from "./run.js";
 
-/** Longest election timeout in milliseconds: a full circle. */
+/** The longest election timeout in milliseconds, which is drawn as a full circle. */
 const TIMEOUT_MAX = 2000;
 
 const RADIUS = 150;
 const DISC = 32;
 
-/** Distance from the centre of a server at which messages appear. */
+/** Distance from the center of a server at which messages appear. */
 const EDGE = 46;
 
 const DIAMOND = "M0-9 9 0 0 9-9 0z";
@@ -20,11 +20,17 @@ const MESSAGES = {
   ask: ["path", { d: DIAMOND }],
   vote: ["path", { d: DIAMOND }],
   no: ["path", { d: "M-5-5 5 5M5-5-5 5" }],
+  snapshot: ["rect", { x: -11, y: -11, width: 22, height: 22, rx: 3 }],
+  read: ["path", { d: "M0-9 9 7-9 7z" }],
 };
 
 export class Picture {
-  /** `select` is called with the server or connection that somebody clicks: `2` or `1 3`. */
-  constructor(servers, select) {
+  /**
+   * A click on a server or connection calls `select` with its name, such as `2` or `1 3`. A click on a message calls
+   * `pause`, which must not redraw the picture, and then `inspect` with the message.
+   */
+  constructor(servers, { select, inspect, pause }) {
+    Object.assign(this, { inspect, pause });
     this.nodes = new Map(servers.map((number) => [number, newNode(number, (number - 1) / servers.length)]));
     this.connections = new Map();
     for (const [one, node] of this.nodes) {
@@ -41,7 +47,7 @@ export class Picture {
     byId("nodes").replaceChildren(...[...this.nodes.values()].map(({ group }) => group));
   }
 
-  /** Shows a run at a time, after an event. `selected` was clicked. */
+  /** Draws a run at a time. `selected` is the server or connection that the reader has clicked. */
   show({ run, time, event }, servers, selected) {
     const isWide = this.frame(servers);
     for (const [number, { group }] of this.nodes) {
@@ -65,7 +71,7 @@ export class Picture {
     setAttribute(byId("cluster"), "aria-label", described.join(", "));
   }
 
-  /** Fills the picture with these servers. Returns whether they are larger with their words beside them than above and below. */
+  /** Zooms to these servers. Returns true if they fit better with labels at their sides than above and below. */
   frame(servers) {
     const [svg, nodes] = [byId("cluster"), servers.map(({ number }) => this.nodes.get(number))];
     const [right, bottom] = [Math.max(100, ...nodes.map(({ x }) => x)), Math.max(0, ...nodes.map(({ y }) => y))];
@@ -77,28 +83,34 @@ export class Picture {
     return isWide;
   }
 
-  /** A band around a group of servers, with its label on the outer side. */
-  band([label, numbers], colour) {
+  /** Returns a band around a group of servers, with its label on the outer side. */
+  band([label, numbers], color) {
     const [from, to] = [numbers[0], numbers.at(-1)].map((number) => this.nodes.get(number));
     const middle = { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 };
     const out = 1 + 110 / Math.hypot(middle.x, middle.y);
     const line = (text, place) => shape("text", { x: middle.x * out, y: middle.y * out + 19 * place - 4 }, text);
-    return shape("g", { class: "band", "data-group": colour },
+    return shape("g", { class: "band", "data-group": color },
       shape("path", { d: `M${from.x} ${from.y}L${to.x} ${to.y}` }), ...label.split("\n").map(line));
   }
 
-  message({ sent, arrived, from, to, kind, term }, time, event) {
+  message(message, time, event) {
+    const { sent, arrived, from, to, kind, term } = message;
     const path = this.connections.get(connectionOf(from, to)).lastChild;
     const [way, part] = [path.getTotalLength() - 2 * EDGE, (time - sent) / (arrived - sent)];
     const { x, y } = path.getPointAtLength(EDGE + way * (from < to ? part : 1 - part));
     const [tag, attributes] = MESSAGES[kind];
-    const element = shape(tag, { ...attributes, class: `pulse pulse-${kind}`, transform: `translate(${x} ${y})` });
+    // The invisible circle makes the message large enough for a finger.
+    const element = shape("g", { class: "message", transform: `translate(${x} ${y})` },
+      shape("circle", { class: "reach", r: 22 }), shape(tag, { ...attributes, class: `pulse pulse-${kind}` }));
+    // A moving message is replaced in every frame, so the animation must stop before the click can complete.
+    element.addEventListener("pointerdown", () => this.pause());
+    element.addEventListener("click", () => this.inspect(message));
     setTerm(element, knows(event, "Term") ? term : 1);
     return element;
   }
 }
 
-/** A server at a share of the way around the ring. */
+/** Creates a server. `share` is its position around the ring, from 0 to 1. */
 function newNode(number, share) {
   const [x, y] = [Math.sin(2 * Math.PI * share), -Math.cos(2 * Math.PI * share)].map((part) => Math.round(RADIUS * part));
   const texts = ["name", "name value", "address", "role"].map((name) => shape("text", { class: name }));
@@ -122,20 +134,20 @@ function showNode({ group, timer, words, texts, x, y }, server, time, event, isW
   setAttribute(value, "y", 11);
   setAttribute(term, "y", 18);
   setAttribute(timer, "stroke-dasharray", `${knows(event, "Timer") ? Math.max(0, server.timeout - time) : 0} ${TIMEOUT_MAX}`);
-  // The words stand on the outer side, where no connections are.
+  // Labels go on the outside of the ring, where there are no connections.
   const side = Math.sign(x || -y);
   const place = isWide ? [side * (DISC + 18), -2] : [0, y < -RADIUS / 2 ? -DISC - (term.textContent ? 36 : 18) : DISC + 29];
   setAttribute(words, "transform", `translate(${place})`);
   setAttribute(words, "data-side", isWide ? side : 0);
 }
 
-/** The line between two servers. It bends if the client in the middle is in its way. */
+/** Returns the path between two servers. It curves if it would otherwise cross the client in the middle. */
 function wire(from, to) {
   if (Math.hypot(from.x + to.x, from.y + to.y) > 2) return `M${from.x} ${from.y}L${to.x} ${to.y}`;
   return `M${from.x} ${from.y}Q${from.y * 0.7} ${from.x * 0.7} ${to.x} ${to.y}`;
 }
 
-/** An arrow from the client to a server with the command, or back with the answer. */
+/** Returns an arrow for the client's request to a server, or for the response. */
 function arrow({ text, state }, { x, y }) {
   const isLevel = Math.abs(y) < RADIUS / 3;
   const [near, far] = [Math.abs(x) < RADIUS / 3 ? 26 : 42, RADIUS - DISC - 11];

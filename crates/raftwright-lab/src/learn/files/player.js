@@ -1,16 +1,16 @@
-// The position in a run, and how it moves: by events, or with the time.
+// The current position in a run. It advances either event by event, or continuously in simulated time.
 
 import { isStill } from "./dom.js";
 import { knows } from "./run.js";
 
-/** Longest time for the way to the next event, and the time to read a character, in milliseconds. */
+/** The maximum duration of the animation between two events, and the reading time per character, in milliseconds. */
 const STEP_MS = 1600;
 const READING_MS = 45;
 
-/** A step shows a millisecond of the run for at most this many milliseconds. */
+/** One simulated millisecond is stretched to at most this many real milliseconds. */
 const SLOWDOWN_MAX = 60;
 
-/** Longest time for a step in which nothing moves. */
+/** The maximum duration of a step in which nothing moves. */
 const STILL_MS = 150;
 
 export class Player {
@@ -18,9 +18,9 @@ export class Player {
   constructor(show) {
     this.show = show;
     this.isPlaying = false;
-    /** Milliseconds of the run for each real one; 0 plays event by event. */
+    /** Simulated milliseconds per real millisecond; 0 plays event by event. */
     this.speed = 0;
-    /** Number of the present movement. An older one ends. */
+    /** The number of the current animation. An animation stops when this number changes. */
     this.movement = 0;
   }
 
@@ -58,11 +58,11 @@ export class Player {
     this.goToEvent(Math.max(this.run.first, from - 1));
   }
 
-  /** Moves to the next event. A move that is under way is completed first, so that each press counts. */
+  /** Moves to the next event. A running animation is completed first, so that no key press is lost. */
   next() {
     const { target, isPlaying } = this;
     if (target !== null) this.goToEvent(target);
-    // While the story plays, no earlier press has asked for that move.
+    // During playback, no key press started that animation, so completing it already counts as this step.
     if (target !== null && isPlaying) return;
     this.pause();
     this.step();
@@ -88,7 +88,7 @@ export class Player {
     });
   }
 
-  /** Shows the time up to the next event, and then the event. */
+  /** Animates the time until the next event, and then shows the event. */
   step(done = () => {}) {
     if (this.isAtEnd) return;
     const [from, target] = [this.time, this.place + 1];
@@ -96,7 +96,7 @@ export class Player {
     this.target = target;
     const isMoving = knows(this.event, "Timer") || this.run.messagesIn(from, from + length, this.event).length;
     const duration = isStill() ? 0 : Math.min(isMoving ? STEP_MS : STILL_MS, length * SLOWDOWN_MAX);
-    // The movement slows down at its end, where the messages that cause the event are under way.
+    // The animation slows down toward its end, when the messages that cause the event are in flight.
     this.animate(duration, (part) => this.set(from + length * (1 - (1 - part) ** 3), this.place), () => {
       this.target = null;
       this.set(from + length, target);
@@ -104,7 +104,7 @@ export class Player {
     });
   }
 
-  /** Calls `move` with shares from 0 to 1 for some milliseconds, and then `done`. */
+  /** Calls `move` with fractions from 0 to 1 for `duration` milliseconds, and then `done`. */
   animate(duration, move, done) {
     const [movement, begin] = [this.movement, performance.now()];
     const frame = () => {

@@ -1,16 +1,16 @@
-// Actions of the reader. The program runs the simulator again, with the actions so far and the new one.
+// The reader's own actions. For each one, the server reruns the simulation with all previous actions and the new one.
 
 import { byId, make, setText } from "./dom.js";
 import { connectionOf, Run } from "./run.js";
 
-/** A button that calls `click`. */
+/** Returns a button that calls `click`. */
 export function button(text, click, className = "quiet") {
   const element = make("button", className, text);
   element.addEventListener("click", click);
   return element;
 }
 
-/** Describes the end of a run: the leader, and the fate of each command. */
+/** Describes the end of a run: the leader, and whether each command was committed. */
 function outcome(run, begin) {
   const servers = run.serversAt(run.end);
   const leader = servers.find(({ role }) => role === "leader");
@@ -18,7 +18,7 @@ function outcome(run, begin) {
   const commands = run.actions.filter(([at, action]) => at >= begin && action.startsWith("command "));
   const fates = commands.map(([, action]) => action.split(" ")[2])
     .map((command) => ` "${command}" is ${committed.includes(command) ? "" : "not "}committed.`);
-  const state = leader ? `n${leader.number} leads term ${leader.term} with a majority, so the cluster works.`
+  const state = leader ? `n${leader.number} is the leader of term ${leader.term} and reaches a majority, so the cluster is available.`
     : "there is no leader, so the cluster accepts no commands.";
   return `Five seconds later, ${state}${fates.join("")} You can act again.`;
 }
@@ -73,8 +73,10 @@ export class WhatIf {
     const number = 1 + run.actions.filter(([at, action]) => at <= time && action.includes(" y=")).length;
     return [
       ["Kill", `kill ${target}`],
-      ["Cut off", `isolate ${target}`],
+      ["Isolate", `isolate ${target}`],
       [`Send y=${number}`, `command ${target} y=${number}`],
+      ...(this.lesson.name === "snapshots" ? [["Snapshot", `snapshot ${target}`]] : []),
+      ...(this.lesson.name === "reads" ? [["Read x", `read ${target}`]] : []),
       ...(timeout ? [["Time out", `timeout ${target}`]] : []),
       ...heal,
     ];
@@ -96,7 +98,8 @@ export class WhatIf {
       const answer = await response.json();
       setText(byId("problem"), answer.error?.what ?? "");
       if (answer.error) return;
-      // The past keeps its explanations. Its sentences come from the new run, because they may tell the fate of an entry.
+      // Earlier steps keep the lesson's explanations. Narrated events are taken from the new run, because they may
+      // say that an entry will never be committed.
       const isSame = (one, other) => one.at === other.at && (one.text.startsWith(other.text) || other.text.startsWith(one.text));
       const past = old.events.slice(0, place + 1).map((told) => answer.events.find((event) => isSame(event, told)) ?? told);
       const later = answer.events.filter((event) => event.at >= time && !past.includes(event));
@@ -106,7 +109,7 @@ export class WhatIf {
       run.first = Math.min(old.first, past.length);
       this.load(run, past.length);
     } catch {
-      setText(byId("problem"), "The program does not answer. Start it again: raft learn");
+      setText(byId("problem"), "The simulator is not responding. Check that raft learn or raft dev is still running.");
     }
   }
 }

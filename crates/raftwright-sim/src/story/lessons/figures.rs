@@ -1,4 +1,4 @@
-//! Lessons about figures 7 and 8 of the paper. Their scripts choose whose timer runs out.
+//! Lessons about figures 7 and 8 of the paper. Their scripts choose whose timer expires.
 
 use super::{Lesson, Stage};
 use crate::faults::T;
@@ -6,27 +6,28 @@ use crate::story::{Action, Rule, Sketch};
 
 pub(super) const FIGURE_7: Lesson = Lesson {
     name: "figure-7",
-    title: "Repairing logs",
+    title: "Log repair",
     members: 7,
     joiners: 0,
     latency: 2,
     sends_single_entries: false,
+    compacts_log: false,
     script: figure_7,
 };
 
 pub(super) const FIGURE_8: Lesson = Lesson {
     name: "figure-8",
-    title: "Entries of old terms",
+    title: "Previous terms",
     members: 5,
     sends_single_entries: true,
     script: figure_8,
     ..FIGURE_7
 };
 
-/// Milliseconds until a server that has started has its connections.
+/// Milliseconds that a restarted server needs to connect to its peers.
 const CONNECTING: u64 = 100;
 
-/// Lets a leader append commands that nobody else gets, and crash.
+/// Makes a leader append commands that no other server receives, and then crash.
 fn crash_alone(stage: &mut Stage, leader: usize, commands: &[&str]) {
     stage.act(Action::Isolate(leader));
     stage.wait(10);
@@ -40,7 +41,8 @@ fn restart(stage: &mut Stage, servers: &[usize]) {
     stage.wait(CONNECTING);
 }
 
-/// Lets a server campaign twice. The first answers only tell it of the current term, and are left out.
+/// Makes a server campaign twice. The first attempt only teaches it the current term, and is not
+/// narrated.
 fn campaign_in_vain(stage: &mut Stage, server: usize) -> Option<()> {
     let campaign = |stage: &mut Stage| {
         stage.act(Action::Timeout(server));
@@ -100,27 +102,39 @@ fn figure_7(stage: &mut Stage) -> Option<()> {
     create_figure_7(stage)?;
     stage.begin();
     stage.say(
-        "Many leaders have crashed, and left these logs: figure 7 of the Raft paper. Each box shows the term of its \
-         entry. Compare the other logs with that of n1.",
+        "A series of leader crashes has left these logs, which are figure 7 of the Raft paper. \
+         Each box shows the term of its entry. Compare the other logs with the log of n1.",
     );
     stage.draw(Sketch::of(&[("", &[2, 3])]));
-    stage.say("n2 and n3 lack entries. They were down while the leaders went on.");
+    stage.say("n2 and n3 are missing entries, because they were down while the leaders continued.");
     stage.draw(Sketch::of(&[("", &[4, 5])]));
-    stage.say("n4 and n5 have more entries. Each was a leader, and crashed before it could send its last ones.");
+    stage.say(
+        "n4 and n5 have extra entries. Each was a leader, and crashed before it could replicate \
+         its last entries.",
+    );
     stage.draw(Sketch::of(&[("", &[6, 7])]));
-    stage.say("n6 and n7 have other entries at the same indexes. They wrote them as leaders, and never committed them.");
+    stage.say(
+        "n6 and n7 have conflicting entries: the same index, but a different term. They appended \
+         these entries as leaders and never committed them.",
+    );
     stage.draw(Sketch::default());
     if stage.branches("What if n7 campaigns, with one of the longest logs?") {
         campaign_in_vain(stage, 7)?;
-        stage.say("The log of n7 ends in term 3, and lacks committed entries of later terms. It cannot win.");
+        stage.say(
+            "The log of n7 ends in term 3 and lacks committed entries from later terms, so n7 \
+             cannot win.",
+        );
         return (stage.leader().is_none() && stage.has_seen(Rule::UpToDate)).then_some(());
     }
     stage.elect(1, 8)?;
-    stage.say("A leader never removes entries from its own log. It makes the logs of the followers equal to it.");
+    stage.say(
+        "A leader never deletes its own entries. It makes the followers' logs match its own. \
+         Watch nextIndex: the leader lowers it for each follower until AppendEntries succeeds.",
+    );
     stage.wait_for_commit(11)?;
     stage.say(
-        "All logs are equal. Only entries that were never committed were removed: a candidate that lacks any committed \
-         entry is refused by the majority that has it.",
+        "All logs are identical. Only uncommitted entries were deleted. A majority has every \
+         committed entry, and that majority would not have voted for a candidate without it.",
     );
     stage.expect_logs(&["11144556668"; 7])
 }
@@ -143,11 +157,14 @@ fn figure_8(stage: &mut Stage) -> Option<()> {
     stage.expect_logs(&["1122", "1122", "11", "11", "1133"])?;
     stage.begin();
     stage.say(
-        "So far, an entry was committed as soon as a majority had it. This story shows the one exception: figure 8 of \
-         the Raft paper. Watch index 4.",
+        "So far, an entry was committed as soon as a majority had stored it. This lesson shows \
+         the exception, figure 8 of the Raft paper. Watch index 4.",
     );
     stage.draw(Sketch::of(&[("", &[1, 2])]));
-    stage.say("As the leader of term 2, n1 appended x=1 there. It sent the entry only to n2, and crashed.");
+    stage.say(
+        "As the leader of term 2, n1 appended x=1 at index 4. It replicated the entry only to n2, \
+         and then crashed.",
+    );
     stage.draw(Sketch::of(&[("", &[5])]));
     stage.say(
         "As the leader of term 3, n5 appended x=2 at the same index, and crashed before it sent anything. Neither \
@@ -158,13 +175,19 @@ fn figure_8(stage: &mut Stage) -> Option<()> {
         restart(stage, &[1]);
         stage.elect(1, 4)
     })?;
-    stage.say("n1 is back, but cannot reach n4. It has won term 4 with the votes of n2 and n3, and appended a no-op. Now it sends its log to n3.");
+    stage.say(
+        "n1 has restarted, but cannot reach n4. It has won term 4 with the votes of n2 and n3, \
+         and has appended a no-op. Now it replicates its log to n3.",
+    );
     let n3_has_it = |raft: &raftwright_core::Raft| {
         raft.status().peers.iter().any(|peer| peer.id.0 == 3 && peer.match_index.0 == 4)
     };
     stage.until(T, |stage| stage.raft(1).is_some_and(n3_has_it))?;
-    stage.say("x=1, entry 4, is on three of five disks. If n1 counted that as committed, it would confirm it now. Watch why it must not.");
-    if stage.branches("What if n1 lives until its own entry 5 is on a majority?") {
+    stage.say(
+        "Entry 4, x=1, is now on three of five servers. If n1 treated it as committed, it would \
+         apply it now. The next steps show why that would be wrong.",
+    );
+    if stage.branches("What if n1 survives until its own entry 5 is on a majority?") {
         return figure_8_with_commit(stage);
     }
     stage.act(Action::Kill(1));
@@ -175,20 +198,24 @@ fn figure_8(stage: &mut Stage) -> Option<()> {
         stage.elect(5, 5)
     })?;
     stage.say(
-        "n5 is back, and has won term 5 with the votes of n3 and n4. Its log ends in term 3. That is newer than the end of \
-         n3 (term 2) and of n4 (term 1), so they could not refuse.",
+        "n5 has restarted and won term 5 with the votes of n3 and n4. Its log ends in term 3, \
+         which is more up-to-date than the logs of n3 (term 2) and n4 (term 1).",
     );
     stage.wait_for_commit(5)?;
     stage.say(
-        "x=1 was on a majority, and was overwritten all the same. So *a leader counts copies only for entries of its \
-         own term*. Once a majority has such an entry, no candidate without it can win.",
+        "x=1 was stored on a majority and was still overwritten. This is why *a leader counts \
+         replicas only for entries of its own term*. Once a majority has such an entry, no \
+         candidate without it can win.",
     );
     (stage.server(3).log[3].term == 3 && stage.has_seen(Rule::OldTerm)).then_some(())
 }
 
 fn figure_8_with_commit(stage: &mut Stage) -> Option<()> {
     stage.until(T, |stage| stage.server(1).commit == 5)?;
-    stage.say("Entry 5 is of n1's own term. It is committed, and x=1 with it.");
+    stage.say(
+        "Entry 5 is from the current term of n1, so n1 commits it. This indirectly commits x=1 \
+         too.",
+    );
     stage.skip(|stage| {
         stage.act(Action::Kill(1));
         stage.act(Action::Heal);
@@ -196,11 +223,14 @@ fn figure_8_with_commit(stage: &mut Stage) -> Option<()> {
         stage.wait(T - CONNECTING);
         Some(())
     })?;
-    stage.say("As before, n1 crashes, and n5 comes back.");
+    stage.say("As before, n1 crashes and n5 restarts.");
     campaign_in_vain(stage, 5)?;
     stage.has_seen(Rule::UpToDate).then_some(())?;
     stage.wait_for_leader(4)?;
     stage.wait_for_commit(6)?;
-    stage.say("Entry 5 of term 4 was on a majority, so n5 could not win. It protects all entries before it: x=1 stays.");
+    stage.say(
+        "A majority had entry 5 from term 4, so n5 could not win. That entry protects all entries \
+         before it, and x=1 survives.",
+    );
     (stage.server(5).log[3].term == 2).then_some(())
 }

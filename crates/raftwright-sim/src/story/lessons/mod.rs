@@ -1,12 +1,15 @@
 //! The lessons, and the steps that their scripts share.
 //!
-//! A script waits for the events that it explains. The timers of the servers are random, so with some seeds they do
-//! not happen. A lesson then uses the next seed.
+//! A script waits for each event that it explains. The servers' timers are random, so with some
+//! seeds an event does not happen. The script then returns `None`, and the lesson tries the next
+//! seed.
 
 mod basics;
 mod elections;
 mod figures;
 mod members;
+mod reads;
+mod snapshots;
 
 use raftwright_protocol::ServerRole;
 
@@ -17,11 +20,11 @@ use crate::faults::T;
 /// Number of seeds that a lesson tries.
 const SEEDS_MAX: u64 = 300;
 
-/// Milliseconds for which a run goes on after the last action of a person.
+/// Milliseconds for which a run continues after the reader's last action.
 const WHAT_IF_MS: u64 = 5000;
 
 /// All lessons, in the order in which they build on each other.
-pub const LESSONS: [Lesson; 7] = [
+pub const LESSONS: [Lesson; 9] = [
     basics::REPLICATION,
     basics::ELECTION,
     elections::SPLIT_VOTE,
@@ -29,12 +32,14 @@ pub const LESSONS: [Lesson; 7] = [
     figures::FIGURE_7,
     figures::FIGURE_8,
     members::MEMBERS,
+    snapshots::SNAPSHOTS,
+    reads::READS,
 ];
 
-/// A story about Raft: a cluster, and a script that disturbs it.
+/// A lesson: a simulated cluster, and a script that injects faults and explains what happens.
 #[derive(Clone, Copy, Debug)]
 pub struct Lesson {
-    /// Name in addresses, such as `split-vote`.
+    /// The name in URLs, such as `split-vote`.
     pub name: &'static str,
     /// Short title.
     pub title: &'static str,
@@ -42,10 +47,13 @@ pub struct Lesson {
     pub(super) members: usize,
     /// Number of servers that wait to be added.
     pub(super) joiners: usize,
-    /// Least time of a message in milliseconds.
+    /// The minimum delay of a message in milliseconds.
     pub(super) latency: u64,
-    /// A leader sends one entry at a time.
+    /// Whether a leader sends only one entry at a time.
     pub(super) sends_single_entries: bool,
+    /// Whether snapshots shorten the log. The log deletes only whole segment files, so the lesson
+    /// pads each command until it needs a segment of its own.
+    pub(super) compacts_log: bool,
     script: fn(&mut Stage) -> Option<()>,
 }
 
@@ -54,9 +62,9 @@ pub struct Lesson {
 pub struct RecordedLesson {
     /// Seed of the runs.
     pub seed: u64,
-    /// The run that the lesson tells.
+    /// The run that follows the lesson's main path.
     pub main: Recording,
-    /// Other ways in which the run can go on, each with its question. Each begins where it differs.
+    /// Alternative runs, each with its "What if" question. Each begins where it leaves the main run.
     pub branches: Vec<(&'static str, Recording)>,
 }
 
@@ -70,7 +78,7 @@ impl Lesson {
     /// Records the lesson and its branches, with the first seed that reaches all their events.
     ///
     /// # Errors
-    /// No seed does, or the simulator has found a fault.
+    /// No seed reaches all events, or the simulator has found a violation.
     pub fn record(&self) -> Result<RecordedLesson, String> {
         let recorded = (0..SEEDS_MAX).find_map(|seed| self.record_with(seed).transpose());
         recorded.unwrap_or_else(|| {
@@ -78,16 +86,16 @@ impl Lesson {
         })
     }
 
-    /// Runs the cluster of the lesson with any actions, and for five seconds after the last one. The actions
-    /// of a recording, up to some time, give the same run up to then.
+    /// Runs the lesson's cluster with arbitrary actions, until five seconds after the last one. A
+    /// prefix of a recording's actions reproduces that recording up to the same point.
     ///
     /// # Errors
     /// The actions are not in order, name an unknown server, or exceed [`ACTIONS_MAX`] or [`TIME_MAX`]. Or the
-    /// simulator has found a fault.
+    /// simulator has found a violation.
     pub fn run(&self, seed: u64, actions: &[(u64, Action)]) -> Result<Recording, String> {
         if actions.len() > ACTIONS_MAX || actions.iter().any(|(at, _)| *at > TIME_MAX) {
             return Err(format!(
-                "a run has at most {ACTIONS_MAX} actions and {} seconds",
+                "a run is limited to at most {ACTIONS_MAX} actions and {} seconds",
                 TIME_MAX / 1000
             ));
         }
@@ -97,8 +105,7 @@ impl Lesson {
                 return Err(format!("\"{action}\": the servers are 1 to {}", self.servers()));
             }
             stage.wait(
-                at.checked_sub(stage.now())
-                    .ok_or("the actions are not in the order of their times")?,
+                at.checked_sub(stage.now()).ok_or("the actions are not in chronological order")?,
             );
             stage.begin();
             stage.act(action.clone());
@@ -134,25 +141,38 @@ impl Lesson {
 }
 
 impl Stage {
-    /// Begins the replay, and leaves out all sentences of the narrator.
+    /// Begins the replay, and omits all of the narrator's sentences.
     fn begin_in_own_words(&mut self) {
         self.begin();
         self.skipped.push(0..usize::MAX);
     }
 
-    /// Adds an explanation. Words between asterisks are stressed.
+    /// Adds an explanation. Words between asterisks are emphasized.
     fn say(&mut self, text: &str) {
         self.tell(Sentence { host: None, rule: None, text: text.into() });
     }
 
-    /// Waits until a rule acts, and tells that in other words than the narrator.
+    /// Adds an explanation that cites a rule.
+    fn say_with(&mut self, rule: Rule, text: &str) {
+        self.tell(Sentence { host: None, rule: Some(rule), text: text.into() });
+    }
+
+    /// Adds an explanation of the moment that lies some milliseconds in the past.
+    fn say_earlier(&mut self, milliseconds: u64, text: &str) {
+        self.tell_at(
+            self.now() - milliseconds,
+            Sentence { host: None, rule: None, text: text.into() },
+        );
+    }
+
+    /// Waits until a rule applies, and describes the event with this text instead of the narrator's.
     fn say_at(&mut self, rule: Rule, text: &str) -> Option<()> {
         let event = self.until_rule(rule)?;
         self.tell(Sentence { text: text.into(), ..event });
         Some(())
     }
 
-    /// Explains an idea. The page shows it from now on, and all ideas before it.
+    /// Explains an idea. From now on, the page shows this idea and all earlier ones.
     fn introduce(&mut self, idea: Idea, text: &str) {
         self.recording.ideas.push((self.now(), idea));
         self.say(text);
@@ -163,7 +183,7 @@ impl Stage {
         self.recording.sketches.push((self.now(), sketch));
     }
 
-    /// Carries out steps without their sentences. An explanation sums them up afterwards.
+    /// Runs steps without narrating them. The script summarizes them afterwards.
     fn skip(&mut self, steps: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {
         let first = self.trace_length();
         steps(self)?;
@@ -204,9 +224,9 @@ impl Stage {
         self.wait_for_commit(2)
     }
 
-    /// Lets the timer of a server run out, until it is the leader of a term.
+    /// Expires a server's election timer so that the server wins `term`.
     fn elect(&mut self, server: usize, term: u64) -> Option<()> {
-        // The first refusal may only tell the server of a higher term.
+        // The first attempt may fail because the server has yet to learn the current term.
         for _ in 0..2 {
             self.act(Action::Timeout(server));
             self.wait(1);
@@ -216,13 +236,13 @@ impl Stage {
             if self.server(server).role == Some(ServerRole::Leader) {
                 return (self.server(server).term == term).then_some(());
             }
-            // The other refusals arrive.
+            // Wait for the remaining rejections.
             self.wait(10);
         }
         None
     }
 
-    /// Gives a server a command, and waits until all that it reaches can have stored it.
+    /// Sends a command to a server, and waits long enough for reachable followers to store it.
     fn command(&mut self, server: usize, text: &str) {
         self.act(Action::Command(server, text.into()));
         self.wait(20);
