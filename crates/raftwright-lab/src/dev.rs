@@ -1,12 +1,12 @@
 //! `raft dev`: runs a test cluster of real servers on this machine.
 //!
-//! Each server is a child process of this program's own executable, with a real data directory, in
-//! a process group of its own so that Ctrl-C reaches only this process. All servers end with this
-//! process, however it ends: their standard input is a pipe that it holds, and the system closes
-//! that.
+//! Each server is a child process that runs the same executable with a real data directory. It has
+//! its own process group, so that Ctrl-C reaches only the parent. A server exits when its standard
+//! input closes. The parent holds the other end of that pipe, so the servers exit even if the
+//! parent is killed.
 //!
-//! One thread manages the cluster and handles events one by one: output and end of the servers,
-//! keys, signals, and requests from other terminals.
+//! One thread manages the cluster and handles events one at a time: output and exits of servers,
+//! key presses, signals, and requests from other terminals.
 
 mod background;
 mod children;
@@ -16,6 +16,7 @@ pub(crate) mod control;
 mod event;
 mod gateway;
 mod leader_tracker;
+mod lost_write;
 mod remote;
 mod shell;
 mod show;
@@ -24,6 +25,8 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
+use axum::Router;
+use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -40,6 +43,7 @@ use raftwright_cli::output::terminal::Interactive;
 use raftwright_cli::values::election_timeout;
 use raftwright_protocol::Address;
 use raftwright_service::http;
+use serde_json::Value;
 
 use cluster::DevCluster;
 use cluster_dir::ClusterDir;
@@ -61,7 +65,7 @@ pub(crate) struct DevArgs {
     #[arg(short, long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u8).range(1..=7))]
     nodes: u8,
-    /// Keep the data in this directory, and continue with existing data [default: a fresh temporary
+    /// Keep the data in this directory, and reuse any data that is already there [default: a fresh temporary
     /// directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -91,11 +95,11 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
     cluster_dir.page = serve_live_page(&cluster_dir, sender.clone(), output);
     cluster_dir.reserve_etcd_ports();
     if !LocalUsers::are_identified() {
-        let result = match cluster_dir.is_open_to_all() {
-            true => "every user of this machine can use this cluster",
-            false => {
-                "the console and etcd's clients are refused; to admit every user of this machine, set RAFT_LOCAL_USERS=all"
-            }
+        let result = if cluster_dir.is_open_to_all() {
+            "every user of this machine can use this cluster"
+        } else {
+            "the console and etcd clients are rejected; to allow every user of this machine, set \
+             RAFT_LOCAL_USERS=all"
         };
         output.write_note(&format!(
             "warning: this system cannot identify the connecting user, so {result}"
@@ -103,7 +107,7 @@ fn run_cluster(args: &DevArgs, output: &Printer) -> Result<(), Problem> {
     }
     if datadir::is_in_memory(&cluster_dir.dir) {
         output.write_note(&format!(
-            "warning: {} is in memory (tmpfs): a power cut deletes the data; to use a disk: --dir \
+            "warning: {} is in memory (tmpfs): the data is lost on reboot; to use a disk: --dir \
              DIR",
             cluster_dir.dir.display()
         ));
@@ -148,24 +152,42 @@ fn serve_live_page(
     let opened = match listeners {
         Some(listeners) => {
             let url = listeners.url();
-            let routes = gateway::routes(&events);
-            let button = post(async |headers, line| press_button(events, headers, line).await);
-            let routes = routes.route("/v1/dev", button);
+            let routes = console_routes(events);
             let source = http::HttpSource { known: servers, routes, ..http::HttpSource::default() };
             api::serve_with_api(vec![listeners], source).map(|_| url)
         }
-        None => Err(Problem::new(Exit::Io, format!("no free port from {first} on"))),
+        None => Err(Problem::new(Exit::Io, format!("no free port at or above {first}"))),
     };
-    opened.inspect_err(|problem| output.write_note(&format!("no console: {}", problem.what))).ok()
+    opened
+        .inspect_err(|problem| {
+            output.write_note(&format!("cannot serve the console: {}", problem.what))
+        })
+        .ok()
 }
 
-/// Carries out the request of a button on the console.
-async fn press_button(events: Sender<DevEvent>, headers: HeaderMap, request: String) -> Response {
+/// Returns the routes that only the console of `raft dev` has.
+fn console_routes(events: Sender<DevEvent>) -> Router {
+    let routes = gateway::routes(&events).merge(crate::learn::console_routes());
+    let for_faults = events.clone();
+    let fault = async |headers, line: String| {
+        press_button(headers, move || control::handle_page_request(&line, &for_faults)).await
+    };
+    let lost_write = async |headers, message: Bytes| {
+        press_button(headers, move || lost_write::append_at_isolated_leader(&message, &events))
+            .await
+    };
+    routes.route("/v1/dev", post(fault)).route("/v1/dev/lost-write", post(lost_write))
+}
+
+/// Runs the blocking action of a button in the console, unless another site has sent the request.
+async fn press_button(
+    headers: HeaderMap,
+    action: impl FnOnce() -> Result<Value, Problem> + Send + 'static,
+) -> Response {
     if let Some((status, what)) = http::cross_site_refusal(&headers) {
         return api::not_attempted_response(status, &what);
     }
-    match tokio::task::spawn_blocking(move || control::handle_page_request(&request, &events)).await
-    {
+    match tokio::task::spawn_blocking(action).await {
         Ok(answer) => {
             api::json_response(StatusCode::OK, answer.unwrap_or_else(|problem| problem.object()))
         }

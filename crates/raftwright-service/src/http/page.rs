@@ -25,7 +25,7 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = files!(
     "index.html" "icon.svg"
     "page.css" "parts.css" "figures.css" "console.css" "keys.css" "top.css"
-    "dom.js" "api.js" "login.js"
+    "dom.js" "glossary.js" "api.js" "login.js"
     "state.js" "members.js" "ring.js" "logs.js" "plot.js" "events.js" "faults.js" "append.js" "source.js" "cluster.js"
     "bytes.js" "diff.js" "kubernetes.js" "value.js" "tree.js" "keys.js" "leases.js" "top.js"
     "main.js"

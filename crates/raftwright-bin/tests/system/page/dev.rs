@@ -54,8 +54,7 @@ impl Dev {
     /// Runs a command, which must succeed. Returns its output.
     fn raft(&self, args: &[&str]) -> String {
         let mut command = raft(&self.dir, args);
-        let output =
-            command.env("RAFT_ENDPOINTS", &self.endpoints).output().expect("the program starts");
+        let output = command.env("RAFT_ENDPOINTS", &self.endpoints).output().expect("raft starts");
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
@@ -69,13 +68,13 @@ impl Dev {
 impl Drop for Dev {
     fn drop(&mut self) {
         let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw);
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = kill_process(pid.expect("above zero"), Signal::TERM);
         let _ = self.process.wait();
     }
 }
 
-/// The program with a clean environment and a temporary directory.
+/// Returns a `raft` command with a clean environment and a temporary directory.
 pub(crate) fn raft(dir: &TempDir, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_")) {
@@ -111,7 +110,7 @@ fn the_live_page_works_while_servers_are_killed() {
     browser.until(&format!("{latency} === '–'"));
     assert_eq!(faint_texts(&browser), "");
     browser.prefer_dark();
-    assert_eq!(faint_texts(&browser), "", "the dark colour scheme");
+    assert_eq!(faint_texts(&browser), "", "the dark color scheme");
 
     let killed = an_election_is_seen(&browser, &dev);
     dev.raft(&["dev", "restart", &killed]);
@@ -168,7 +167,7 @@ fn buttons_and_commands_disturb_the_servers() {
     let old = leader_on(&browser);
     assert!(dev.raft(&["dev", "slow"]).starts_with("slow motion"));
     press(&format!("Kill {old}"));
-    // Without slow motion, a candidate wins between two pictures.
+    // Without slow motion, a candidate wins between two updates.
     browser.until("document.querySelector('#members tr[data-role$=candidate]')");
     wait_for_other_leader(&old);
     press(&format!("Pause {old}"));
@@ -181,6 +180,73 @@ fn buttons_and_commands_disturb_the_servers() {
     dev.raft(&["put", "beer", "cold"]);
     assert_eq!(browser.complaints(), Vec::<String>::new());
     browser.screenshot("raft-dev-faults.png");
+}
+
+#[test]
+fn an_entry_of_an_isolated_leader_is_overwritten() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    browser.use_laptop();
+    browser.go(&dev.url);
+    browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
+    browser.press("#message", "doomed");
+    browser.click("#lost-write");
+    browser.until(ANSWER);
+    let answer = browser.run(&format!("return {ANSWER}.textContent"));
+    let answer = answer.as_str().expect("text");
+    let (old, _) = answer.split_once(" appended entry ").expect(answer);
+
+    // The entry stays in the old leader's log for as long as the user waits.
+    let old_row = format!("tr[data-address=\"{old}\"]");
+    browser.until(&format!(
+        "document.querySelector('#members {old_row}[data-role=pre-candidate]')
+         && document.querySelector('#members tr[data-role=leader]')
+         && document.querySelector('#logs {old_row} [data-state=open] b')?.textContent === 'doomed'
+         && {}",
+        boxes("doomed", 1)
+    ));
+    let tooltip =
+        browser.run(&format!("return document.querySelector('#members {old_row} .chip').title"));
+    assert!(tooltip.as_str().expect("text").contains("would vote for it"), "{tooltip}");
+    browser.click("#lost-write");
+    browser.until(&format!("{ANSWER}.textContent.includes('needs a healthy cluster')"));
+
+    browser.click("#heal");
+    let event = "document.querySelector('#events [data-kind=log] p')?.textContent";
+    browser.until(&format!(
+        "/^{old} overwrote its uncommitted entry [0-9]+ .doomed./.test({event}) && {}",
+        boxes("doomed", 0)
+    ));
+    assert_eq!(faint_texts(&browser), "");
+    assert_eq!(browser.run("return document.querySelector('#slow').checked"), false);
+
+    // No client retries the lost write.
+    dev.raft(&["put", "beer", "cold"]);
+    browser.until(&format!("{} && {}", boxes("put beer", 3), boxes("doomed", 0)));
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn the_console_explains_its_terms_and_links_to_the_lessons() {
+    let browser = Browser::open();
+    let dev = Dev::start();
+    browser.go(&dev.url);
+    browser.until("document.querySelector('#members tr[data-role=leader]')");
+    browser.click(".explain");
+    let glossary = browser.run("return document.querySelector('#glossary:popover-open').innerText");
+    for term in ["pre-candidate", "no-op", "last", "on disk"] {
+        assert!(glossary.as_str().expect("text").lines().any(|line| line == term), "{term}");
+    }
+    assert_eq!(faint_texts(&browser), "");
+    browser.click("#glossary button");
+
+    browser.click("#lessons-link");
+    browser.until("document.querySelector('#title')?.textContent === 'Log replication'");
+    browser.click("#lessons a[href='#reads']");
+    browser.until("document.querySelector('#title').textContent === 'Reads'");
+    browser.click("#actions button");
+    browser.until("document.querySelector('#sentence').textContent === 'n1, the leader, crashes.'");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
 /// A script that records the signal of each stream of events, and can hide the page.
@@ -219,7 +285,7 @@ fn a_hidden_page_closes_its_stream_and_a_dead_server_is_healed() {
 
 /// A script that returns the parts of the view of the cluster that are not completely on the screen.
 const OFF_SCREEN: &str = "
-const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append';
+const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append, #lost-write';
 return [...document.querySelectorAll(parts)].filter((part) => {
   const { top, left, bottom, right, width } = part.getBoundingClientRect();
   return !width || top < 0 || left < 0 || bottom > innerHeight || right > innerWidth;
@@ -274,6 +340,9 @@ fn other_sites_cannot_disturb_the_servers() {
         "POST /v1/dev HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/octet-stream\r\n";
     let foreign = format!("{head}Sec-Fetch-Site: cross-site\r\n");
     assert_eq!(http::send(dev.port(), &foreign, r#"{"ask":"kill","server":"n1"}"#).status, 403);
+    for path in ["/v1/dev/lost-write", "/run"] {
+        assert_eq!(http::send(dev.port(), &foreign.replace("/v1/dev", path), "x").status, 403);
+    }
     let logs = http::send(dev.port(), head, r#"{"ask":"logs","server":"n1"}"#).json();
     assert_eq!(logs["error"]["what"], "this request is not available from the console");
 }

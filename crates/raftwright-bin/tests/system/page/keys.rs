@@ -34,7 +34,7 @@ pub(super) fn click(browser: &Browser, selector: &str) {
     browser.click(selector);
 }
 
-/// Checks the present view in both colour schemes.
+/// Checks the current view in both color schemes.
 fn check_looks(browser: &Browser, name: &str) {
     for scheme in ["dark", "light"] {
         browser.prefer(&[("prefers-color-scheme", scheme)]);
@@ -66,11 +66,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
     wait_for(&browser, "#tree .pager span", "page 2");
     browser.until("document.querySelectorAll('#tree [title^=jobs]').length === 21");
     click(&browser, "#tree [title=huge]");
-    wait_for(
-        &browser,
-        "#value .remark",
-        "This is only the beginning. The download has the whole value.",
-    );
+    wait_for(&browser, "#value .remark", "The value is truncated. Download it to see all of it.");
 
     browser.press("#search", "conf");
     wait_for(&browser, "#tree .label", "app/config");
@@ -110,7 +106,7 @@ fn the_page_shows_keys_with_their_history_and_their_leases() {
 
 #[test]
 fn the_page_reads_the_objects_of_kubernetes() {
-    /// A pod, as the serializer of Kubernetes has written it.
+    /// A pod, as encoded by Kubernetes's serializer.
     const POD: &str = "azhzAAoJCgJ2MRIDUG9kEp8BCjoKA3dlYhIAGgRzaG9wIgAqADIAOABCCAiApKfaBhAAWgoKA2FwcBIDd2ViWg0KBHRpZXISBWZy\
         b250EkUSJwoFbmdpbngSCm5naW54OjEuMjcqAEIAagByAIABAIgBAJABAKIBABoAMgBCAEoAUgBYAGAAaACCAQCKAQCaAQDCAQAa\
         GgoHUnVubmluZxoAIgAqADIASgBaAHIAiAEAGgAiAA==";
@@ -137,7 +133,7 @@ fn the_page_reads_the_objects_of_kubernetes() {
     browser.run("location.hash = 'keys/cut'");
     browser.until("document.querySelector('#value').dataset.format === 'hex'");
 
-    // The console has read all that, but is no part of the load.
+    // The console's own reads do not count as load.
     open_top(&browser);
     wait_for(&browser, "#top-calls b", "Put");
     assert_eq!(browser.complaints(), Vec::<String>::new());
@@ -200,7 +196,7 @@ fn keys_and_values_are_never_markup() {
     shows("#lease-rows");
     click(&browser, "#lease-rows a");
     ["#tree", "#key-name", "#value", "#changes"].into_iter().for_each(shows);
-    // A key cannot turn the text around.
+    // A key cannot reverse the direction of the text.
     browser.until(r"document.querySelector('#key-name').textContent.endsWith('\\xe2\\x80\\xae')");
     browser.press("#search", "<img id=evil>");
     wait_for(&browser, "#no-keys", "No key contains this text.");
@@ -209,7 +205,7 @@ fn keys_and_values_are_never_markup() {
     assert_eq!(browser.run("return document.body.dataset.injected ?? false"), false);
     assert_eq!(browser.complaints(), Vec::<String>::new());
 
-    // If the page had such a mistake, the browser would refuse it.
+    // The content security policy would also block such an injection if the page had a bug.
     let mistake = "try { document.body.innerHTML += '<i>' } catch (error) { return error.name }";
     assert_eq!(browser.run(mistake), "TypeError");
 }
@@ -294,7 +290,7 @@ fn shows_nothing_of(browser: &Browser, text: &str) {
 fn a_login_has_the_rights_of_its_user_until_it_ends() {
     let (browser, test_dir) = (Browser::open(), TestDir::new());
     let (_server, port) = start_with_https(&test_dir);
-    put(port, "", "team/app/colour", "violet");
+    put(port, "", "team/app/color", "violet");
     put(port, "", "team/secret", "secret");
     let root = require_logins(port, "team/app/");
     browser.go(&format!("https://localhost:{port}/"));
@@ -312,12 +308,12 @@ fn a_login_has_the_rights_of_its_user_until_it_ends() {
         "h2"
     );
     wait_for(&browser, "#tabs a", "Keys|Leases");
-    wait_for(&browser, "#key-count, #tree .row", "1 key|team/1 key|app/1 key|colour6 B");
+    wait_for(&browser, "#key-count, #tree .row", "1 key|team/1 key|app/1 key|color6 B");
     shows_nothing_of(&browser, "secret");
     browser.run("location.hash = 'top'");
-    wait_for(&browser, "#needs-root", "The view Top needs the role root.");
+    wait_for(&browser, "#needs-root", "The Top view requires the root role.");
     browser.run("location.hash = 'keys/team/secret'");
-    wait_for(&browser, "#key-note", "You may not read this key.");
+    wait_for(&browser, "#key-note", "You do not have permission to read this key.");
     click(&browser, "#tree .key");
     wait_for(&browser, "#value", "violet");
     let revoke = r#"{"role":"app","key":"team/app/","range_end":"team/app0"}"#;
@@ -325,13 +321,13 @@ fn a_login_has_the_rights_of_its_user_until_it_ends() {
     wait_for(
         &browser,
         "#no-keys, #key-note",
-        "There are no keys that you may read.|You may not read this key.",
+        "There are no keys that you may read.|You do not have permission to read this key.",
     );
     shows_nothing_of(&browser, "violet");
 
-    // Each change of a user ends the tokens, as if they had expired.
+    // Any change to a user invalidates the tokens, as if they had expired.
     ask(port, &root, "auth/user/grant", r#"{"user":"alice","role":"root"}"#);
-    wait_for(&browser, "#login-note", "Your login has ended. Log in again.");
+    wait_for(&browser, "#login-note", "Your session has expired. Log in again.");
     log_in(&browser, "alice");
     click(&browser, "#tab-cluster");
     put(port, &root, "team/secret", "secret");
@@ -339,7 +335,7 @@ fn a_login_has_the_rights_of_its_user_until_it_ends() {
     super::append(&browser, "I like beer.");
     browser.until(&format!("{}?.dataset.outcome === 'applied'", super::ANSWER));
     ask(port, &root, "auth/user/revoke", r#"{"name":"alice","role":"root"}"#);
-    wait_for(&browser, "#login-note", "Your login has ended. Log in again.");
+    wait_for(&browser, "#login-note", "Your session has expired. Log in again.");
     shows_nothing_of(&browser, "secret");
 
     log_in(&browser, "root");

@@ -1,4 +1,4 @@
-//! A real browser opens the console and `raft learn`.
+//! Tests the console and the lessons of `raft learn` in a real browser.
 
 mod browser;
 mod contrast;
@@ -102,5 +102,7 @@ fn the_console_shows_how_far_the_backup_is_behind() {
     cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
     cluster.start_with_console(0);
     browser.go(&format!("http://localhost:{http}/"));
+    // A plain server does not serve the lessons, so it names the command instead of linking to them.
+    browser.until("document.querySelector('#lessons-link[hidden]') && document.querySelector('#lessons-hint:not([hidden])')");
     browser.until("/target is [0-9.]+ s behind/.test(document.querySelector('#backup:not([hidden])')?.textContent)");
 }

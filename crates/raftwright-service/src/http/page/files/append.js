@@ -1,11 +1,15 @@
-// The box that appends a message, and what came of it.
+// The form that appends a message to the log, and the list of results.
 
 import { request } from "./api.js";
 import { byId, make } from "./dom.js";
 
 const ANSWERS_MAX = 3;
 
-export function startAppending() {
+/** The message of the isolated-leader experiment if the input field is empty. */
+const LOST_MESSAGE = "lost write";
+
+/** Activates the form. `canIsolate` adds the experiment that only `raft dev` offers. */
+export function startAppending(canIsolate) {
   const form = byId("append");
   const input = byId("message");
   const button = form.querySelector("button");
@@ -22,9 +26,33 @@ export function startAppending() {
     input.select();
     input.focus();
   });
+
+  const experiment = byId("lost-write");
+  experiment.hidden = !canIsolate;
+  experiment.addEventListener("click", async () => {
+    experiment.disabled = true;
+    show(await appendAtIsolatedLeader(input.value || LOST_MESSAGE));
+    experiment.disabled = false;
+  });
 }
 
-/** Sends it; the answer's outcome, words and remarks. */
+/** Isolates the leader and appends a message to its log. Returns the result in the same form as `append`. */
+async function appendAtIsolatedLeader(message) {
+  try {
+    const response = await request("/v1/dev/lost-write", { body: message });
+    const { error, server, index, term } = await response.json();
+    if (error) return { outcome: error.outcome ?? "not_applied", text: error.what, remark: error.hint ?? "" };
+    return {
+      outcome: "uncommitted",
+      text: `${server} appended entry ${index} in term ${term}, but cannot commit it`,
+      remark: "Wait for a new leader, then press Heal all and watch this entry.",
+    };
+  } catch {
+    return { outcome: "unknown", text: "outcome unknown: the connection was lost", remark: "" };
+  }
+}
+
+/** Sends a message. Returns the outcome, a description and a remark. */
 async function append(message) {
   const begun = performance.now();
   try {
@@ -42,9 +70,9 @@ async function append(message) {
       remark: [way, took].filter(Boolean).join(" · "),
     };
   } catch {
-    // The server may have had it already.
-    const remark = "look at the log before you send it again";
-    return { outcome: "unknown", text: "outcome unknown: the connection broke", remark };
+    // The server may have received the message before the connection failed.
+    const remark = "check the log before you send it again";
+    return { outcome: "unknown", text: "outcome unknown: the connection was lost", remark };
   }
 }
 

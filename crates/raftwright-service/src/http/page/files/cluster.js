@@ -1,4 +1,4 @@
-// The view of the cluster: takes pictures of it and shows them.
+// The Cluster view: receives updates of the cluster state and renders them.
 
 import { Failure } from "./api.js";
 import { startAppending } from "./append.js";
@@ -12,7 +12,7 @@ import { Ring } from "./ring.js";
 import { follow } from "./source.js";
 import { State } from "./state.js";
 
-/** After so many tries in vain the page of another member is opened. */
+/** After this many failed attempts to reconnect, the browser opens another member's console. */
 const TRIES_MAX = 3;
 
 const state = new State();
@@ -28,11 +28,11 @@ export const clusterView = {
   title: "Cluster",
   isForAdministrators: true,
 
-  // The pictures come while other views are shown, too: the plots have no gaps then.
+  // Updates keep arriving while another view is shown, so that the plots have no gaps.
   start(session, refreshNow) {
-    startAppending();
+    startAppending(session.is_dev);
     if (session.is_dev) startFaults();
-    follow("/v1/events", onPicture, () => {
+    follow("/v1/events", onUpdate, () => {
       tries += 1;
       const other = tries >= TRIES_MAX && otherPage(state.answering);
       if (other) location.replace(other);
@@ -42,7 +42,7 @@ export const clusterView = {
   },
 
   refresh() {
-    if (tries) throw new Failure(0, `${state.own ?? "the server"} sends no news of the cluster`);
+    if (tries) throw new Failure(0, `${state.own ?? "the server"} is not sending cluster updates`);
     if (state.time) drawSoon();
   },
 };
@@ -59,28 +59,29 @@ function draw() {
   showEvents(state);
 }
 
-/** At most one drawing for each frame of the screen, and none while nobody sees it. */
+/** Schedules a redraw: at most one per frame, and none while the page is hidden. */
 function drawSoon() {
   if (!isDrawn) return;
   isDrawn = false;
   requestAnimationFrame(draw);
 }
 
-function onPicture(picture, isWhole) {
+function onUpdate(update, isWhole) {
   tries = 0;
-  state.take(picture, isWhole);
+  state.take(update, isWhole);
   if (!byId("view-cluster").hidden) ring.move(state);
   drawSoon();
 }
 
-/** The page of another member that answered when it was last asked, if this browser may reach it. */
+/** Returns the console URL of another responsive member that this browser can reach, or null. */
 function otherPage(members) {
   const split = (address) => address.match(/^(.*)(:\d+)$/)?.slice(1) ?? ["", ""];
   for (const { own, address, status } of members) {
     const [there] = split(address);
     let [host, port] = split(status.stats.member_data?.http ?? "");
     if (host === "0.0.0.0" || host === "[::]") host = there;
-    // Without a host it is for its own machine only, which is this one if the member has none either.
+    // An HTTP address without a host is local to the member's machine. That is this machine only if the member's
+    // peer address has no host either.
     if (own || !port || (!host && there)) continue;
     return `${location.protocol}//${host || location.hostname}${port}/${location.hash}`;
   }

@@ -1,24 +1,25 @@
-// The end of every member's log, side by side: a row for each member, a column for each index, as
-// in the paper's figures. Sessions of clients are left out where all members have the same.
+// Shows the end of every member's log, with a row per member and a column per index, as in the figures of the
+// Raft paper. An index is hidden if it holds a session entry in every log that has it.
 
 import { make, setTerm, setText } from "./dom.js";
+import { explain } from "./glossary.js";
 
-/** Until there are names, in pixels like the others. */
+/** Widths in pixels. NAME_WIDTH is an estimate that is used until the first row exists. */
 const NAME_WIDTH = 90;
 const ENTRY_WIDTH = 104;
 const ENTRY_WIDTH_NARROW = 68;
 
-/** When more arrive at once, none of them is made much of. */
+/** New entries are highlighted only if at most this many arrive at once. */
 const FRESH_MAX = 4;
 
-/** Entries without words of a client. */
+/** Labels of entries that have no text. */
 const WORDS = { noop: "no-op" };
 
-/** Entries that the page cannot show. A member keeps in memory only what came since its start. */
+/** Labels and tooltips for entries whose content is unavailable. Members report only the entries that they have in memory. */
 const HIDDEN = {
-  unknown: ["unknown", "unknown: this member does not answer. A crash does not erase its log"],
-  disk: ["on disk", "on this member's disk, from before its last start"],
-  snapshot: ["in snapshot", "in this member's snapshot, which took the place of the entry"],
+  unknown: ["unknown", "unknown: this member is not responding. A crash does not erase its log"],
+  disk: ["on disk", `on disk. ${explain("on disk")}`],
+  snapshot: ["in snapshot", "in this member's snapshot, which has replaced the entry"],
 };
 
 export class Logs {
@@ -79,7 +80,7 @@ export class Logs {
     const status = member.status;
     const silent = member.error === "down" ? "down" : member.error && "no answer";
     row.line.dataset.address = member.address;
-    setText(row.marks, silent || (status ? `${status.last_index} entries` : "asking"));
+    setText(row.marks, silent || (status ? `${status.last_index} entries` : "connecting"));
     keyed(row.line, row.cells, indexes, () => make("td", "", make("div", "entry"), make("div", "flag", make("span"))));
     const entries = new Map(member.tail.map((entry) => [entry[0], entry]));
     const arrived = row.last === null ? 0 : (status?.last_index ?? 0) - row.last;
@@ -95,7 +96,7 @@ export class Logs {
   }
 }
 
-/** The last indexes, at most so many. */
+/** Returns the last `count` indexes to display. */
 function shownIndexes(state, count) {
   const last = Math.max(1, state.highest("last_index"));
   const first = Math.max(1, last - state.tailMax + 1);
@@ -142,6 +143,7 @@ function fill(cell, index, entry, member) {
       const [head, words] = labels(term, kind, text);
       box.replaceChildren(make("i", "", head), make("b", "", words || "…"));
       box.title = `index ${index}, term ${term}, ${kind}${size === undefined ? "" : `, ${size} bytes`}${text ? `: ${text}` : ""}`;
+      if (kind === "noop") box.title += `. ${explain("no-op")}`;
     } else {
       const [words, title] = HIDDEN[state] ?? [];
       box.replaceChildren(...(words ? [make("b", "", words)] : []));
@@ -151,14 +153,14 @@ function fill(cell, index, entry, member) {
   if (box.dataset.state !== state) box.dataset.state = state;
 }
 
-/** The two lines of a box. */
+/** Returns the two lines of text in an entry's box. */
 function labels(term, kind, text) {
   return kind === "session" ? ["session", text] : [`term ${term}`, WORDS[kind] ?? text];
 }
 
 function stateOf(index, entry, { status, error }) {
   if (!status) return "unknown";
-  // A member may have stored more entries after its last answer.
+  // A member may have stored more entries since its last response.
   if (index > status.last_index) return error ? "unknown" : "none";
   if (!entry) return index <= status.log_start ? "snapshot" : "disk";
   if (index <= status.applied_index) return "applied";
@@ -166,7 +168,7 @@ function stateOf(index, entry, { status, error }) {
   return "open";
 }
 
-/** The marks of a log that stand at this index, or between it and the next one that is shown. */
+/** Returns the commit and applied markers that point at this index, or at a hidden index before `next`. */
 function marksOf(index, next, status, error) {
   if (!status || error) return "";
   const stands = (mark) => index <= mark && (next === undefined || mark < next);

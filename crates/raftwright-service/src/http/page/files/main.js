@@ -1,4 +1,4 @@
-// The console: finds out who its user is, and keeps one view up to date.
+// The console: identifies the user and keeps the selected view up to date.
 
 import { Failure, ask, endLogin, hasToken, takeNote } from "./api.js";
 import { clusterView } from "./cluster.js";
@@ -9,9 +9,9 @@ import { showLogin, showUser } from "./login.js";
 import { topView } from "./top.js";
 
 /**
- * A view has a `name`, a `title`, and the element with the id `view-NAME`. Its address is `#NAME/ARGUMENT`.
- * `start(session, refreshNow)` is called once. `refresh(argument)` is called each second while the view is seen,
- * never twice at a time, and may throw a `Failure`.
+ * A view has a `name`, a `title`, and the element with the id `view-NAME`. Its URL is `#NAME/ARGUMENT`.
+ * `start(session, refreshNow)` is called once. `refresh(argument)` is called each second while the view is visible,
+ * never concurrently, and may throw a `Failure`.
  */
 const VIEWS = [clusterView, keysView, leasesView, topView];
 
@@ -27,13 +27,13 @@ function refreshNow() {
   wake();
 }
 
-/** Shows the view that the address names, or the first one. */
+/** Shows the view that the URL names, or the first one. */
 function chooseView() {
   const [, name, argument] = location.hash.match(/^#?([^/]*)\/?(.*)$/);
   const chosen = views.find((view) => view.name === name) ?? views[0];
   const refused = session && VIEWS.find((view) => view.name === name && view !== chosen);
   byId("needs-root").hidden = !refused;
-  setText(byId("needs-root"), refused ? `The view ${refused.title} needs the role root.` : "");
+  setText(byId("needs-root"), refused ? `The ${refused.title} view requires the root role.` : "");
   for (const view of views) {
     byId(`view-${view.name}`).hidden = view !== chosen;
     setAttribute(byId(`tab-${view.name}`), "aria-current", view === chosen ? "page" : "false");
@@ -44,6 +44,9 @@ function chooseView() {
 function startViews() {
   views = VIEWS.filter((view) => session.is_administrator || !view.isForAdministrators);
   showUser(session);
+  // Only `raft dev` serves the lessons. A production server names the command instead.
+  byId("lessons-link").hidden = !session.is_dev;
+  byId("lessons-hint").hidden = session.is_dev;
   for (const view of views) {
     const tab = make("a", "", view.title);
     Object.assign(tab, { id: `tab-${view.name}`, href: `#${view.name}` });
@@ -58,7 +61,7 @@ async function refresh() {
     session = now;
     startViews();
   }
-  // Another user, or one with other rights, must not keep what the page has.
+  // If the user or the permissions have changed, discard all data that the page has loaded.
   if (JSON.stringify(now) !== JSON.stringify(session)) return location.reload();
   const [view, argument] = chooseView();
   await view.refresh(argument);
@@ -85,11 +88,11 @@ async function run() {
     } catch (failure) {
       if (!(failure instanceof Failure)) reportError(failure);
       if (failure.status === 401 || failure.status === 403) {
-        const note = hasToken() ? "Your login has ended. Log in again." : failure.status === 403 ? failure.message : "";
+        const note = hasToken() ? "Your session has expired. Log in again." : failure.status === 403 ? failure.message : "";
         return session || hasToken() ? endLogin(note) : showLogin(note);
       }
       failedAt ??= new Date().toLocaleTimeString([], { hour12: false });
-      showProblem(`No update since ${failedAt}: ${failure.message}. The page keeps trying.`);
+      showProblem(`No update since ${failedAt}: ${failure.message}. Retrying.`);
     }
     if (!isWanted) await new Promise((resolve) => setTimeout((wake = resolve), PERIOD_MS));
   }
@@ -100,7 +103,7 @@ addEventListener("hashchange", () => {
   refreshNow();
 });
 document.addEventListener("visibilitychange", refreshNow);
-// The button "Back" must not bring back what an earlier login has shown.
+// The browser's Back button must not restore data from an earlier login.
 addEventListener("pageshow", (event) => event.persisted && location.reload());
 document.addEventListener("keydown", (event) => {
   const writes = event.target.closest?.("input, textarea");

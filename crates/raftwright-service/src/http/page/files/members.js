@@ -1,6 +1,7 @@
-// The table of members, the counts of the store, and the sentence at the top.
+// The table of members, the store's counters, and the summary in the header.
 
 import { age, byId, bytes, make, micros, setTerm, setText } from "./dom.js";
+import { explain } from "./glossary.js";
 import { State } from "./state.js";
 
 const rows = new Map();
@@ -25,10 +26,10 @@ export function showMembers(state) {
   showBackup(state.leader?.status.stats.backup);
   const job = byId("job");
   job.hidden = !state.job;
-  setText(job, state.job ? `A change of members is under way: ${state.job}` : "");
+  setText(job, state.job ? `A membership change is in progress: ${state.job}` : "");
 }
 
-/** Only the leader writes the backup. Its problems are in its row. */
+/** Only the leader writes the backup. Backup problems appear in the leader's row. */
 function showBackup(backup) {
   const isWritten = typeof backup?.lag_ms === "number";
   byId("backup").hidden = !isWritten;
@@ -61,6 +62,7 @@ function fill({ line, cells, problem }, member, state) {
   line.dataset.role = role;
   cells.role.dataset.role = role;
   setText(cells.role, wordOf(role));
+  cells.role.title = explain(role);
   const id = member.id ?? status?.id;
   setText(cells.name, [id && `n${id}`, member.own && "here"].filter(Boolean).join(", "));
   if (isThere) setTerm(cells.role, status.term);
@@ -68,7 +70,7 @@ function fill({ line, cells, problem }, member, state) {
   setText(cells.last, isThere ? status.last_index : "–");
   setText(cells.commit, isThere ? status.commit_index : "–");
   setText(cells.applied, isThere ? status.applied_index : "–");
-  // A heartbeat's worth of delay is no lag.
+  // A follower learns the commit index up to a heartbeat late, so a small difference does not count as lag.
   const isBehind = isThere && member.before && member.before.commit_index < state.commit - 100;
   cells.commit.classList.toggle("behind", Boolean(isBehind));
   setText(cells.sync, isThere ? micros(status.stats.sync_p99_us) : "–");
@@ -79,9 +81,9 @@ function fill({ line, cells, problem }, member, state) {
   setText(cells.problem, problems);
 }
 
-/** A role for people. */
+/** Returns the label of a role. */
 export function wordOf(role) {
-  return { silent: "no answer", unknown: "asking" }[role] ?? role;
+  return { silent: "no answer", unknown: "connecting" }[role] ?? role;
 }
 
 /** Keys and leases are replicated, so they come from the newest state. Each member has its own watchers. */
@@ -94,7 +96,7 @@ export function showStore(state) {
   byId("standby").hidden = !gauges.standby;
   if (gauges.standby) {
     const lag = `${(gauges.standby_lag_ms / 1000).toFixed(1)} s and ${gauges.standby_lag_revisions} revisions`;
-    const problem = gauges.standby_problem ? " It has a problem with following: see raft why." : "";
+    const problem = gauges.standby_problem ? " Replication has a problem; run raft why for details." : "";
     setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.${problem}`);
   }
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
@@ -108,18 +110,18 @@ export function showSummary(state) {
   const { leader, members, answering } = state;
   const parts = [];
   if (!answering.length) {
-    parts.push("asking the members");
+    parts.push("connecting to the members");
   } else if (leader) {
-    parts.push(make("b", "", leader.address), ` leads in term ${leader.status.term}`);
+    parts.push(make("b", "", leader.address), ` is the leader in term ${leader.status.term}`);
   } else {
     parts.push(make("b", "", "no leader"), ` in term ${state.term}`);
   }
-  parts.push(` · ${answering.length} of ${members.length} members answer · commit `);
+  parts.push(` · ${answering.length} of ${members.length} members respond · commit `);
   parts.push(make("b", "", String(state.commit)));
   const summary = byId("summary");
   const text = parts.map((part) => part.textContent ?? part).join("");
   if (summary.textContent !== text) summary.replaceChildren(...parts);
-  const title = leader ? `${leader.address} leads · raft` : "no leader · raft";
+  const title = leader ? `${leader.address} is the leader · raft` : "no leader · raft";
   if (document.title !== title) document.title = title;
   const cluster = answering.find((member) => member.status.cluster)?.status;
   byId("server-links").hidden = !state.own;
