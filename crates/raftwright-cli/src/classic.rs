@@ -66,6 +66,10 @@ impl Classic {
     /// Returns the subcommand that is equivalent to these flags.
     pub(crate) fn into_command<More: MoreCommands>(self) -> Result<Command<More>, Problem> {
         match (&self.command, &self.listen, &self.cluster) {
+            (None, _, Some(command)) if CLASSIC_COMMANDS.contains(&command.as_str()) => {
+                Err(Problem::usage(format!("-c takes the addresses of the members, not {command}"))
+                    .hint(format!("did you mean -C {command}, with a capital C?")))
+            }
             (Some(_), None, None) => client_command(self),
             (Some(_), _, _) => Err(Problem::usage("-C cannot be used with -c or -p")
                 .hint("-c and -p start a server; use -S to say where to send a request")),
@@ -101,7 +105,7 @@ fn server_args(classic: Classic) -> Result<ServerArgs, Problem> {
         options: classic.options,
         until_stdin_closes: false,
         flags: CLASSIC,
-        keeps_output_format: true,
+        is_classic: true,
     })
 }
 

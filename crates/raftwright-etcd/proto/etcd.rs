@@ -713,11 +713,11 @@ pub struct StatusResponse {
     pub db_size_quota: i64,
     #[prost(message, optional, tag = "13")]
     pub downgrade_info: ::core::option::Option<DowngradeInfo>,
-    /// Not in etcd: the number of messages in the text log, which a standby does not copy.
+    /// Not in etcd: the number of messages in the message log, which a standby does not copy.
     #[prost(uint64, tag = "1000")]
     pub messages: u64,
 }
-/// Its fields describe a downgrade of etcd, which never happens here.
+/// In etcd, this describes a downgrade in progress. This server always leaves it empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfo {
 }
@@ -943,25 +943,25 @@ pub struct ConnectRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConnectResponse {
-    /// The address that the other members dial.
+    /// The address at which the other members connect to this member.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
-    /// The id of the cluster: 16 bytes, big-endian.
+    /// The cluster ID: 16 bytes, big-endian.
     #[prost(bytes = "bytes", tag = "2")]
     pub cluster: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SendRequest {
-    /// 16 random bytes, which own the client's sessions.
+    /// 16 random bytes that identify the client as the owner of its sessions.
     #[prost(bytes = "bytes", tag = "1")]
     pub secret: ::prost::bytes::Bytes,
-    /// A frame of the kind Request: see docs/reference/wire-format.md.
+    /// A Request frame; see docs/reference/wire-format.md.
     #[prost(bytes = "bytes", tag = "2")]
     pub frame: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SendResponse {
-    /// A frame of the kind Reply.
+    /// A Reply frame.
     #[prost(bytes = "bytes", tag = "1")]
     pub frame: ::prost::bytes::Bytes,
 }
@@ -1128,10 +1128,10 @@ pub struct AuthRoleGetResponse {
 pub struct KeyListRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// The `next` of an earlier response.
+    /// Where to continue the listing: the `next` field of the previous response.
     #[prost(bytes = "bytes", tag = "2")]
     pub from: ::prost::bytes::Bytes,
-    /// Lists only the keys that contain this text, and makes no folders.
+    /// If set, lists only the keys that contain this text, without grouping them into folders.
     #[prost(string, tag = "3")]
     pub search: ::prost::alloc::string::String,
 }
@@ -1141,19 +1141,20 @@ pub struct KeyListResponse {
     pub header: ::core::option::Option<ResponseHeader>,
     #[prost(message, repeated, tag = "2")]
     pub rows: ::prost::alloc::vec::Vec<KeyRow>,
-    /// Key at which the list continues; empty at its end.
+    /// The key at which the next page starts. Empty on the last page.
     #[prost(bytes = "bytes", tag = "3")]
     pub next: ::prost::bytes::Bytes,
     /// Number of keys with the prefix.
     #[prost(uint64, tag = "4")]
     pub count: u64,
 }
-/// A key, or a folder: all keys that begin with `key`, which ends with a slash.
+/// A single key or a folder. For a folder, `key` ends with a slash, and the row stands for all keys
+/// with that prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Number of keys in a folder; 0 for a key, which has the other fields.
+    /// Number of keys in the folder, or 0 for a single key. The fields below are set only for a key.
     #[prost(uint64, tag = "2")]
     pub count: u64,
     #[prost(uint64, tag = "3")]
@@ -1165,7 +1166,7 @@ pub struct KeyRow {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseListRequest {
-    /// Lowest id.
+    /// The lowest lease ID to list.
     #[prost(uint64, tag = "1")]
     pub from: u64,
 }
@@ -1173,7 +1174,7 @@ pub struct LeaseListRequest {
 pub struct LeaseListResponse {
     #[prost(message, repeated, tag = "1")]
     pub rows: ::prost::alloc::vec::Vec<LeaseRow>,
-    /// Id at which the list continues; 0 at its end.
+    /// The lease ID at which the next page starts. 0 on the last page.
     #[prost(uint64, tag = "2")]
     pub next: u64,
 }
@@ -1185,13 +1186,13 @@ pub struct LeaseRow {
     pub ttl_ms: u64,
     #[prost(uint64, tag = "3")]
     pub remaining_ms: u64,
-    /// Number of keys, and the first of them.
+    /// Number of keys attached to the lease. `keys` contains only the first few of them.
     #[prost(uint64, tag = "4")]
     pub count: u64,
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// Times are seconds. Only an etcd with checkpoints of leases writes the remaining time.
+/// TTLs are in seconds. etcd writes `remaining_ttl` only if lease checkpointing is enabled.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredLease {
     #[prost(int64, tag = "1")]
@@ -1219,7 +1220,8 @@ pub struct StoredRole {
     #[prost(message, repeated, tag = "2")]
     pub permissions: ::prost::alloc::vec::Vec<AuthPermission>,
 }
-/// A record in a file of etcd's WAL. The checksum covers the data of all records so far.
+/// A record in one of etcd's WAL files. `crc` is a running checksum over the data of all records up
+/// to and including this one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalRecord {
     #[prost(enumeration = "wal_record::Type", tag = "1")]
@@ -1277,7 +1279,7 @@ pub struct WalMetadata {
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
 }
-/// The type is 0 for a request, and otherwise a change of the members.
+/// A Raft log entry. `type` is 0 for a normal request; any other value is a membership change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalEntry {
     #[prost(uint32, tag = "1")]
@@ -1289,7 +1291,7 @@ pub struct WalEntry {
     #[prost(bytes = "bytes", tag = "4")]
     pub data: ::prost::bytes::Bytes,
 }
-/// The context is the member as JSON, if it is added.
+/// A membership change. If it adds a member, `context` describes that member in JSON.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalConfChange {
     #[prost(bytes = "bytes", tag = "4")]

@@ -18,6 +18,10 @@ pub enum Notice {
     /// A problem that the server handles by itself, for example a rejected connection.
     #[display("{_0}")]
     Warning(String),
+    /// This server was started in order to be added to a cluster, and is waiting for that
+    /// membership change.
+    #[display("waiting to be added")]
+    AwaitsAddition(Remedy),
     /// A problem that the operator can fix with a membership change.
     #[display("{text}")]
     ChangeNeeded {
@@ -109,7 +113,7 @@ pub enum Notice {
         bind: String,
     },
     /// This member has learned who the leader is.
-    #[display("{} leads in term {term}", if *own { "this server" } else { address })]
+    #[display("{} is the leader in term {term}", if *own { "this server" } else { address })]
     Leads {
         /// Address of the leader.
         address: String,

@@ -76,7 +76,7 @@ use snapshot::StoreSnapshot;
 use standby::{Standby, Step};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, LeaseTtl, Query};
-pub use command::compare::{Compare, Is, Test};
+pub use command::compare::{Compare, CompareOp, Test};
 pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
 pub use command::txn::{

@@ -45,6 +45,9 @@ pub(crate) fn emit(notice: &Notice) {
             warn!(target: "raft", remedy = "change_address", member, server = address, "{text}")
         }
         Notice::LacksSecret { .. } => warn!(target: "raft", remedy = "join", "{text}"),
+        Notice::AwaitsAddition(Remedy { server, contact, .. }) => {
+            info!(target: "raft", remedy = "add_member", server, contact, "{text}");
+        }
         Notice::ChangeNeeded { remedy: Remedy { server, replaces, contact }, .. } => {
             let remedy = if replaces.is_some() { "replace_member" } else { "add_member" };
             warn!(target: "raft", remedy, server, replaces, contact, "{text}");

@@ -28,6 +28,45 @@ fn a_message_appended_anywhere_is_processed_by_every_server() {
 }
 
 #[test]
+fn adding_and_removing_a_server_causes_no_warning() {
+    let mut cluster = Cluster::start(3);
+    let new = cluster.newcomer();
+    cluster.servers[new].start(&cluster.test_dir).wait_err("info: waiting to be added: raft -C");
+    add(&cluster.test_dir, cluster.port(new), cluster.port(0)).exits(0);
+    cluster.servers[new].process().wait_err(" is the leader in term ");
+    let log = cluster.servers[new].process().seen().err;
+    assert_eq!(log.iter().filter(|line| line.contains("to be added")).count(), 1, "{log:?}");
+
+    let removed = remove(&cluster.test_dir, cluster.port(new), cluster.port(0)).exits(0);
+    assert!(!removed.err.contains("secret"), "{removed:?}");
+}
+
+#[test]
+fn removing_a_server_from_a_cluster_with_a_secret_advises_a_new_secret() {
+    let mut cluster = Cluster::new(2);
+    let with_secret = |mut command: std::process::Command| {
+        command.env("RAFT_SECRET", "the secret of this cluster");
+        command
+    };
+    for server in &mut cluster.servers {
+        server.start_as(with_secret(server.command()), &cluster.test_dir);
+    }
+    cluster.wait_until_all_know_a_leader();
+    let [stays, leaves] = [0, 1].map(|server| cluster.servers[server].address());
+    let remove = with_secret(raft(["-C", "removeserver", "-m", &leaves, "-S", &stays]));
+    run(&cluster.test_dir, remove).exits(0).says(["put a new secret into the file"]);
+}
+
+#[test]
+fn an_initial_member_that_lists_only_itself_warns_that_the_list_is_ignored() {
+    let mut cluster = Cluster::start(3);
+    cluster.kill_all();
+    let old = &cluster.servers[0];
+    let mut alone = Server::with_dir(&old.address(), cluster.port(0), old.dir());
+    alone.start(&cluster.test_dir).wait_err("warning: the list of initial members is ignored");
+}
+
+#[test]
 fn each_line_begins_with_its_time() {
     let cluster = Cluster::start(1);
     append(&cluster.test_dir, "count", cluster.port(0));

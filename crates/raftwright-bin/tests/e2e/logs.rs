@@ -1,7 +1,7 @@
 //! Tests of a server's log on standard error.
 
 use jiff::Timestamp;
-use raftwright_testkit::e2e::{Cluster, refused};
+use raftwright_testkit::e2e::{Cluster, raft, refused, unstamped};
 use serde_json::Value;
 
 fn server_with(args: &[&str]) -> Cluster {
@@ -17,24 +17,31 @@ fn parse(line: &str) -> Value {
 }
 
 #[test]
-fn a_line_of_text_has_time_level_and_fields() {
+fn a_text_line_has_the_classic_time_format_with_the_classic_flags() {
     let mut cluster = server_with(&[]);
     let server = &mut cluster.servers[0];
-    let line = server.start(&cluster.test_dir).wait_err("this server leads");
+    let line = server.start(&cluster.test_dir).wait_err("this server is the leader");
+    assert_eq!(unstamped(&line), Some("info: this server is the leader in term 1"));
+    assert!(!server.terminate().err.iter().any(|line| line.contains(" debug: ")));
+}
+
+#[test]
+fn a_text_line_has_an_rfc_3339_time_with_the_server_command() {
+    let mut cluster = server_with(&[]);
+    let server = &mut cluster.servers[0];
+    let mut command = raft(["server", "--listen", &server.address(), "--data-dir"]);
+    command.arg(server.dir());
+    let line = server.start_as(command, &cluster.test_dir).wait_err("this server is the leader");
     let (time, rest) = line.split_once(' ').expect("a time");
     time.parse::<Timestamp>().expect("RFC 3339");
-    assert_eq!(
-        rest,
-        format!("info: this server leads in term 1 leader=\"{}\" term=1", server.address())
-    );
-    assert!(!server.terminate().err.iter().any(|line| line.contains(" debug: ")));
+    assert_eq!(rest, "info: this server is the leader in term 1");
 }
 
 #[test]
 fn all_lines_can_be_json() {
     let mut cluster = server_with(&["--log-format", "json", "--log-level", "debug"]);
     let server = &mut cluster.servers[0];
-    let leads = parse(&server.start(&cluster.test_dir).wait_err("this server leads"));
+    let leads = parse(&server.start(&cluster.test_dir).wait_err("this server is the leader"));
     assert!(leads["level"] == "info" && leads["term"] == 1 && leads["leader"] == server.address());
     let lines: Vec<_> = server.terminate().err.iter().map(|line| parse(line)).collect();
     assert!(

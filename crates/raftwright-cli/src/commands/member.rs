@@ -172,7 +172,7 @@ impl MemberCommand {
         let client = config.client(output)?;
         client::exit_on_interrupt(INTERRUPTED, output)?;
         match client.change_members(change.clone()).wait() {
-            Ok((changed, served)) => show_change(&changed, &served, output),
+            Ok((changed, served)) => show_change(&changed, &served, config, output),
             Err(error) => Err(change_failed_problem(config, &change, &error, &members)),
         }
     }
@@ -275,7 +275,12 @@ const fn effect_participle(change: &MemberChange) -> &'static str {
     }
 }
 
-fn show_change(changed: &Changed, served: &Served, output: &Printer) -> Result<(), Problem> {
+fn show_change(
+    changed: &Changed,
+    served: &Served,
+    config: &ClientConfig,
+    output: &Printer,
+) -> Result<(), Problem> {
     client::note_forwarded(served, output);
     let (word, text) = describe_outcome(changed)?;
     let (id, address) = changed.member();
@@ -288,7 +293,12 @@ fn show_change(changed: &Changed, served: &Served, output: &Printer) -> Result<(
     if let Changed::Removed { address, .. } | Changed::Replaced { old_address: address, .. } =
         changed
     {
-        output.write_note(&new_secret_advice(address));
+        // A cluster on loopback needs no secret. A cluster on several machines may use one even if
+        // this client has authenticated in another way.
+        let is_local = address.parse::<Address>().is_ok_and(|address| address.is_loopback());
+        if !config.credentials.secret.is_empty() || !is_local {
+            output.write_note(&new_secret_advice(address));
+        }
     }
     if let Changed::Updated { address, .. } = changed {
         output.write_note(&format!(
@@ -303,26 +313,24 @@ fn show_change(changed: &Changed, served: &Served, output: &Printer) -> Result<(
 /// rolled back is an error.
 fn describe_outcome(changed: &Changed) -> Result<(&'static str, String), Problem> {
     Ok(match changed {
-        Changed::Added { id, address } => ("added", format!("added {address} as member {}", id.0)),
+        Changed::Added { id, address } => ("added", format!("added {address} as member {id}")),
         Changed::AlreadyMember { id, address } => {
-            ("already_member", format!("{address} is already member {}", id.0))
+            ("already_member", format!("{address} is already member {id}"))
         }
         Changed::Removed { id, address } => {
-            ("removed", format!("removed {address}, which was member {}", id.0))
+            ("removed", format!("removed {address}, which was member {id}"))
         }
         Changed::Demoted { id, address } => {
-            ("demoted", format!("demoted {address}, member {}, to a learner", id.0))
+            ("demoted", format!("demoted {address}, member {id}, to a learner"))
         }
         Changed::AlreadyLearner { id, address } => {
-            ("already_learner", format!("{address}, member {}, is already a learner", id.0))
+            ("already_learner", format!("{address}, member {id}, is already a learner"))
         }
         Changed::Replaced { id, address, old, old_address } => {
-            let was = format!("{old_address}, which was member {}", old.0);
-            ("replaced", format!("replaced {was}, with {address} as member {}", id.0))
+            let was = format!("{old_address}, which was member {old}");
+            ("replaced", format!("replaced {was}, with {address} as member {id}"))
         }
-        Changed::Updated { id, address } => {
-            ("updated", format!("member {} is now at {address}", id.0))
-        }
+        Changed::Updated { id, address } => ("updated", format!("member {id} is now at {address}")),
         Changed::Undone { address, .. } => {
             let what = format!(
                 "{address} could not become a voter because it did not catch up with the log; the \

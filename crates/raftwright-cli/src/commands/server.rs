@@ -65,7 +65,7 @@ impl ServerProcess {
     pub(crate) fn new(args: &ServerArgs, route: Route, context: &Context) -> Self {
         // Containers and service managers merge standard output and standard error into one log. If
         // the log is JSON, the output must therefore be JSON too.
-        let is_json = args.options.log_format == Some(LogFormat::Json) && !args.keeps_output_format;
+        let is_json = args.options.log_format == Some(LogFormat::Json) && !args.is_classic;
         Self {
             log: Log::new(args, route, context.output),
             output: if is_json { Printer { format: Format::Jsonl } } else { context.output },

@@ -235,7 +235,7 @@ impl fmt::Display for SnapshotRefused {
         match self {
             Self::NotNewer { commit_index } => write!(f, "committed ..{commit_index}"),
             Self::StaleTerm { term } => write!(f, "stale term, now {term}"),
-            Self::Senseless => f.write_str("invalid"),
+            Self::Invalid => f.write_str("invalid"),
         }
     }
 }

@@ -219,7 +219,7 @@ pub enum SnapshotRefused {
         term: Term,
     },
     /// The snapshot is invalid: a correct leader would not have sent it.
-    Senseless,
+    Invalid,
 }
 
 /// Role of a member: follower, pre-candidate, candidate or leader.

@@ -93,7 +93,7 @@ impl Raft {
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, term: Term, snapshot: Snapshot) {
         let at = snapshot.at;
         if let Err(why) = self.check_snapshot(from, term, &snapshot) {
-            if why == SnapshotRefused::Senseless {
+            if why == SnapshotRefused::Invalid {
                 self.quarantine_peer(from, "sent an invalid snapshot");
             }
             return self.outputs.push(Output::SnapshotRefused { at, why });
@@ -144,7 +144,7 @@ impl Raft {
         let at = snapshot.at;
         let is_far = check_term(self.term(), term).is_err();
         if from == self.id || is_far || !is_valid_snapshot(term, snapshot) {
-            return Err(SnapshotRefused::Senseless);
+            return Err(SnapshotRefused::Invalid);
         }
 
         if term < self.term() {
@@ -154,19 +154,19 @@ impl Raft {
             self.become_follower(term, Some(from));
         }
         if !self.accept_leader(from) {
-            return Err(SnapshotRefused::Senseless);
+            return Err(SnapshotRefused::Invalid);
         }
 
         if let Some(index) = self.contradicted_by(at) {
             self.report_contradiction(from, index);
-            return Err(SnapshotRefused::Senseless);
+            return Err(SnapshotRefused::Invalid);
         }
         if at.index <= self.commit_index {
             return Err(SnapshotRefused::NotNewer { commit_index: self.commit_index });
         }
         // A leader's snapshot must agree with the entries that the same leader sent earlier.
         if at.index <= self.verified_index() && self.log.term_at(at.index) != Ok(at.term) {
-            return Err(SnapshotRefused::Senseless);
+            return Err(SnapshotRefused::Invalid);
         }
         Ok(())
     }

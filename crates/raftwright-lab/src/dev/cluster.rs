@@ -173,7 +173,7 @@ impl DevCluster {
         let is_new = !self.ids.contains_key(&from.to_string());
         match &mut self.early {
             Some(early) => early.push((from, line)),
-            None if is_new && line.contains("; waiting to be added") => {}
+            None if is_new && line.contains("waiting to be added") => {}
             None => show_server_line(&from, &line, &self.output),
         }
     }

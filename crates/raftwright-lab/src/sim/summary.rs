@@ -69,7 +69,7 @@ impl SimulationSummary {
         self.acknowledged += report.acknowledged as u64;
         // On a tie, keep the lower seed, so that the result does not depend on the order in which
         // runs finish.
-        let time = report.healed_after;
+        let time = report.recovered_after;
         let is_slowest = match self.slowest_recovery {
             Some((worst, worst_seed)) => time > worst || (time == worst && seed < worst_seed),
             None => true,
@@ -296,7 +296,7 @@ pub(super) fn run_report_object(seed: u64, report: &RunReport) -> Value {
         "network": report.reach.name(),
         "members": report.members,
         "troubles": report.kinds,
-        "healed_after_ms": report.healed_after,
+        "healed_after_ms": report.recovered_after,
     })
 }
 
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn the_order_in_which_runs_end_does_not_matter() {
-        let report = |hash| RunReport { hash, healed_after: 7, ..RunReport::default() };
+        let report = |hash| RunReport { hash, recovered_after: 7, ..RunReport::default() };
         let (mut one, mut other) = (SimulationSummary::default(), SimulationSummary::default());
         one.add(1, &report(10));
         one.add(2, &report(20));

@@ -68,7 +68,7 @@ fn every_classic_spelling_of_a_server() {
     for (classic, modern) in pairs {
         // Only the names of the flags for messages differ, and the format of the printed lines.
         let text = format!("{:?}", words(classic)).replace("\"-c\"", "\"--cluster\"");
-        let text = text.replace("keeps_output_format: true", "keeps_output_format: false");
+        let text = text.replace("is_classic: true", "keeps_output_format: false");
         assert_eq!(text.replace("\"-p\"", "\"--listen\""), format!("{:?}", words(modern)));
     }
 }
@@ -132,6 +132,7 @@ fn what_is_missing_or_wrong_is_named() {
         ),
         (&["-C", "clientcommand", "-m", "x", "-S", ":1", "--insecure"], "--insecure"),
         (&["-c", ":9990"], "-p is missing"),
+        (&["-c", "clientcommand", "-m", "x"], "-c takes the addresses of the members"),
         (&["-c", ":9990,:9990", "-p", "9990"], "-c: :9990 is listed twice"),
         (&["-c", ":9990,:0x", "-p", "9990"], "-c: "),
         (&["-c", ":9990", "-p", "nine"], "-p: "),

@@ -629,7 +629,7 @@ impl Replica {
         self.ready.snapshot_answer = Some(match why {
             SnapshotRefused::NotNewer { commit_index } => SnapshotAnswer::NotNewer { commit_index },
             SnapshotRefused::StaleTerm { term } => SnapshotAnswer::StaleTerm { term },
-            SnapshotRefused::Senseless => {
+            SnapshotRefused::Invalid => {
                 SnapshotAnswer::Useless("no correct leader could have sent it".into())
             }
         });

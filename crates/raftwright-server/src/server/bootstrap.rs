@@ -186,18 +186,18 @@ impl Bootstrap {
         if self.formed.is_some() {
             return None;
         }
+        // A server that is not in its own list was started in order to be added, so it is no
+        // surprise that the cluster does not know it.
+        let is_listed = self.list.contains_key(&self.own.address);
         if let Some((_, obstacle)) = &self.left_out
-            && let Some(remedy) = obstacle.suggested_membership_change()
+            && (is_listed || matches!(obstacle, Obstacle::Replaced { .. }))
         {
-            let done =
-                if matches!(obstacle, Obstacle::Replaced { .. }) { "replaced" } else { "added" };
-            return Some(Notice::ChangeNeeded { text: format!("waiting to be {done}"), remedy });
+            return Some(obstacle.operator_notice());
         }
-        if !self.list.contains_key(&self.own.address) {
+        if !is_listed {
             let list: Vec<&str> = self.list.keys().map(String::as_str).collect();
             let members = if list.is_empty() { "ADDRESS".into() } else { list.join(",") };
-            let remedy = Remedy::add(&self.own.address, &members);
-            return Some(Notice::ChangeNeeded { text: "waiting to be added".into(), remedy });
+            return Some(Notice::AwaitsAddition(Remedy::add(&self.own.address, &members)));
         }
         let count = self.list.len();
         let majority = count / 2 + 1;
@@ -383,7 +383,9 @@ impl Obstacle {
             return Notice::Warning(self.to_string());
         };
         let text = if matches!(self, Self::Replaced { .. }) {
-            format!("{self}; restart with that directory or, if it is lost, replace the member")
+            format!(
+                "{self}; restart with that directory if it still exists; waiting to be replaced"
+            )
         } else {
             format!("{self}; waiting to be added")
         };

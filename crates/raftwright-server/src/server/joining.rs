@@ -482,6 +482,8 @@ impl Joining {
                     self.end.get_or_insert(End::Mismatch(mismatch.to_string()));
                     self.exit_at = Some(now + self.settings.election_timeout / 2);
                 }
+                // `report_waiting` logs these, once for the whole cluster instead of once per peer.
+                Output::Obstacle(Obstacle::NotMember { .. } | Obstacle::Replaced { .. }) => {}
                 Output::Obstacle(other) => self.actions.push(Action::Log(other.operator_notice())),
             }
         }

@@ -238,15 +238,19 @@ impl Settings {
         // warning still applies to it.
         let joins =
             self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
-        // An application that uses no join token may always list only its own address, which needs
-        // no warning.
+        // A list with only the server's own address is the default, so it is normal for a member
+        // that was added later. For one of several initial members, it suggests that the user
+        // expects a new single-member cluster.
         let names_others = self.cluster.iter().any(|other| !other.is_same_address(&self.address));
+        let is_one_of_several = initial_members.len() > 1
+            && me.initial_members.iter().any(|member| member.incarnation == me.incarnation);
+        let expects_other_cluster = names_others || (self.is_alone() && is_one_of_several);
 
         let mut notices = vec![identity];
-        if names_others && !is_same && !joins {
+        if expects_other_cluster && !is_same && !joins {
             notices.push(Notice::Warning(format!(
-                "the given list of initial members is ignored: this data directory already \
-                 belongs to a cluster whose initial members were {}",
+                "the list of initial members is ignored: this data directory already belongs to \
+                 a cluster whose initial members were {}",
                 initial_members.join(",")
             )));
         }

@@ -142,7 +142,7 @@ pub enum SnapshotDone {
     /// to request or an error for the sender. The offset is `None` once all bytes have arrived.
     Wanted(u64, Result<Option<u64>, SnapshotAnswer>),
     /// Result of `Finish`: the restored `Machine`, or an error for the sender.
-    Came(Result<Box<Machine>, SnapshotAnswer>),
+    Received(Result<Box<Machine>, SnapshotAnswer>),
 }
 
 /// Runs the [`SnapshotJob`]s of one member, and holds the open files of its snapshot transfers.
@@ -212,7 +212,7 @@ impl SnapshotWorker {
                 SnapshotDone::Wanted(*transfer, added.map(|()| receiver.next_wanted_offset()))
             }
             SnapshotJob::Finish(machine) => {
-                SnapshotDone::Came(self.finish_received_snapshot(machine)?)
+                SnapshotDone::Received(self.finish_received_snapshot(machine)?)
             }
             SnapshotJob::Shut(peer) => {
                 self.close_sent_snapshot(peer)?;

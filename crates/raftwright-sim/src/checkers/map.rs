@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_store::{
-    Answer, Command, Compare, Done, Found, Is, Keys, Only, Op, Query, Range, Record, RecordMeta,
-    Refusal, Retention, Test, Txn,
+    Answer, Command, Compare, CompareOp, Done, Found, Keys, Only, Op, Query, Range, Record,
+    RecordMeta, Refusal, Retention, Test, Txn,
 };
 
 use super::CheckResult;
@@ -355,12 +355,12 @@ pub(super) fn selects_key(keys: &Keys, key: &[u8]) -> bool {
 }
 
 /// Returns `true` if the comparison holds between the two values.
-fn compare_values<T: Ord + ?Sized>(left: &T, is: Is, right: &T) -> bool {
+fn compare_values<T: Ord + ?Sized>(left: &T, is: CompareOp, right: &T) -> bool {
     match is {
-        Is::Equal => left == right,
-        Is::NotEqual => left != right,
-        Is::Less => left < right,
-        Is::Greater => left > right,
+        CompareOp::Equal => left == right,
+        CompareOp::NotEqual => left != right,
+        CompareOp::Less => left < right,
+        CompareOp::Greater => left > right,
     }
 }
 

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raftwright_core::Time;
-use raftwright_store::{Answer, Command, Compare, Is, Keys, Op, Query, Range, Record, Test, Txn};
+use raftwright_store::{
+    Answer, Command, Compare, CompareOp, Keys, Op, Query, Range, Record, Test, Txn,
+};
 
 use super::CheckResult;
 use crate::client::workload::KEYS;
@@ -48,7 +50,7 @@ pub(super) fn parse_key_write(command: &Bytes) -> Option<KeyRequest> {
     let to = parse_value(to)?;
     let input = match compares.as_slice() {
         [] => RegisterInput::Write(to),
-        [Compare { test: Test::Value(Is::Equal, from), .. }] => {
+        [Compare { test: Test::Value(CompareOp::Equal, from), .. }] => {
             RegisterInput::Cas { from: parse_value(from)?, to }
         }
         _ => return None,

@@ -21,7 +21,8 @@ use raftwright_protocol::users::{AdminCommand, CERTIFICATE_PREFIX, Permission, S
 use raftwright_protocol::{IdempotencyKey, MemberChange, MemberName, Request, WaitCondition};
 use raftwright_server::replica::ClientLimits;
 use raftwright_store::{
-    self as store, COUNT, Command, Compare, Is, Keys, Only, PRINT, Query, Range, Test, Txn, message,
+    self as store, COUNT, Command, Compare, CompareOp, Keys, Only, PRINT, Query, Range, Test, Txn,
+    message,
 };
 
 use crate::client::VirtualClient;
@@ -555,7 +556,8 @@ pub(crate) fn random_keys(random: &mut Random) -> Keys {
 /// compares against values just below `number` (the value that this transaction writes) or
 /// revisions just below `revision` (the current revision).
 fn random_condition(random: &mut Random, number: u64, revision: u64) -> Compare {
-    let is = pick(random, [Is::Equal, Is::NotEqual, Is::Less, Is::Greater]);
+    let is =
+        pick(random, [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater]);
     let recent = |newest: u64, random: &mut Random| newest.saturating_sub(random.below(9));
     let test = match random.below(5) {
         0 => Test::Exists(random.below(2) == 0),

@@ -99,7 +99,7 @@ impl Process {
             SnapshotDone::Written(Err(_)) => world.checkers.probe(Probe::SnapshotFull),
             SnapshotDone::Unencodable(error) => world.checkers.fail("snapshot", error.clone()),
             SnapshotDone::Hashed(_) => world.checkers.probe(Probe::StateHashed),
-            SnapshotDone::Came(Ok(machine)) => {
+            SnapshotDone::Received(Ok(machine)) => {
                 world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
                 world.checkers.check_files_precede_snapshot(self.index, &self.sim_disk);
                 world.checkers.check_restored_machine(self.index, machine);
@@ -110,7 +110,7 @@ impl Process {
             | SnapshotDone::Read { .. }
             | SnapshotDone::Answered(_)
             | SnapshotDone::Wanted(..)
-            | SnapshotDone::Came(Err(_)) => {}
+            | SnapshotDone::Received(Err(_)) => {}
         }
     }
 

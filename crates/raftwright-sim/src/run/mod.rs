@@ -45,7 +45,7 @@ pub struct RunReport {
     pub acknowledged: usize,
     /// Recovery time: the milliseconds from the end of all faults until every member had accepted a
     /// write. Zero if the run does not require recovery, for example with [`Storage::Exceeded`].
-    pub healed_after: u64,
+    pub recovered_after: u64,
     /// How often each probe was reached, by name. A probe is a rare situation that the simulator
     /// counts.
     pub probes: BTreeMap<&'static str, u64>,
@@ -83,7 +83,7 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
     }
     let mut cluster = Cluster::new(plan, RunSettings::draw(plan), tracing);
     let ran = catch_unwind(AssertUnwindSafe(|| run_cluster(&mut cluster)));
-    let healed_after = ran.unwrap_or_else(|panic| {
+    let recovered_after = ran.unwrap_or_else(|panic| {
         cluster.world.checkers.fail("panic", panic_text(&*panic));
         0
     });
@@ -119,7 +119,7 @@ pub fn run(plan: &Plan, tracing: bool) -> Result<RunReport, Box<RunFailure>> {
         time: world.time().0,
         committed: world.checkers.committed_count(),
         acknowledged: world.checkers.acknowledged_count(),
-        healed_after,
+        recovered_after,
         probes,
         trace: world.checkers.observer.take_trace(),
         hash,
@@ -180,7 +180,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     let time_limit = cluster.recovery_timeout();
     let until = cluster.wait_for_agreement(time_limit);
     cluster.write_through_all_members(until);
-    let healed_after = cluster.world.time() - recovery_start;
+    let recovered_after = cluster.world.time() - recovery_start;
 
     cluster.finish_and_compare_members();
     if cluster.world.settings.last_blackout {
@@ -191,7 +191,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     cluster.check_no_file_leaks();
     cluster.inspect_disks();
     cluster.test_forgetful_disk();
-    healed_after
+    recovered_after
 }
 
 #[cfg(test)]
@@ -226,9 +226,9 @@ mod tests {
         cluster.stop_server(0, false);
         while cluster.world.checkers.committed_count() < 510 && cluster.run_briefly() {}
         cluster.dead.clear();
-        let healed_after = run_cluster(&mut cluster);
+        let recovered_after = run_cluster(&mut cluster);
         assert_eq!(cluster.world.checkers.violation(), None, "seed {seed}");
-        healed_after
+        recovered_after
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::schedule::{PartitionShape, Schedule};
 use crate::world::random::{pick, random_stream};
 
 /// The rare faults to choose from. `LeaverLeads` is listed twice, because it seldom has an effect.
-const RARITIES: [FaultKind; 3] =
+const RARE_FAULTS: [FaultKind; 3] =
     [FaultKind::NewcomerDies, FaultKind::LeaverLeads, FaultKind::LeaverLeads];
 
 /// In runs with rare faults, one fault in this many is a connection from a server outside the
@@ -165,7 +165,7 @@ impl RunSettings {
         }
         let random = &mut random_stream(seed, "rarity", u64::from(number));
         if self.rare_one_in > 0 && random.below(self.rare_one_in) == 0 {
-            return Some(pick(random, RARITIES));
+            return Some(pick(random, RARE_FAULTS));
         }
         None
     }

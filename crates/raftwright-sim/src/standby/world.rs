@@ -203,7 +203,7 @@ impl World {
     pub(super) fn note(&mut self, text: fmt::Arguments<'_>) {
         self.hash.text(format_args!("{} {text}", self.now));
         if self.is_tracing {
-            let what = TraceEvent::Told(text.to_string());
+            let what = TraceEvent::Note(text.to_string());
             self.report.trace.push(TraceLine { at: Time(self.now), what });
         }
     }

@@ -186,7 +186,7 @@ impl<'a> Diagram<'a> {
 /// Returns `true` if the diagram shows this trace event.
 const fn is_in_diagram(what: &TraceEvent) -> bool {
     match what {
-        TraceEvent::Told(_) | TraceEvent::Story(_) => false,
+        TraceEvent::Note(_) | TraceEvent::Story(_) => false,
         TraceEvent::Frame { idle, .. } => !*idle,
         _ => true,
     }

@@ -27,7 +27,7 @@ pub struct TraceLine {
 #[derive(Clone, Debug)]
 pub enum TraceEvent {
     /// Free-form text. Diagrams omit it.
-    Told(String),
+    Note(String),
     /// A sentence that explains an event, with the Raft rule that caused it.
     Story(Sentence),
     /// A server started as a member.
@@ -104,7 +104,7 @@ impl TraceEvent {
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
-            Self::Told(text) | Self::Frame { text, .. } | Self::Fault { text, .. } => text.clone(),
+            Self::Note(text) | Self::Frame { text, .. } | Self::Fault { text, .. } => text.clone(),
             Self::Story(sentence) => sentence.text.clone(),
             Self::Started { id, .. } => format!("starts as {id}"),
             Self::Acted(_, text) => text.clone(),

@@ -305,7 +305,7 @@ impl World {
 
     /// Adds a line to the human-readable trace of the run. The line is not part of the trace hash.
     pub(crate) fn trace(&mut self, line: fmt::Arguments<'_>) {
-        self.checkers.observer.record_event(|| TraceEvent::Told(line.to_string()));
+        self.checkers.observer.record_event(|| TraceEvent::Note(line.to_string()));
     }
 
     /// Counts an event, and adds its time and number to the trace hash.

@@ -21,15 +21,15 @@ pub enum Test {
     /// The key exists (`true`) or is missing (`false`).
     Exists(bool),
     /// Compares the value, in byte order.
-    Value(Is, Bytes),
+    Value(CompareOp, Bytes),
     /// Compares the version, which is the number of puts since the key was created.
-    Version(Is, u64),
+    Version(CompareOp, u64),
     /// Compares the revision that created the key (etcd's `create_revision`).
-    Created(Is, u64),
+    Created(CompareOp, u64),
     /// Compares the revision that last changed the key (etcd's `mod_revision`).
-    Modified(Is, u64),
+    Modified(CompareOp, u64),
     /// Compares the lease ID, which is 0 for a key without a lease.
-    Lease(Is, u64),
+    Lease(CompareOp, u64),
     /// Applies a test to every key in the range that starts at [`Compare::key`]. If the range is
     /// empty, the test is applied to a key that does not exist.
     Range {
@@ -42,7 +42,7 @@ pub enum Test {
 
 /// The comparison operator of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-pub enum Is {
+pub enum CompareOp {
     /// Equal.
     #[display("=")]
     Equal,
@@ -80,7 +80,7 @@ impl Compare {
 
 impl Test {
     fn encode(&self, to: &mut Vec<u8>) {
-        let mut put_number = |kind, is: Is, number: u64| {
+        let mut put_number = |kind, is: CompareOp, number: u64| {
             to.put_u8(kind);
             to.put_u8(is as u8);
             to.put_u64_le(number);
@@ -108,11 +108,11 @@ impl Test {
     fn decode(from: &mut Reader, may_be_range: bool) -> Result<Self, Refusal> {
         Ok(match from.u8()? {
             0 => Self::Exists(from.flag()?),
-            1 => Self::Value(Is::decode(from)?, from.piece()?),
-            2 => Self::Version(Is::decode(from)?, from.u64()?),
-            3 => Self::Created(Is::decode(from)?, from.u64()?),
-            4 => Self::Modified(Is::decode(from)?, from.u64()?),
-            5 => Self::Lease(Is::decode(from)?, from.u64()?),
+            1 => Self::Value(CompareOp::decode(from)?, from.piece()?),
+            2 => Self::Version(CompareOp::decode(from)?, from.u64()?),
+            3 => Self::Created(CompareOp::decode(from)?, from.u64()?),
+            4 => Self::Modified(CompareOp::decode(from)?, from.u64()?),
+            5 => Self::Lease(CompareOp::decode(from)?, from.u64()?),
             6 if may_be_range => {
                 let end = from.optional(Reader::piece)?;
                 Self::Range { end, test: Box::new(Self::decode(from, false)?) }
@@ -122,7 +122,7 @@ impl Test {
     }
 }
 
-impl Is {
+impl CompareOp {
     /// Returns `true` if the comparison holds between `left` and `right`.
     pub(crate) fn holds<T: Ord + ?Sized>(self, left: &T, right: &T) -> bool {
         match self {

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use crate::command::codec::Reader;
-use crate::command::compare::{Compare, Is, Test};
+use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{COMMAND_OPS_MAX, Op};
 use crate::command::{Command, LEASE_FORMAT, MESSAGE_FORMAT, TXN_FORMAT, parse_single_put};
@@ -80,5 +80,5 @@ fn is_cas(start: &Bytes) -> Result<bool, Refusal> {
     let ([Compare { key, test }], [Op::Put(changed, _)]) = (&*compares, &*ops) else {
         return Ok(false);
     };
-    Ok(key == changed && matches!(test, Test::Exists(false) | Test::Value(Is::Equal, _)))
+    Ok(key == changed && matches!(test, Test::Exists(false) | Test::Value(CompareOp::Equal, _)))
 }

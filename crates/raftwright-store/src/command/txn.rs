@@ -24,7 +24,7 @@ use raftwright_server::end_of_prefix;
 
 use crate::command::answer::Found;
 use crate::command::codec::{Reader, put_list, put_piece};
-use crate::command::compare::{Compare, Is, Test};
+use crate::command::compare::{Compare, CompareOp, Test};
 use crate::command::refusal::Refusal;
 use crate::mvcc::RECORD_BYTES;
 
@@ -275,7 +275,7 @@ impl Txn {
     pub fn cas(key: impl Into<Bytes>, old: Option<Bytes>, new: impl Into<Bytes>) -> Self {
         let key = key.into();
         let test = match old {
-            Some(old) => Test::Value(Is::Equal, old),
+            Some(old) => Test::Value(CompareOp::Equal, old),
             None => Test::Exists(false),
         };
         Self {

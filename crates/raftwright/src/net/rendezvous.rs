@@ -63,7 +63,7 @@ pub struct Rendezvous {
 
 /// The kind of server that responded to [`Rendezvous::ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Met {
+pub enum Responder {
     /// Another [`Rendezvous`]. Its complete response was received.
     Rendezvous,
     /// A running node. The value is its cluster ID, if it has one.
@@ -96,14 +96,14 @@ impl Rendezvous {
     /// # Errors
     /// Fails if the server is unreachable, rejects this server, disconnects, or makes no progress
     /// for 30 s. In that case, `to` may have received part of the response.
-    pub fn ask(&self, address: &str, question: &str, to: &mut dyn Write) -> io::Result<Met> {
+    pub fn ask(&self, address: &str, question: &str, to: &mut dyn Write) -> io::Result<Responder> {
         self.thread.runtime.block_on(async {
             let mut socket = timeout(IDLE_TIMEOUT, self.send(address, question)).await??;
             loop {
                 match timeout(IDLE_TIMEOUT, socket.receive_frame()).await?? {
-                    Frame::Ping { .. } => return Ok(Met::Rendezvous),
+                    Frame::Ping { .. } => return Ok(Responder::Rendezvous),
                     Frame::SnapshotChunk { bytes, .. } => to.write_all(&bytes)?,
-                    Frame::Welcome(welcome) => return Ok(Met::Node(welcome.from.cluster)),
+                    Frame::Welcome(welcome) => return Ok(Responder::Node(welcome.from.cluster)),
                     Frame::Refused(refused) => return Err(io::Error::other(refused.why())),
                     _ => return Err(ErrorKind::InvalidData.into()),
                 }

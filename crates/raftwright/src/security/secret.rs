@@ -233,9 +233,9 @@ impl Secret {
 #[must_use]
 pub fn new_secret_advice(address: &str) -> String {
     format!(
-        "anyone who has the secret from the machine of {address} can still access the cluster; \
-         unless you trust that machine, put a new secret into the file on every server and client \
-         (no restart is needed)"
+        "if the cluster uses a secret, anyone who has the secret from the machine of {address} can \
+         still access the cluster; unless you trust that machine, put a new secret into the file \
+         on every server and client (no restart is needed)"
     )
 }
 

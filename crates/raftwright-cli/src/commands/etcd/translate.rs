@@ -94,7 +94,7 @@ pub(super) fn translate(
         options,
         until_stdin_closes: false,
         flags: FLAGS,
-        keeps_output_format: false,
+        is_classic: false,
     };
     let process = ServerProcess::new(&args, route, context);
     let mut config = match args.config(context, &mut settings.notes) {

@@ -1,7 +1,7 @@
 //! Parser for the transaction scripts of `raft txn`. Run `raft txn -h` for the syntax.
 
 use bytes::Bytes;
-use raftwright_store::{Compare, Is, Keys, Op, Range, Test, Txn};
+use raftwright_store::{Compare, CompareOp, Keys, Op, Range, Test, Txn};
 
 /// Parses a transaction script.
 ///
@@ -60,12 +60,12 @@ fn parse_operation(words: &[&[u8]]) -> Result<Op, String> {
     }
 }
 
-fn parse_operator(word: &[u8]) -> Result<Is, String> {
+fn parse_operator(word: &[u8]) -> Result<CompareOp, String> {
     match word {
-        b"=" => Ok(Is::Equal),
-        b"!=" => Ok(Is::NotEqual),
-        b"<" => Ok(Is::Less),
-        b">" => Ok(Is::Greater),
+        b"=" => Ok(CompareOp::Equal),
+        b"!=" => Ok(CompareOp::NotEqual),
+        b"<" => Ok(CompareOp::Less),
+        b">" => Ok(CompareOp::Greater),
         _ => Err(format!("'{}' is not one of = != < >", String::from_utf8_lossy(word))),
     }
 }
@@ -144,12 +144,12 @@ mod tests {
         assert_eq!(
             txn.compares,
             [
-                compare(b"beer", Test::Value(Is::Equal, Bytes::from_static(b"very cold"))),
+                compare(b"beer", Test::Value(CompareOp::Equal, Bytes::from_static(b"very cold"))),
                 compare(b"wine", Test::Exists(false)),
                 compare(b"beer", Test::Exists(true)),
-                compare(b"beer", Test::Version(Is::Greater, 2)),
-                compare(b"beer", Test::Created(Is::Less, 9)),
-                compare(b"beer", Test::Modified(Is::NotEqual, 7)),
+                compare(b"beer", Test::Version(CompareOp::Greater, 2)),
+                compare(b"beer", Test::Created(CompareOp::Less, 9)),
+                compare(b"beer", Test::Modified(CompareOp::NotEqual, 7)),
             ]
         );
         assert_eq!(

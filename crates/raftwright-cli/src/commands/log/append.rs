@@ -68,7 +68,7 @@ fn append(message: InputSource, client: ClientArgs, context: &Context) -> Result
     client::note_forwarded(&written.served, output);
     let at = written.at;
     output.write_line(
-        &format!("appended at index {}, term {}", at.index, at.term),
+        &format!("appended at index {} of the Raft log, term {}", at.index, at.term),
         append_result_json(&written),
     )
 }

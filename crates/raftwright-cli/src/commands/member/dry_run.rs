@@ -125,7 +125,7 @@ fn check_new_server(
         // Adding a learner promotes it to a voter.
         (MembershipState::Member, _, Some(row)) if !row.voter => return Ok(()),
         (MembershipState::Member, Some(id), _) => {
-            format!("{address} is already running as member {}", id.0)
+            format!("{address} is already running as member {id}")
         }
         (MembershipState::Member, None, _) => format!("{address} is already a member"),
     };

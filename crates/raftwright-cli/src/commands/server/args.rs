@@ -51,10 +51,10 @@ pub(crate) struct ServerArgs {
     /// The flag names to use in error messages, which depend on the syntax that the user chose.
     #[arg(skip = MODERN)]
     pub(crate) flags: FlagNames,
-    /// Prevents `--log-format json` from also switching standard output to JSON. The classic syntax
-    /// sets this to keep its output lines unchanged.
+    /// Whether the classic flags were used. If so, `--log-format json` does not also switch
+    /// standard output to JSON, and the log has the same timestamp format as standard output.
     #[arg(skip)]
-    pub(crate) keeps_output_format: bool,
+    pub(crate) is_classic: bool,
 }
 
 /// Parses a list of addresses. The list may be empty, because environment files often set a

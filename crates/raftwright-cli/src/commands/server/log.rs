@@ -4,12 +4,13 @@
 //! expands it into a command that the operator can copy, and appends that command to the message.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use raftwright_server::notice::escaped;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::commands::server::args::ServerArgs;
@@ -19,6 +20,7 @@ use crate::errors::{
 };
 use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
+use crate::output::text::format_timestamp;
 use crate::route::Route;
 
 // The variants have no doc comments, so that clap lists them on one line in the help.
@@ -44,6 +46,9 @@ pub(super) struct Log {
     /// `None` if `raft dev` started this server. The parent process prints the messages as they
     /// arrive, so they need no timestamp. Leader changes are sent to it as JSON.
     pub(super) format: Option<LogFormat>,
+    /// Whether text lines have the timestamp format of the classic output lines (local time)
+    /// instead of RFC 3339. The two kinds of lines are interleaved in a terminal.
+    pub(super) has_classic_time: bool,
     /// Determines how the commands in remedies reach the cluster.
     pub(super) route: Route,
 }
@@ -52,7 +57,8 @@ pub(super) struct Log {
 #[derive(Debug, Serialize)]
 pub(super) struct LogLine {
     level: LogLevel,
-    ts: String,
+    #[serde(serialize_with = "with_milliseconds")]
+    ts: Timestamp,
     pub(super) msg: String,
     #[serde(flatten)]
     pub(super) fields: BTreeMap<&'static str, Value>,
@@ -61,11 +67,26 @@ pub(super) struct LogLine {
 impl Log {
     pub(super) fn new(args: &ServerArgs, route: Route, output: Printer) -> Self {
         if args.until_stdin_closes {
-            return Self { level: LogLevel::Info, format: None, route };
+            return Self { level: LogLevel::Info, format: None, has_classic_time: false, route };
         }
         let default = if output.format.is_json() { LogFormat::Json } else { LogFormat::Text };
         let level = args.options.log_level.unwrap_or(LogLevel::Info);
-        Self { level, format: Some(args.options.log_format.unwrap_or(default)), route }
+        let format = Some(args.options.log_format.unwrap_or(default));
+        Self {
+            level,
+            format,
+            has_classic_time: args.is_classic || io::stderr().is_terminal(),
+            route,
+        }
+    }
+
+    /// Formats the timestamp of a text line.
+    fn timestamp(&self, line: &LogLine) -> String {
+        if self.has_classic_time {
+            format_timestamp(&line.ts.to_zoned(TimeZone::system()))
+        } else {
+            format!("{:.3}", line.ts)
+        }
     }
 
     /// Writes a line with a single call, so that it is not interleaved with other output. Write
@@ -82,15 +103,14 @@ impl Log {
             return self.write(line);
         }
         if self.format.is_some() {
-            let _ = write!(io::stderr(), "{} ", line.ts);
+            let _ = write!(io::stderr(), "{} ", self.timestamp(&line));
         }
         Printer::default().write_problem(problem);
     }
 
     /// Formats a line, without the trailing newline.
     pub(super) fn render(&self, mut line: LogLine) -> String {
-        let remedy = line.remedy(&self.route);
-        if let Some(remedy) = &remedy {
+        if let Some(remedy) = line.remedy(&self.route) {
             line.msg += &format!(": {remedy}");
             line.fields.insert("remedy", json!(remedy));
         }
@@ -103,16 +123,9 @@ impl Log {
         };
         let text = match (self.format, line.fields.get("term").and_then(Value::as_u64)) {
             (Some(LogFormat::Json), _) => serde_json::to_string(&line).unwrap_or_default(),
+            // The fields are for programs. They repeat what the message says.
             (Some(LogFormat::Text), _) => {
-                // Omit the fields after a remedy. The command already contains their values, and
-                // users copy it up to the end of the line.
-                let mut fields = String::new();
-                if remedy.is_none() {
-                    for (name, value) in &line.fields {
-                        fields += &format!(" {name}={value}");
-                    }
-                }
-                format!("{} {label}: {}{fields}", line.ts, line.msg)
+                format!("{} {label}: {}", self.timestamp(&line), line.msg)
             }
             (None, Some(term)) => {
                 let leader = line.text_of("leader").map(Into::into);
@@ -127,10 +140,14 @@ impl Log {
     }
 }
 
+fn with_milliseconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{time:.3}"))
+}
+
 impl LogLine {
     /// Creates a line with the current time.
     pub(super) fn new(level: LogLevel, message: &str) -> Self {
-        let ts = format!("{:.3}", Timestamp::now());
+        let ts = Timestamp::now();
         Self { level, ts, msg: escaped(message).into_owned(), fields: BTreeMap::new() }
     }
 

@@ -170,6 +170,7 @@ mod tests {
         let log = Log {
             level: LogLevel::Info,
             format: Some(LogFormat::Text),
+            has_classic_time: false,
             route: crate::Route::default(),
         };
         let (queue, items) = mpsc::sync_channel(length);
@@ -194,7 +195,7 @@ mod tests {
         assert_eq!(
             lines_after(8, |notices| with_default(notices, emit)),
             [
-                "info: listening at :9990\\n term=2",
+                "info: listening at :9990\\n",
                 "warning: b:9990 cannot reach this server: --bind 0.0.0.0:9990",
                 "warning: it waits: raft -C addserver -m ':9993' -S ':9990'",
             ]

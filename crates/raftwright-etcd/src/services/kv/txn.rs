@@ -13,7 +13,7 @@
 use std::vec;
 
 use bytes::Bytes;
-use raftwright_store::{Command, Compare, Done, Found, Is, Op, Range, Refusal, Test, Txn};
+use raftwright_store::{Command, Compare, CompareOp, Done, Found, Op, Range, Refusal, Test, Txn};
 
 use crate::message::{Message, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -164,12 +164,12 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
     // `Equal`.
     let is_negative = number < 0 && compare.target() != CompareTarget::Value;
     let is = match compare.result() {
-        CompareResult::Greater if is_negative => Is::NotEqual,
-        CompareResult::Less if is_negative => Is::Equal,
-        CompareResult::Equal => Is::Equal,
-        CompareResult::Greater => Is::Greater,
-        CompareResult::Less => Is::Less,
-        CompareResult::NotEqual => Is::NotEqual,
+        CompareResult::Greater if is_negative => CompareOp::NotEqual,
+        CompareResult::Less if is_negative => CompareOp::Equal,
+        CompareResult::Equal => CompareOp::Equal,
+        CompareResult::Greater => CompareOp::Greater,
+        CompareResult::Less => CompareOp::Less,
+        CompareResult::NotEqual => CompareOp::NotEqual,
     };
 
     let number = number.cast_unsigned();

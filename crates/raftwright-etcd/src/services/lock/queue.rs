@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
-    Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
+    Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -150,7 +150,7 @@ impl Queues<'_> {
             lease: Some(lease.cast_unsigned()),
         };
         let txn = Txn {
-            compares: vec![Compare { key: key.clone(), test: Test::Created(Is::Equal, 0) }],
+            compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
             success: vec![put.clone()],
             failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
         };
@@ -180,7 +180,7 @@ impl Queues<'_> {
         entry: &QueueEntry,
         op: Op,
     ) -> Result<(u64, bool), Status> {
-        let test = Test::Created(Is::Equal, entry.created.cast_unsigned());
+        let test = Test::Created(CompareOp::Equal, entry.created.cast_unsigned());
         let compares = vec![Compare { key: entry.key.clone(), test }];
         let txn = Txn { compares, success: vec![op], failure: Vec::new() };
         let kv = KvService { etcd: self.etcd };

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
-use raftwright::frontend::{FrontendBuilder, Met, Rendezvous};
+use raftwright::frontend::{FrontendBuilder, Rendezvous, Responder};
 use raftwright::{Builder, Failure};
 
 use crate::import::{Offer, Status};
@@ -125,11 +125,11 @@ impl PeerDiscovery {
     fn ask(&self, address: &str) -> Answer {
         let mut status = Vec::new();
         match self.rendezvous.ask(address, STATUS, &mut status) {
-            Ok(Met::Rendezvous) => match serde_json::from_slice(&status) {
+            Ok(Responder::Rendezvous) => match serde_json::from_slice(&status) {
                 Ok(status) => Answer::Importing(status),
                 Err(_) => Answer::Other("it runs a different version of this server".into()),
             },
-            Ok(Met::Node(cluster)) => Answer::Node(cluster),
+            Ok(Responder::Node(cluster)) => Answer::Node(cluster),
             Err(error) => match error.kind() {
                 ErrorKind::InvalidData
                 | ErrorKind::PermissionDenied

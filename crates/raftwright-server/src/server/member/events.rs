@@ -72,7 +72,10 @@ impl ElectionEvents {
         match leader {
             Some(id) => {
                 let name = describe_member(id, members);
-                out.push(Action::RecordEvent("role", format!("{name} leads in term {term}")));
+                out.push(Action::RecordEvent(
+                    "role",
+                    format!("{name} is the leader in term {term}"),
+                ));
                 let address = address_or_id(id, members);
                 let own = id == self.me;
                 out.push(Action::Log(Notice::Leads { address, term, own }));

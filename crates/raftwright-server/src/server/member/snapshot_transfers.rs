@@ -401,12 +401,12 @@ impl Member {
             SnapshotDone::Wanted(transfer, requested_offset) => {
                 self.handle_next_wanted_offset(now, transfer, requested_offset);
             }
-            SnapshotDone::Came(Ok(machine)) => {
+            SnapshotDone::Received(Ok(machine)) => {
                 if let Some(IncomingSnapshot { from, term, .. }) = self.transfers.from {
                     self.replica.receive_snapshot(now, from, term, *machine);
                 }
             }
-            SnapshotDone::Came(Err(answer)) => self.answer_snapshot(answer),
+            SnapshotDone::Received(Err(answer)) => self.answer_snapshot(answer),
         }
     }
 
