@@ -1,4 +1,4 @@
-"""Makes docs/etcd/speed.md and the table in the README from what bench/etcd has measured."""
+"""Generates docs/etcd/speed.md and the table in the README from the results of bench/etcd."""
 
 import re
 import statistics
@@ -9,17 +9,19 @@ from tables import number, table, times_better
 
 PAGE = machine.ROOT / "docs" / "etcd" / "speed.md"
 README = machine.ROOT / "README.md"
-# The name of each figure, and the divisor that gives its unit.
+# The label of each metric, and the divisor that converts the measured value to the unit in the label.
 FIGURES = {
-    "per_second": ("per second", 1),
-    "p50_us": ("median, ms", 1000),
-    "p99_us": ("p99, ms", 1000),
-    "light_p99_us": ("light client's p99, ms", 1000),
-    "server_us": ("processor time, µs", 1),
-    "disk_bytes": ("kB to disk for a call", 1000),
-    "pause_us": ("ms to the next write", 1000),
+    "per_second": ("requests/s", 1),
+    "p50_us": ("median latency, ms", 1000),
+    "p99_us": ("p99 latency, ms", 1000),
+    "light_p99_us": ("probe p99 latency, ms", 1000),
+    "server_us": ("CPU time per request, µs", 1),
+    "disk_bytes": ("kB written to disk per request", 1000),
+    "pause_us": ("ms until the next write", 1000),
 }
-# The README's titles for some results, by row and figure.
+# Watch workloads count delivered events instead of requests.
+WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs"}
+# The README's titles for some results, by row and metric.
 README_ROWS = {
     ("go-put", "per_second"): "puts from 256 clients (requests/s)",
     ("go-list", "per_second"): "lists (requests/s)",
@@ -29,29 +31,29 @@ README_ROWS = {
 
 
 def medians(runs, key):
-    """Returns the figure of each system, or None for one that has none."""
+    """Returns the median of a metric for each system, or None for a system that has no result."""
     each = [[run[key] for run in its_runs if key in run] for its_runs in runs.values()]
     return [statistics.median(values) / FIGURES[key][1] if values else None for values in each]
 
 
 class Line:
-    """One figure of both systems."""
+    """A table row that compares one metric of both systems."""
 
-    def __init__(self, title, runs, key):
-        self.title, self.values = f"{title}: {FIGURES[key][0]}", medians(runs, key)
+    def __init__(self, title, runs, key, label=None):
+        self.title, self.values = f"{title} ({label or FIGURES[key][0]})", medians(runs, key)
         self.ratio = times_better(key, *self.values) if all(self.values) else None
         self.verdict = "–" if self.ratio is None else f"{self.ratio:.2f}"
         # A median would hide the errors of a single run.
         ours, theirs = (sum(run.get("errors", 0) for run in its_runs) for its_runs in runs.values())
         if ours:
-            self.ratio, self.verdict = 0, f"missed (errors: {ours:,})"
+            self.ratio, self.verdict = 0, f"failed (errors: {ours:,})"
         elif theirs:
-            self.verdict += f" (errors of the other: {theirs:,})"
+            self.verdict += f" (errors in the other system: {theirs:,})"
 
 
 def main_lines(results, *clients):
     return [
-        Line(ROWS[name].title, result["runs"], key)
+        Line(ROWS[name].title, result["runs"], key, WATCH_LABELS[key] if ROWS[name].work == "watch" else None)
         for name, result in results.items()
         if ROWS[name].client in clients
         for key in ROWS[name].figures
@@ -73,15 +75,15 @@ def equal_lines(results):
         if "rate" in row.flags:
             lines.append(Line(row.title, result["runs"], "p99_us"))
         elif result["rate"]:
-            lines.append(Line(f"{row.title}, at {result['rate']:,} calls a second", result["equal"], "p99_us"))
+            lines.append(Line(f"{row.title}, at {result['rate']:,} requests/s", result["equal"], "p99_us"))
     return lines
 
 
 def sections(results):
     return {
         "etcd's Go client": main_lines(results, "go"),
-        "The light client": light_lines(results),
-        "A lean client": main_lines(results, "lean", "own"),
+        "Latency of the probe client": light_lines(results),
+        "Lightweight load generator": main_lines(results, "lean", "own"),
         "Latency at equal load": equal_lines(results),
     }
 
@@ -93,7 +95,8 @@ def all_lines(results):
 def comparison(results, lines):
     systems = next(iter(results.values()))["runs"]
     return table(
-        ["load", *systems, "times better"], [[line.title, *map(number, line.values), line.verdict] for line in lines]
+        ["workload", *systems, "times better"],
+        [[line.title, *map(number, line.values), line.verdict] for line in lines],
     )
 
 
@@ -103,7 +106,7 @@ def summary(results):
 
 def errors(results):
     return [
-        f"- {ROWS[name].title}, {system}: {run['errors']:,}, the first: `{run['first_error']}`"
+        f"- {ROWS[name].title}, {system}: {run['errors']:,} failed; first error: `{run['first_error']}`"
         for name, result in results.items()
         for phase in ("runs", "equal")
         for system, runs in result[phase].items()
@@ -118,7 +121,7 @@ def progress(found):
 
 
 def circumstances(results):
-    """Rows may have been measured at different times, and with different options."""
+    """Lists the date, machine, number of runs and duration for each row, because these can differ between rows."""
     rows = {}
     for name, result in results.items():
         pairs = max(map(len, result["runs"].values()))
@@ -135,7 +138,7 @@ def circumstances(results):
 
 
 def readme_table(results):
-    """Returns the rows of README_ROWS, and the worst of all results."""
+    """Returns the README's table: the rows in README_ROWS, followed by the worst of all results."""
     lines = []
     for (name, key), title in README_ROWS.items():
         if name in results:
@@ -144,14 +147,17 @@ def readme_table(results):
     rated = [line for line in all_lines(results) if line.ratio is not None]
     if rated:
         worst = min(rated, key=lambda line: line.ratio)
-        worst.title = f"**worst**: {worst.title}"
+        worst.title = f"**worst result**: {worst.title}"
         lines.append(worst)
     return comparison(results, lines)
 
 
 def write(results):
-    texts = {title: comparison(results, lines) for title, lines in sections(results).items()}
-    texts |= {"Errors": "\n".join(errors(results)), "Method": METHOD, "Runs": circumstances(results)}
+    texts = {"Method": METHOD}
+    for title, lines in sections(results).items():
+        if lines:
+            texts[title] = f"{INTRODUCTIONS[title]}\n\n{comparison(results, lines)}"
+    texts |= {"Errors": "\n".join(errors(results)), "Runs": f"{RUNS}\n\n{circumstances(results)}"}
     PAGE.write_text("\n\n".join([HEAD, *(f"## {title}\n\n{text}" for title, text in texts.items() if text)]) + "\n")
     text = README.read_text()
     old = re.search(r"^## Compared with etcd\n(?:[^|#\n].*\n|\n)*((?:\|.*\n)+)", text, re.M)
@@ -161,50 +167,74 @@ def write(results):
         README.write_text(text.replace(old[1], new + "\n"))
 
 
-HEAD = """# Speed beside etcd
+HEAD = """# Performance compared with etcd
 
-This page is written by `bench/etcd`, which anybody can run: [bench/README.md](../../bench/README.md). Three durable
-members and their clients share the cores and the disk of [one machine](#runs)."""
+This page compares the throughput, latency and CPU usage of Raftwright (`raft` in the tables) and etcd. Each system runs
+three members with fsync enabled. The members and their clients share the cores and the disk of [one machine](#runs).
+The page is generated by `bench/etcd`, which [you can run yourself](../../bench/README.md)."""
 
 ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}."""
 
-METHOD = """`raft etcd` and `etcd` get the same flags: addresses, and a quota of 4 GiB. They run in alternating
-pairs, with fresh data for each group of rows. All figures are medians, and "times better" is the ratio of the two
-columns. If a call to raft fails in any run, the row counts as missed. Processor time and bytes are those of all
-three servers, for one call.
+RUNS = """Each item gives the number of runs per system, the duration of a run, and the workloads by the names that
+`bench/etcd --only` accepts. The results from 2026-12-30 were measured before the store had its LSM tree."""
 
-**etcd's Go client** has all three endpoints, and 256 callers that share 2,048 keys with values of 1 KiB. Lists have 64
-callers, and return 500 of 512 keys.
+METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addresses and a quota of 4 GiB. The two
+systems run alternately, and each group of workloads starts with fresh data.
 
-- The **light client** is a second one in the same process, with 50 gets a second. In a short run, its p99 is one of
-  its few slowest calls.
-- **Kubernetes' mix** has gets and compare-and-swaps in equal parts, 3 watchers, and values of 10 KiB. At 500 calls a
-  second, they have 4 KiB.
-- For **syncs of 5 ms**, each `fsync` and `fdatasync` waits that long before it begins.
-- **20 ms between members** is the round trip through a relay, which shares the cores. Clients have no delay.
-- With **all cores busy**, one more process for each core runs an endless loop.
-- The **long run** counts `write_bytes` in `/proc`. It runs once, with both systems at the same time. The count does
-  not need an idle machine, and the stored run had none: its p99 only compares the two under the same contention.
+All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
+that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. CPU time and
+bytes written are totals over all three servers, divided by the number of requests."""
 
-At **equal load**, both systems are offered 70 % of the slower one's rate: at random times by the Go client, and at even
-intervals by the lean one. A latency counts from the time at which the call was due.
+GO_CLIENT = """These workloads use etcd's Go client with all three endpoints. 256 concurrent callers share 2,048 keys
+with 1 KiB values. The list workload has 64 callers, and each list returns 500 of 512 keys.
 
-The **lean client** leaves most of the cores to the servers. It keeps 32 calls open on each of 8 connections to the
-leader. There are 10,000 keys below `/registry/pods/`, with values of 1 KiB, or 2,000 with 10 KiB. The client checks
-every answer. It sends its headers as grpc-go does, but without a deadline. Processor time is that of all threads, in
-the program and in the kernel. It is read when no call is open, before and after the load, and divided by the number
-of calls.
+- The **probe client** is a second client in the same process, which sends 50 gets/s during the workload.
+- The **Kubernetes-like mix** consists of equal numbers of gets and compare-and-swaps, with 3 watchers. Values are
+  10 KiB, or 4 KiB in the workloads at 500 requests/s.
+- **5 ms fsync** delays each `fsync` and `fdatasync` by 5 ms.
+- **20 ms RTT** adds a round-trip time of 20 ms between members, using a relay that runs on the same cores. Client
+  connections are not delayed.
+- **All cores busy** adds one process per core that runs an endless loop.
+- The **long run** measures disk writes using `write_bytes` in `/proc`. It runs once, with both systems at the same
+  time. The byte count does not depend on other load, and the machine was not idle during the stored run. The p99
+  latency of that run therefore only compares the two systems under the same contention."""
 
-- A **compare-and-swap** is the update of Kubernetes: if the key's last change has the known revision then put it, else
-  get it. All of them succeed.
-- For a **watch event**, puts run as above, and 3 watchers of the prefix receive each change with its previous value.
-  The whole processor time, including that of the puts, is divided by the delivered events, which are three for each
-  put. The p99 is that of the puts. With 1,000 watchers, a lone client writes.
-- A **list** is linearizable, and returns all 500 keys of a prefix with their values. With values of 10 KiB, each
-  connection has 3 lists open.
-- **TLS** is version 1.3 between the client and the server, with certificates on both sides. HTTP then gets another
-  port, so that etcd uses its faster server for gRPC.
-- The **own protocol** is spoken only by the command `raft` and the Rust library. Its load is `raft bench`, on
-  `raft server`; [Performance](../internals/performance.md) has more of it.
-- After the **kill**, the other members of raft see the connections close. If a machine is lost, they wait for the
-  election timeout, as those of etcd do in both cases."""
+PROBE_CLIENT = """This table shows how much a heavy workload slows down another client: the probe client, which sends
+only 50 gets/s. A short run has few such requests, so the p99 is determined by a handful of them."""
+
+LOAD_GENERATOR = """These workloads use a load generator that leaves most of the CPU to the servers. It opens 8
+connections to the leader, keeps 32 requests in flight on each, and checks every response. It sends the same headers as
+grpc-go, but sets no deadline. The store contains 10,000 keys under `/registry/pods/` with 1 KiB values, or 2,000 keys
+with 10 KiB values.
+
+CPU time includes user and kernel time of all server threads. It is sampled before and after the workload, when no
+request is in flight.
+
+- A **compare-and-swap** is the transaction that Kubernetes uses for updates: put the key if its modification revision
+  is the expected one, and otherwise get it. All comparisons succeed.
+- In **puts with watchers**, each watcher watches the whole prefix, and receives every change with the previous value.
+  With 3 watchers, each put therefore delivers three events. The CPU time per event includes the cost of the puts. With
+  1,000 watchers, a single caller sends the puts.
+- A **list** is a linearizable read of all 500 keys under a prefix, with their values. With 10 KiB values, each
+  connection has only 3 lists in flight.
+- **TLS** means mutual TLS 1.3 between client and server. HTTP is then served on a separate port, so that etcd uses its
+  faster gRPC server.
+- The **native protocol** is used only by the `raft` command and the Rust library. These rows run `raft bench` against
+  `raft server`. See [Performance](../internals/performance.md) for more results.
+- After **`kill -9` of the leader**, Raftwright's followers notice immediately that its connections have closed. If the
+  whole machine is lost, they wait for the election timeout instead. etcd's followers wait for it in both cases."""
+
+EQUAL_LOAD = """In most workloads above, the faster system handles more requests, so their latencies are not comparable.
+Here both systems receive the same request rate: 70% of the slower system's throughput, unless the workload already has
+a fixed rate. The Go client sends requests at random times, and the load generator sends them at even intervals.
+
+Latency is measured from the time at which a request was scheduled to be sent. For puts with watchers, it is the
+latency of the puts, not of the events."""
+
+# The text above the table of each section.
+INTRODUCTIONS = {
+    "etcd's Go client": GO_CLIENT,
+    "Latency of the probe client": PROBE_CLIENT,
+    "Lightweight load generator": LOAD_GENERATOR,
+    "Latency at equal load": EQUAL_LOAD,
+}

@@ -1,4 +1,4 @@
-"""The loads of bench/etcd."""
+"""The workloads of bench/etcd. Each one is a `Row` of the result tables."""
 
 from dataclasses import dataclass, field
 
@@ -8,40 +8,40 @@ LIGHT = {"light": 50}
 MIX = {**LIGHT, "value-size": 10 << 10, "watchers": 3}
 STEADY = {"value-size": 4 << 10, "watchers": 3, "rate": 500}
 WORKS = {
-    "get": "linearizable get",
-    "list": "list of 500 keys",
-    "put": "put",
-    "cas": "compare-and-swap",
-    "watch": "watch event",
+    "get": "linearizable gets",
+    "list": "lists of 500 keys",
+    "put": "puts",
+    "cas": "compare-and-swaps",
+    "watch": "puts with 3 watchers",
 }
 
 
 @dataclass
 class Row:
     title: str
-    # Rows of one group share their servers, because a start takes as long as a load.
+    # Rows in the same group share a cluster, because starting one takes as long as running a workload.
     group: str
-    # "go", "lean" or "own".
+    # The load generator: "go" (etcd's Go client), "lean" (bench/load) or "own" (`raft bench`).
     client: str
     work: str
     flags: dict = field(default_factory=dict)
     seconds: float = 3
-    # What the row is about.
+    # The metrics to report, as keys of `FIGURES` in etcd_page.py.
     figures: tuple = ("per_second",)
     has_busy_cores: bool = False
 
     def needs_equal_load(self):
-        """Whether the faster system gets more calls, so that the latencies need runs of their own."""
+        """Returns whether latency needs separate runs at a fixed rate, because the faster system gets more requests."""
         return self.client != "own" and self.work != "kill" and "rate" not in self.flags
 
 
 def go_rows():
-    yield "go-list", Row("lists beside a light client", "go", "go", "list", {**LIGHT, "callers": 64, "keys": 512})
-    yield "go-put", Row("puts of 256 callers", "go", "go", "put")
-    for group, how in (("go", ""), ("syncs", ", syncs of 5 ms"), ("far", ", 20 ms between members")):
-        yield f"{group}-put-light", Row(f"puts beside a light client{how}", group, "go", "put", LIGHT)
-        yield f"{group}-mix", Row(f"Kubernetes' mix beside a light client{how}", group, "go", "mix", MIX)
-    title = "the mix at 500 calls a second"
+    yield "go-list", Row("lists with a probe client", "go", "go", "list", {**LIGHT, "callers": 64, "keys": 512})
+    yield "go-put", Row("puts", "go", "go", "put")
+    for group, how in (("go", ""), ("syncs", ", 5 ms fsync"), ("far", ", 20 ms RTT")):
+        yield f"{group}-put-light", Row(f"puts with a probe client{how}", group, "go", "put", LIGHT)
+        yield f"{group}-mix", Row(f"Kubernetes-like mix with a probe client{how}", group, "go", "mix", MIX)
+    title = "Kubernetes-like mix at 500 requests/s"
     yield "steady-idle", Row(title, "steady", "go", "mix", STEADY, 4, ("server_us",))
     yield (
         "steady-busy",
@@ -53,25 +53,25 @@ def go_rows():
 def lean_rows():
     figures = ("per_second", "server_us")
     for work in ("get", "put"):
-        yield f"lone-{work}", Row(f"{work} of a lone client", "plain", "lean", work, LONE, 1, ("p50_us", "p99_us"))
+        yield f"lone-{work}", Row(f"{work}s from a single caller", "plain", "lean", work, LONE, 1, ("p50_us", "p99_us"))
     for work, what in WORKS.items():
         yield work, Row(what, "plain", "lean", work, {}, 1, figures)
     yield (
         "watchers",
-        Row("watch event, 1,000 watchers", "plain", "lean", "watch", {**LONE, "watchers": 1000}, 1, figures),
+        Row("puts with 1,000 watchers", "plain", "lean", "watch", {**LONE, "watchers": 1000}, 1, figures),
     )
     yield "kill", Row("`kill -9` of the leader", "plain", "lean", "kill", figures=("pause_us",))
-    for group, how, flags in (("tls", "TLS", {}), ("10k", "10 KiB", LARGE), ("follower", "at a follower", {})):
+    for group, how, flags in (("tls", "TLS", {}), ("10k", "10 KiB values", LARGE), ("follower", "via a follower", {})):
         for work, what in WORKS.items():
             yield f"{work}-{group}", Row(f"{what}, {how}", group, "lean", work, flags, 1, figures)
     for work in ("get", "put"):
-        yield f"own-{work}", Row(f"{WORKS[work]}, own protocol", "own", "own", work, {}, 1, figures)
+        yield f"own-{work}", Row(f"{WORKS[work]}, native protocol", "own", "own", work, {}, 1, figures)
 
 
-# In the order of measurement: reads come before writes, which leave work for later.
+# Rows run in this order. Reads come first, because writes leave background work that would disturb later rows.
 ROWS = dict([*go_rows(), *lean_rows()])
-# The answers to 256 of these lists would have more than a GiB.
+# With 256 of these lists in flight, the responses would exceed 1 GiB.
 ROWS["list-10k"].flags = {**LARGE, "calls": 3}
-# A shorter run could end before the log needs new room.
+# A shorter run could finish before the log has to allocate more space.
 ROWS["put-10k"].seconds = 3
 GROUPS = list(dict.fromkeys(row.group for row in ROWS.values()))

@@ -1,9 +1,11 @@
-# Three members on one machine, with etcd's settings and a continuous backup. docs/operate/containers.md explains it.
+# A three-member cluster on one machine, configured with etcd's environment variables and a continuous backup.
+# See docs/operate/containers.md. To start it:
 #
 #   packaging/build-image
 #   docker compose -f packaging/compose.yml up -d
 #
-# The console is http://localhost:2379. As in etcd, whoever reaches a port may use it until `etcdctl auth enable`.
+# The web console is at http://localhost:2379. As in etcd, anyone who can reach a client port has full access until
+# you run `etcdctl auth enable`.
 name: raft
 
 x-member: &member
@@ -11,7 +13,7 @@ x-member: &member
   restart: unless-stopped
   user: "65532:65532"
   read_only: true
-  # For `raft backup verify`. A large backup needs a disk instead: see --temp-dir.
+  # Temporary space for `raft backup verify`. For a large backup, pass a directory on disk with --temp-dir.
   tmpfs: [/tmp, /var/tmp]
   cap_drop: [ALL]
   healthcheck:
@@ -23,9 +25,9 @@ x-settings: &settings
   ETCD_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-  # This volume is lost with the machine. For real data, use s3://BUCKET/PREFIX and the variables AWS_*.
+  # This volume is lost if the machine fails. In production, use s3://BUCKET/PREFIX and set the AWS_* variables.
   RAFT_BACKUP: /var/backups/raft
-  # If your shell has this variable, the console of each member shows the load of all.
+  # Passed through from your shell. If it is set, each member's console shows the load of all members.
   RAFT_SECRET:
 
 services:

@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
-"""Reads a data directory of format 3 and prints what a start would recover.
+"""Reads a data directory of format 3, and prints what a server would recover from it at startup.
 
 usage: python3 docs/reference/read_log.py DIRECTORY
 
-A second reader of the format, written from disk-format.md alone: it shares no code with the
-program, changes nothing, and is meant for a directory that no server works in. One line a fact,
-one line an entry. Exit 0: read; 1: damaged or of another format, and the first line says where.
+This is an independent reader, written from disk-format.md alone. It shares no code with the server
+and never writes. Use it only on a directory that no running server is using.
+
+It prints one line per property of the directory, and one line per log entry. The exit code is 0 on
+success. It is 1 if the directory is corrupt or has another format, and the error names the location.
 """
 
 import re
@@ -36,11 +38,11 @@ ENTRY_KINDS = {
 
 
 def read_node(path):
-    """The identity file: the values of its lines by their first word."""
+    """Parses the identity file NODE. Returns the value of each line, keyed by the line's first word."""
     data = path.read_bytes()
     body, _, checksum = data.rpartition(b"checksum ")
     if not body.startswith(b"raft data directory\n") or checksum != b"%08x\n" % crc32c(body):
-        raise Refused(f"{path}: damaged")
+        raise Refused(f"{path}: corrupt: the title or the checksum is wrong")
     node = {"founder": []}
     for line in body.decode().splitlines()[1:]:
         word, value = line.split(" ", 1)
@@ -49,12 +51,12 @@ def read_node(path):
         else:
             node[word] = value
     if node["format"] != "3":
-        raise Refused(f"{path}: format {node['format']} is not format 3")
+        raise Refused(f"{path}: unsupported format {node['format']}; this script reads format 3")
     return node
 
 
 def read_shown(path, cluster):
-    """Up to which index lines were shown; None if that is lost."""
+    """Returns the log index up to which output was printed, or None if SHOWN has no valid copy."""
     data = path.read_bytes() if path.exists() else b""
     marks = []
     for offset in (0, PAGE):
@@ -67,14 +69,14 @@ def read_shown(path, cluster):
 
 
 def header_copy(path, page, offset):
-    """One copy of a segment's header: its fields, "zero" or "damaged"."""
+    """Parses one copy of a segment header. Returns a dict of its fields, or "zero", or "damaged"."""
     if not any(page):
         return "zero"
     checksum = crc32c(page[:12] + page[16:] + struct.pack("<Q", offset))
     if page[:8] != b"RAFTSLOT" or number(page, 12, 4) != checksum:
         return "damaged"
     if number(page, 8, 2) != 3 or number(page, 16, 8) > 1:
-        raise Refused(f"{path}: the header has another format")
+        raise Refused(f"{path}: the segment header has an unsupported version or required feature")
     names = {
         "cluster": (32, 16),
         "incarnation": (48, 16),
@@ -108,24 +110,24 @@ def read_peers(rows):
 
 
 def read_segment(path, node):
-    """The header and bytes of a segment, or None if it is a spare."""
+    """Returns a segment's header fields, bytes and path in a dict, or None if the file was never used."""
     data = path.read_bytes()
     if not 1 << 15 <= len(data) <= 1 << 32 or len(data).bit_count() != 1:
-        raise Refused(f"{path}: was cut or grew")
+        raise Refused(f"{path}: invalid size of {len(data)} bytes; the file was truncated or extended")
     first = header_copy(path, data[:PAGE], 0)
     second = header_copy(path, data[PAGE : 2 * PAGE], PAGE)
     if second == "damaged" and not isinstance(first, dict):
-        raise Refused(f"{path}: the header is damaged")
+        raise Refused(f"{path}: neither copy of the segment header is valid")
     valid = [copy for copy in (first, second) if isinstance(copy, dict)]
     if not valid:
         return None
-    # Of two uses with one order number, the first block is of the present one.
+    # If both copies have the same sequence number, the salt of the first block identifies the current copy.
     salt = number(data, 2 * PAGE + 24, 8)
     header = max(valid, key=lambda copy: (copy["order"], copy["salt"] == salt))
     ours = header["cluster"], header["incarnation"], header["size"], header["name"]
     owner = int(node["cluster"], 16), int(node["incarnation"], 16)
     if ours != (*owner, len(data), int(path.stem)):
-        raise Refused(f"{path}: belongs to another directory or place")
+        raise Refused(f"{path}: the header has the wrong cluster ID, incarnation, size or file number")
     return header | {"data": data, "path": path}
 
 
@@ -134,14 +136,14 @@ def header_crc(head, at):
 
 
 def block_header(segment, at):
-    """The intact header of a block at an offset, of any use of the segment."""
+    """Returns the block header at offset `at` if its checksum is correct, even if the block is stale."""
     head = segment["data"][at : at + HEADER]
     intact = head[:4] == b"RBLK" and number(head, 8, 4) == header_crc(head, at)
     return head if intact else None
 
 
 def read_block(segment, at):
-    """The block at an offset, if one of this use of the segment stands there."""
+    """Parses the block at offset `at`. Returns None unless its header is valid for this use of the file."""
     head = block_header(segment, at)
     if not head:
         return None
@@ -149,7 +151,7 @@ def read_block(segment, at):
         return None
     kinds, length = number(head, 4, 2), number(head, 68, 4)
     if kinds & ~KINDS or number(head, 48, 8) != 0:
-        raise Refused(f"{segment['path']}: offset {at}: too new")
+        raise Refused(f"{segment['path']}: offset {at}: too new: unknown block kind or group")
     end = at + -(-(HEADER + length) // (SECTOR_DATA * PAGE // SECTOR)) * PAGE
     pages = segment["data"][at:end]
     joined = b"".join(pages[sector : sector + SECTOR_DATA] for sector in range(0, len(pages), SECTOR))
@@ -180,7 +182,7 @@ def pages_after(segment, at):
 
 
 def resembles_block(segment, at):
-    """Whether the bytes at an offset are a damaged header of this use of the segment."""
+    """Returns whether the bytes at offset `at` look like a corrupt block header from this use of the file."""
     head = segment["data"][at : at + HEADER]
     resembles = head[:4] == b"RBLK" and number(head, 16, 8) == segment["order"]
     resembles |= number(head, 24, 8) == segment["salt"]
@@ -188,7 +190,7 @@ def resembles_block(segment, at):
 
 
 def judge_sector(segment, at):
-    """Whether a sector is "written", "unwritten" or "unknown"."""
+    """Classifies the sector at offset `at` as "written", "unwritten" or "unknown" (corrupt)."""
     sector = segment["data"][at : at + SECTOR]
     if not any(sector):
         return "unwritten"
@@ -198,7 +200,7 @@ def judge_sector(segment, at):
 
 
 def is_torn(segment, block):
-    """Whether a sector of a block was never written, and none is damaged."""
+    """Returns whether at least one sector of the block was never written, and no sector is corrupt."""
     if block["end"] > segment["size"]:
         return False
     sectors = {judge_sector(segment, at) for at in range(block["at"], block["end"], SECTOR)}
@@ -206,7 +208,7 @@ def is_torn(segment, block):
 
 
 def judge_page(segment, at):
-    """Whether a page without a block is "unwritten", "body" or "damaged"."""
+    """Classifies a page that has no valid block header as "unwritten", "body" or "damaged"."""
     first, *others = (judge_sector(segment, sector) for sector in range(at, at + PAGE, SECTOR))
     if first == "unwritten" or block_header(segment, at):
         return "unwritten"
@@ -217,7 +219,7 @@ def judge_page(segment, at):
 
 
 def find_loss(segment, at):
-    """The highest index that the invalid end of the log may have had in a complete write, or 0."""
+    """Returns the highest possibly acknowledged index in the invalid tail at offset `at`, or 0 if none."""
     lost, previous = 0, None
     while at < segment["size"]:
         if block := read_block(segment, at):
@@ -231,36 +233,42 @@ def find_loss(segment, at):
         if page == "unwritten":
             break
         if page == previous == "damaged":
-            raise Refused(f"{segment['path']}: offset {at - PAGE}: two pages in a row are damaged")
+            raise Refused(f"{segment['path']}: offset {at - PAGE}: two consecutive pages are corrupt")
         lost, previous, at = INDEX_MAX, page, at + PAGE
     return lost
 
 
 def judge_end(segment, at, wanted, found):
-    """Whether the newest segment ends at an offset, is torn there (True), or is damaged."""
+    """Examines offset `at` of the newest segment, where block number `wanted` was expected.
+
+    Returns True if the log has a torn tail, and False if it ends cleanly. Raises Refused on corruption.
+    """
     where = f"{segment['path']}: offset {at}: block {wanted}"
     if segment["durable"] >= wanted:
-        raise Refused(f"{where} was durable and is damaged")
+        raise Refused(f"{where} was durable but is now invalid")
     behind = pages_after(segment, at)
     if any(block["synced"] >= wanted for block in behind):
-        raise Refused(f"{where} was durable and is damaged")
+        raise Refused(f"{where} was durable but is now invalid")
     if found and found["whole"]:
-        raise Refused(f"{where} is expected, and another one stands there")
+        raise Refused(f"{where} was expected, but a different block was found")
     page = segment["data"][at : at + PAGE]
     return bool(behind or resembles_block(segment, at) or any(page) and not segment["used"])
 
 
 def check_seal(segment, blocks):
-    """A complete segment names the one that follows."""
+    """If the last block is a SEAL block, checks that the segment file that it names exists."""
     if blocks and blocks[-1]["kinds"] & SEAL:
         follower = segment["path"].with_name(f"{blocks[-1]['count']:02}.seg")
         if not follower.exists():
-            raise Refused(f"{follower}: is lost, the last block names it")
+            raise Refused(f"{follower}: the file is missing, although the last block names it as the next segment")
 
 
 def replay(segments):
-    """All valid blocks of a chain of segments, oldest first; whether its end is torn; the blocks
-    behind that end; and the index up to which entries may be lost."""
+    """Replays the segments of the log, which must be given oldest first.
+
+    Returns the valid blocks, whether the tail is torn, the blocks with valid headers in that tail, and the
+    index up to which entries may have been lost.
+    """
     blocks = []
     for place, segment in enumerate(segments):
         successor = segments[place + 1] if place + 1 < len(segments) else None
@@ -276,11 +284,11 @@ def replay(segments):
                 check_seal(segment, blocks)
                 return blocks, torn, behind, lost
             if not right:
-                raise Refused(f"{segment['path']}: offset {at}: block {wanted} is damaged")
+                raise Refused(f"{segment['path']}: offset {at}: block {wanted} is corrupt")
             blocks.append(block)
             wanted, chain, at = wanted + 1, block["crc"], block["end"]
         if (wanted, chain) != (successor["base"], successor["chain"]):
-            raise Refused(f"{segment['path']}: does not end as its successor says")
+            raise Refused(f"{segment['path']}: the last block does not match the header of the next segment")
     return blocks, False, [], 0
 
 
@@ -290,28 +298,28 @@ def read_entries(block):
         head = body[at : at + 32]
         payload = body[at + 32 : at + 32 + number(head, 0, 4)]
         if number(head, 4, 4) != crc32c(head[:4] + head[8:]) or number(head, 24, 4) != crc32c(payload):
-            raise Refused(f"block {block['number']}: entry {place} is damaged")
+            raise Refused(f"block {block['number']}: entry {place} is corrupt")
         yield number(head, 8, 8), number(head, 16, 8), head[28], payload
         at += 32 + -(-len(payload) // 8) * 8
 
 
 def chain_of(segments, node):
-    """The segments that are the log, oldest first."""
+    """Returns the segments that form the log, oldest first."""
     by_order = {segment["order"]: segment for segment in segments}
     if len(by_order) != len(segments):
-        raise Refused("wal: one order number twice")
+        raise Refused("wal: two segments have the same sequence number")
     newest = max(by_order.values(), key=lambda segment: segment["order"], default=None)
     if int(node["epoch"]) > (newest["epoch"] if newest else 0):
-        raise Refused("wal: the newest segment is lost")
+        raise Refused("wal: the newest segment is missing")
     chain, first = [], newest["first"] if newest else 0
     while newest:
         chain.insert(0, newest)
         before = 0 if newest["order"] == first else newest["before"]
         newest = by_order.get(before)
         if before and (not newest or before < first):
-            raise Refused(f"wal: segment {before} is lost")
+            raise Refused(f"wal: the segment with sequence number {before} is missing")
     if first and (chain[0]["order"], chain[0]["last"]) != (first, chain[-1]["start"]):
-        raise Refused("wal: the log does not begin where its newest segment says")
+        raise Refused("wal: the first segment does not match the log start in the newest segment header")
     return chain
 
 
@@ -329,9 +337,9 @@ def segment_paths(directory):
 
 
 def read_log(directory, node):
-    """Prints what the log holds."""
+    """Recovers the log, and prints its state and its entries."""
     if (directory / f"damaged-n{node['node']}").exists():
-        raise Refused("wal: a repair has begun to move the log")
+        raise Refused("wal: a repair started moving the log and has not finished")
     segments = [read_segment(path, node) for path in segment_paths(directory)]
     chain = chain_of([segment for segment in segments if segment], node)
     blocks, torn, behind, lost = replay(chain)
@@ -348,13 +356,13 @@ def read_log(directory, node):
     hints = [segment["hint"] for segment in chain] + [block["hint"] for block in blocks]
     last = entries[-1][0] if entries else start
     if [entry[0] for entry in entries] != list(range(start + 1, last + 1)):
-        raise Refused("wal: entries do not follow each other")
+        raise Refused("wal: the entry indexes are not consecutive")
     terms = {entry[0]: entry[1] for entry in entries}
     terms |= {start: chain[-1]["start_term"]} if start else {}
     torn |= lost > 0 and term > 0 and (term, lost) > (terms.get(last, 0), last)
     snapshot = newest_snapshot(directory / "snap", node, terms)
     if start and not snapshot:
-        raise Refused(f"snap: the log begins after entry {start}, and no snapshot goes so far")
+        raise Refused(f"snap: the log begins after entry {start}, but no usable snapshot covers that entry")
     print(f"begins after {start}", f"snapshot {snapshot or 'none'}", sep="\n")
     print(f"starts {chain[-1]['epoch'] if chain else 0}")
     print(f"term {term}", f"vote {vote if voted else 'none'}", f"last {last}", sep="\n")
@@ -381,7 +389,7 @@ def main():
             print(f"founder {incarnation} {address}")
         if node["state"] == "new":
             for used in (path for path in segment_paths(directory) if any(path.read_bytes()[:BLOCKS_AT])):
-                raise Refused(f"NODE: is older than {used}")
+                raise Refused(f"NODE: the file is outdated; it says 'state new', but {used} has been used")
         else:
             shown = read_shown(directory / "SHOWN", int(node["cluster"], 16))
             print(f"shown {'lost' if shown is None else shown}")

@@ -1,5 +1,8 @@
-"""Reads the snapshots of a data directory of format 3, for read_log.py: written from
-disk-format.md alone. All of a snapshot is read, where a start looks at its ends only."""
+"""Reads the snapshots in a data directory of format 3, for read_log.py.
+
+This module was written from disk-format.md alone. It verifies every byte of a snapshot, whereas a server
+that chooses a snapshot at startup reads only the header and the FILES and END sections.
+"""
 
 import re
 import struct
@@ -10,7 +13,7 @@ LISTS_FILES = 1
 
 
 class Refused(Exception):
-    """What a start would refuse, and where."""
+    """A problem for which a server would reject the directory at startup. The message names the location."""
 
 
 def crc_table():
@@ -36,7 +39,7 @@ def number(data, offset, size):
 
 
 def sections(data, node, *numbers):
-    """All sections of a snapshot's file, kind and body, if it is sound."""
+    """Returns the kind and body of each section in a snapshot's main file, or None if the file is invalid."""
     header, kind, found = data[:HEADER], 0, []
     right = header[:10] == b"RAFTSNAP\3\0" and not number(header, 16, 8) & ~LISTS_FILES
     right = right and number(header, 12, 4) == crc32c(header[:12] + header[16:])
@@ -54,7 +57,7 @@ def sections(data, node, *numbers):
 
 
 def state_files_sound(directory, rows):
-    """Whether each state file in these rows is there, with its size and checksum."""
+    """Returns whether every state file listed in `rows` exists and has the listed size and checksum."""
     while len(rows) >= 68 + number(rows, 64, 4):
         path = directory / f"{number(rows, 0, 8):016x}.data"
         data = path.read_bytes() if path.exists() else b""
@@ -65,14 +68,17 @@ def state_files_sound(directory, rows):
 
 
 def sound(path, node, *numbers):
-    """Whether all of a snapshot can be read, the files that it names too."""
+    """Returns whether a snapshot's main file and all of its state files are intact."""
     found = sections(path.read_bytes(), node, *numbers) or []
     files = b"".join(body for kind, body in found if kind == FILES)
     return bool(found) and state_files_sound(path.parent, files)
 
 
 def newest_snapshot(directory, node, terms):
-    """The index of the newest sound one that is of the log, whose entries have these terms."""
+    """Returns the index of the newest intact snapshot that matches the log, or 0 if there is none.
+
+    `terms` maps the index of each log entry to its term.
+    """
     newest = 0
     for path in directory.glob("*-*"):
         name = re.fullmatch("([1-9][0-9]*)-(0|[1-9][0-9]*)", path.name)

@@ -1,63 +1,67 @@
-# docs/operate/kubernetes.md says how to install, grow, shrink, repair and restore the cluster.
+# See docs/operate/kubernetes.md for how to install, scale, repair and restore the cluster.
 
 image:
-  # Build it with packaging/build-image, and push it to your registry.
+  # Build the image with packaging/build-image, and push it to your registry.
   repository: raft
-  # The default is the version of the chart.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullSecrets: []
 
-# Number of pods. A new pod waits for `raft member add`. Remove a member before its pod.
+# Number of pods. After scaling up, add each new pod to the cluster with `raft member add`.
+# Before scaling down, remove the affected members from the cluster.
 replicas: 3
-# Number of the pods that create the cluster, when all of them have empty volumes. With 1, run `raft member init` once.
+# Number of pods that bootstrap the cluster when all their volumes are empty.
+# If you set this to 1, run `raft member init` once to create the cluster.
 initialReplicas: 3
 
 storage:
-  # The default quota is a third of this.
+  # Size of each member's volume. The storage quota defaults to a third of this size.
   size: 20Gi
   className: ""
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
-  # The cache takes a fifth of the limit.
+  # The cache uses a fifth of the memory limit.
   limits: {memory: 1Gi}
 
-# A Secret with the key `secret`, which the members share. The default is a generated one.
+# Name of an existing Secret that contains the cluster secret under the key `secret`. If empty, one is generated.
 secretName: ""
 
 tls:
-  # A Secret with tls.crt, tls.key and ca.crt for the client port. The default is a generated one.
+  # Name of an existing Secret with tls.crt, tls.key and ca.crt for the client port. If empty, one is generated.
   secretName: ""
-  # Whether each client needs a certificate of ca.crt. Otherwise it needs a password.
+  # If true, every client needs a certificate that is signed by ca.crt. If false, clients use passwords.
   clientCertificates: false
 
 backup:
-  # s3://BUCKET/PREFIX turns the continuous backup on.
+  # Set this to s3://BUCKET/PREFIX to enable the continuous backup.
   target: ""
   retention: 2d
-  # A Secret with variables such as AWS_ACCESS_KEY_ID. Without one, the role of the service account is used.
+  # Name of a Secret with environment variables for S3, such as AWS_ACCESS_KEY_ID.
+  # If empty, the role of the service account is used.
   variablesSecretName: ""
-  # A Secret with the key `backup.key`, from `raft backup keygen`.
+  # Name of a Secret that contains the backup encryption key as `backup.key`. Create a key with `raft backup keygen`.
   keySecretName: ""
 
 restore:
-  # Runs no members, but a Job that restores the backup to a new volume for the first one.
+  # If true, no members run. Instead, a Job restores the backup to a new volume for the first member.
   enabled: false
-  # For example: ["--to-time=10m ago", "--backup-id=6014db3d03434c2a"]
+  # Extra arguments for `raft backup restore`, for example ["--to-time=10m ago", "--backup-id=6014db3d03434c2a"]
   arguments: []
 
 spreading:
-  # No two members share a value of this label of the nodes. Empty for a cluster with one node.
+  # Node label for required anti-affinity: no two members run on nodes that have the same value of this label.
+  # Set it to "" if your Kubernetes cluster has only one node.
   nodeLabel: kubernetes.io/hostname
-  # The members are spread over the values of this one, as far as possible.
+  # Node label for zones. Members are spread across the zones on a best-effort basis.
   zoneLabel: topology.kubernetes.io/zone
 
 monitoring:
-  # Creates a PodMonitor and the alerts. They need the Prometheus Operator.
+  # Creates a PodMonitor and alert rules. Requires the Prometheus Operator.
   enabled: false
   labels: {}
 
-# Further settings as texts, such as RAFT_QUOTA: "8GiB". `raft server --help` lists them.
+# Additional environment variables with string values, such as RAFT_QUOTA: "8GiB". See `raft server --help`.
 env: {}
 serviceAccountName: ""
 nodeSelector: {}

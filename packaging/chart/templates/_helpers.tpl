@@ -3,7 +3,7 @@ app.kubernetes.io/name: raft
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The pod of a restore lacks the last label, so that no service leads to it. */}}
+{{/* The restore pod does not get the component label, so no Service routes traffic to it. */}}
 {{- define "raft.memberLabels" -}}
 {{ include "raft.labels" . }}
 app.kubernetes.io/component: member
@@ -22,9 +22,9 @@ resources:
   requests: {storage: {{ .Values.storage.size }}}
 {{- end }}
 
-{{/* What the pods of the members share with that of a restore. It ends in their list of volumes. */}}
+{{/* Pod settings shared by the members and the restore Job. It ends with the volumes, so a caller can add more. */}}
 {{- define "raft.pod" -}}
-# Variables such as RAFT_CLIENT_PORT would look like misspelt settings.
+# Service links would add variables such as RAFT_CLIENT_PORT, which look like misspelled settings.
 enableServiceLinks: false
 automountServiceAccountToken: false
 serviceAccountName: {{ .Values.serviceAccountName | default "default" }}
@@ -51,7 +51,7 @@ volumes:
         {{- end }}
 {{- end }}
 
-{{/* The same for their containers. */}}
+{{/* Container settings shared by the members and the restore Job. */}}
 {{- define "raft.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 command: [raft]

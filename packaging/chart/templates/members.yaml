@@ -1,4 +1,4 @@
-{{- if lt (int .Values.initialReplicas) 1 }}{{ fail "initialReplicas must be 1 or more" }}{{ end }}
+{{- if lt (int .Values.initialReplicas) 1 }}{{ fail "initialReplicas must be at least 1" }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,7 +7,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ ternary 0 .Values.replicas .Values.restore.enabled }}
-  # No member is ready before a majority runs.
+  # Start all pods at once, because no member becomes ready until a quorum is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "raft.memberLabels" . | nindent 6 }}
@@ -43,7 +43,7 @@ spec:
             - --cluster={{ include "raft.initialMembers" . }}
             - --listen=$(POD_NAME).{{ .Release.Name }}:9990
             - --bind=0.0.0.0:9990
-            # Otherwise whoever may forward a port would be root.
+            # Without this flag, anyone who can use kubectl port-forward would have root access.
             - --local-users=none
             - --http=0.0.0.0:2379
             - --client-url=https://$(POD_NAME).{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
@@ -61,7 +61,7 @@ spec:
             - {name: raft, containerPort: 9990}
             - {name: client, containerPort: 2379}
             - {name: health, containerPort: 9991}
-          # A start may replay a long log.
+          # Allow up to 10 minutes for startup, because the member may have to replay a long log.
           startupProbe:
             httpGet: {path: /livez, port: health}
             periodSeconds: 2

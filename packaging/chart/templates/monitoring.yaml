@@ -5,7 +5,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ include "raft.labels" . | fromYaml | merge (dict) .Values.monitoring.labels | toJson }}
 spec:
-  # The alerts expect the job `raft`.
+  # The alert rules expect the job label to be `raft`.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "raft.memberLabels" . | nindent 6 }}

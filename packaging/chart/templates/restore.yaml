@@ -1,5 +1,5 @@
 {{- if .Values.restore.enabled }}
-# The StatefulSet gives this volume to its first pod.
+# The claim is named so that the StatefulSet later uses this volume for its first pod.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -11,7 +11,7 @@ spec: {{- include "raft.claim" . | nindent 2 }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A Job cannot be changed, so each attempt has a name of its own.
+  # Jobs are immutable, so each attempt gets a new name.
   name: {{ .Release.Name }}-restore-{{ .Release.Revision }}
   labels: {{- include "raft.labels" . | nindent 4 }}
 spec:
@@ -30,7 +30,7 @@ spec:
           args:
             - backup
             - restore
-            - {{ required "a restore needs backup.target" .Values.backup.target | quote }}
+            - {{ required "restore.enabled requires backup.target to be set" .Values.backup.target | quote }}
             - --data-dir=/var/lib/raft
             - --listen={{ .Release.Name }}-0.{{ .Release.Name }}:9990
             {{- range .Values.restore.arguments }}

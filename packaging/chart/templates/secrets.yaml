@@ -1,4 +1,4 @@
-{{- /* Both are generated once, and outlive the release, like the volumes. */}}
+{{- /* Both Secrets are generated only once. Like the volumes, they are kept when the release is uninstalled. */}}
 {{- $name := .Release.Name }}
 {{- $namespace := .Release.Namespace }}
 {{- if not .Values.secretName }}
@@ -12,7 +12,7 @@ metadata:
 data: {{ $old.data | default (dict "secret" (randAlphaNum 32 | b64enc)) | toJson }}
 {{- end }}
 {{- if not .Values.tls.secretName }}
-{{- if .Values.tls.clientCertificates }}{{ fail "tls.clientCertificates needs tls.secretName, with the CA that issues them" }}{{ end }}
+{{- if .Values.tls.clientCertificates }}{{ fail "tls.clientCertificates requires tls.secretName, which must name a Secret with the CA that issues the client certificates" }}{{ end }}
 {{- $old := lookup "v1" "Secret" $namespace (printf "%s-tls" $name) }}
 {{- $hosts := list "localhost" }}
 {{- range $service := list (printf "%s-client" $name) (printf "*.%s" $name) }}

@@ -5,14 +5,14 @@ metadata:
   labels: {{- include "raft.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # The members must find each other before they are ready.
+  # Members must be able to resolve each other's names before they are ready.
   publishNotReadyAddresses: true
   selector: {{- include "raft.memberLabels" . | nindent 4 }}
   ports:
     - {name: raft, port: 9990}
     - {name: client, port: 2379}
 ---
-# Unlike the first service, this one leads only to members that are ready.
+# The Service for clients. Unlike the headless Service above, it routes only to members that are ready.
 apiVersion: v1
 kind: Service
 metadata:
