@@ -1,4 +1,4 @@
-# Shortcuts for the scripts in .ci/, compat/ and bench/. CONTRIBUTING.md says when to run which.
+# Shortcuts for the scripts in .ci/, compat/ and bench/. CONTRIBUTING.md explains when to run each one.
 
 CHECK = matrix
 ARGS =
@@ -13,7 +13,7 @@ help:
 	@echo 'make bench    benchmarks raft against etcd for about half an hour, and prints the results'
 	@echo 'make protobuf regenerates the Rust code after a change to a .proto file'
 	@echo
-	@echo 'ARGS passes options on, for example: make ci ARGS="--only docs"'
+	@echo 'ARGS passes options to the script, for example: make ci ARGS="--only docs"'
 
 check:
 	.ci/check $(ARGS)

@@ -1,4 +1,4 @@
-"""Processes that are started, watched from outside and ended, and where their data is."""
+"""Starts, monitors and stops the processes of a benchmark, and manages their data directories."""
 
 import atexit
 import contextlib
@@ -27,14 +27,14 @@ _cgroups = []
 
 
 class Failed(Exception):
-    """Something does not work, and why."""
+    """A benchmark step failed. The message says why."""
 
 
 def start(command, log, cgroup=None, **options):
-    """A process that ends with this one, whatever ends this one."""
+    """Starts a process that is killed when this script exits, even if the script itself is killed."""
     if not shutil.which(command[0]):
         raise Failed(f"{command[0]} does not exist, or is not executable")
-    # Each wrapper replaces itself with the next command, so the process id is that of `command`.
+    # Each wrapper execs the next command, so `command` runs with the process ID that Popen returns.
     wrappers = ["setpriv", "--pdeathsig", "KILL", "--"]
     if cgroup:
         wrappers += ["sh", "-c", 'echo $$ >"$0" && exec "$@"', cgroup / "cgroup.procs"]
@@ -47,7 +47,7 @@ def start(command, log, cgroup=None, **options):
 
 
 def stop(processes, number=signal.SIGKILL):
-    """Ends processes that `start` began."""
+    """Sends a signal to processes that `start` returned, and waits for them to exit."""
     for process in processes:
         if process.poll() is None:
             process.send_signal(number)
@@ -58,7 +58,7 @@ def stop(processes, number=signal.SIGKILL):
 
 
 def run(command, seconds=120, **options):
-    """A command until its end: its standard output."""
+    """Runs a command to completion, and returns its standard output. Raises `Failed` if the command fails."""
     command = [str(word) for word in command]
     done = subprocess.run(command, capture_output=True, text=True, timeout=seconds, check=False, **options)
     if done.returncode != 0:
@@ -67,12 +67,12 @@ def run(command, seconds=120, **options):
 
 
 def run_json(command, seconds=120):
-    """The same, if what it says is JSON: its last line."""
+    """Runs a command like `run`, and parses the last line of its output as JSON."""
     return json.loads(run(command, seconds).strip().splitlines()[-1])
 
 
 def directory():
-    """A fresh directory on the disk that the build products are on."""
+    """Creates a temporary directory under the target directory, which must be on a real disk."""
     home = TARGET / "bench"
     home.mkdir(parents=True, exist_ok=True)
     if filesystem(home) in ("tmpfs", "ramfs"):
@@ -83,14 +83,14 @@ def directory():
 
 
 def remove(path):
-    """Gives a directory of `directory` back."""
+    """Deletes a directory that `directory` created."""
     shutil.rmtree(path, ignore_errors=True)
     if path in _directories:
         _directories.remove(path)
 
 
 def cgroup(limit):
-    """A new cgroup with so many bytes of memory, which its page cache shares. This needs root."""
+    """Creates a cgroup with a memory limit of `limit` bytes, including the page cache. Requires root."""
     first_version = re.search(r"^\d+:memory:(.*)", Path("/proc/self/cgroup").read_text(), re.M)
     parent, file = "/sys/fs/cgroup", "memory.max"
     if first_version:
@@ -104,7 +104,7 @@ def cgroup(limit):
 
 
 def disk_bytes(folder):
-    """What the files of a folder take on the disk, while they come and go."""
+    """Returns the disk usage of a directory in bytes. Ignores files that are deleted during the scan."""
     total = 0
     for parent, _, names in os.walk(folder):
         for name in names:
@@ -114,19 +114,19 @@ def disk_bytes(folder):
 
 
 def loopback_bytes():
-    """What all processes have sent to each other."""
+    """Returns the total number of bytes that have been sent over the loopback interface."""
     return int(re.search(r"lo:\s*(\d+)", Path("/proc/net/dev").read_text())[1])
 
 
 def filesystem(path):
-    """The type of the file system that a path is on."""
+    """Returns the type of the file system that contains a path."""
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     inside = [mount for mount in mounts if str(path).startswith(mount[1])]
     return max(inside, key=lambda mount: len(mount[1]))[2]
 
 
 def free_ports(count):
-    """Ports that nobody uses now, below those that the system gives to clients."""
+    """Returns `count` unused ports below the ephemeral port range."""
     found, port = [], 24000
     while len(found) < count:
         port += 1
@@ -146,12 +146,12 @@ def _seconds(task):
 
 
 def worked(processes):
-    """Seconds of processor time that these have used, in user and kernel."""
+    """Returns the total user and kernel CPU time of these processes, in seconds."""
     return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
 
 
 def thread_worked(process, name):
-    """The same for the threads with this name."""
+    """Returns the CPU time of the process's threads that have this name, in seconds."""
     total = 0
     for task in Path(f"/proc/{process.pid}/task").iterdir():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -160,7 +160,7 @@ def thread_worked(process, name):
 
 
 def memory(process):
-    """Resident MiB: all, without pages of files, and the most so far."""
+    """Returns the resident, anonymous and peak resident memory of a process, in MiB."""
     status = Path(f"/proc/{process.pid}/status").read_text()
 
     def mib(name):
@@ -170,7 +170,7 @@ def memory(process):
 
 
 class Processor(threading.Thread):
-    """Watches how much processes work, from `after` seconds on, for so many seconds."""
+    """Measures the average number of cores that processes use. Waits `after` seconds, then measures for `seconds`."""
 
     def __init__(self, processes, after, seconds):
         super().__init__(daemon=True)
@@ -184,13 +184,13 @@ class Processor(threading.Thread):
             time.sleep(self.seconds)
             self.cores = (worked(self.processes) - before) / (time.monotonic() - begun)
         except FileNotFoundError:
-            # A server is gone: whoever asks it fails, and says why.
+            # A server has exited. `cores` stays None, and the caller reports the failure.
             pass
 
 
 @contextlib.contextmanager
 def busy_cores():
-    """Other work wants every core meanwhile."""
+    """Runs a busy loop for each core while the `with` block executes."""
     loops = [start(["sh", "-c", "while :; do :; done"], os.devnull) for _ in os.sched_getaffinity(0)]
     try:
         yield
@@ -199,7 +199,7 @@ def busy_cores():
 
 
 def description():
-    """On what and when something is measured."""
+    """Returns the machine's specification and today's date, which are stored with the results."""
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     memory = re.search(r"MemTotal:\s*(\d+)", Path("/proc/meminfo").read_text())
     return {
@@ -213,7 +213,7 @@ def description():
 
 
 def wait(ready, seconds, what):
-    """Waits until something is so."""
+    """Polls until `ready` returns true. Raises `Failed` after `seconds`."""
     deadline = time.monotonic() + seconds
     while not ready():
         if time.monotonic() > deadline:
@@ -223,7 +223,7 @@ def wait(ready, seconds, what):
 
 @atexit.register
 def clean_up():
-    """Nothing outlives the comparison."""
+    """Stops all remaining processes, and deletes all temporary directories and cgroups."""
     stop(list(_running))
     for path in list(_directories):
         remove(path)
@@ -232,7 +232,7 @@ def clean_up():
 
 
 def prepare():
-    """Makes a signal an ordinary end, and allows as many connections as there may be."""
+    """Turns signals into a normal exit, so that `clean_up` runs, and raises the open file limit to its maximum."""
 
     def end(number, _frame):
         sys.exit(128 + number)

@@ -1,4 +1,4 @@
-"""Builds what is run, before anything is measured."""
+"""Builds the binaries that a benchmark needs, before any measurement starts."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import machine
 
 
 def made(folder, verb, *words, target=machine.TARGET):
-    """Builds one program, optimised; where it is."""
+    """Builds one binary with cargo in release mode, and returns its path."""
     command = ["cargo", verb, "--locked", "--release", *words, "--message-format", "json"]
     environment = {**os.environ, "CARGO_TARGET_DIR": str(target)}
     done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False)
@@ -22,7 +22,7 @@ def made(folder, verb, *words, target=machine.TARGET):
 
 
 def of_compat(name):
-    """Builds one Go program of compat/go/cmd; where it is."""
+    """Builds one of the Go programs in compat/go/cmd, and returns its path."""
     program = machine.TARGET / "compat/bin" / name
     machine.run(["go", "build", "-o", program, f"./cmd/{name}"], 1800, cwd=machine.ROOT / "compat/go")
     return program

@@ -1,4 +1,4 @@
-"""Figures as Markdown."""
+"""Formats benchmark results as Markdown tables."""
 
 
 def table(head, rows):
@@ -15,6 +15,6 @@ def number(value):
 
 
 def times_better(key, ours, theirs):
-    """Divides the figures as they are printed, so that a reader gets the same result."""
+    """Returns how many times better our result is. Uses the rounded values, so that readers can reproduce the ratio."""
     above, below = (ours, theirs) if key == "per_second" else (theirs, ours)
     return rounded(above) / rounded(below)

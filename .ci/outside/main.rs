@@ -1,4 +1,5 @@
-//! Runs nodes of the packaged library. `.ci/crates` builds it with and without TLS.
+//! An application that runs nodes using the packaged library. `.ci/crates` builds it with and
+//! without TLS.
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -13,7 +14,7 @@ use raftwright::{
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
-/// Limit for every wait. Nothing takes this long on a working system.
+/// The timeout for every wait. It is only reached if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -52,8 +53,8 @@ fn main() -> Result {
     }
 }
 
-/// Returns three addresses, which are the same in all runs in this directory. Their ports are below those that the
-/// system assigns to outgoing connections.
+/// Returns three addresses, which are saved in a file so that every run in this directory uses the
+/// same ones. The ports are below the ephemeral port range.
 fn addresses() -> Result<Vec<Address>> {
     if !std::fs::exists("addresses")? {
         let free = (9000..10_000).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
@@ -69,7 +70,7 @@ fn member(cluster: &str, all: &[Address], number: usize) -> Builder {
         .cluster(all.to_vec())
 }
 
-/// Starts a cluster of three, adds one, and reads the sum on each member.
+/// Starts a three-member cluster, increments the counter, and checks its value on each member.
 fn count(cluster: &str, expected: u64) -> Result {
     let (all, mut nodes) = (addresses()?, Vec::new());
     for number in 0..all.len() {
@@ -85,7 +86,8 @@ fn count(cluster: &str, expected: u64) -> Result {
     Ok(nodes.iter().try_for_each(|node| block_on(node.shutdown()))?)
 }
 
-/// Without TLS, nothing that needs it goes on in plain text.
+/// Checks that, in a build without TLS, everything that needs TLS fails instead of falling back to
+/// plain text.
 fn refusals() -> Result {
     let all = addresses()?;
     let alone = || member("alone", &all[..1], 0);

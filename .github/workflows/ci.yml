@@ -14,7 +14,7 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: 360
-    # The weekly searches take longer than one job may.
+    # The weekly searches are split into several jobs, because together they exceed the time limit of one job.
     strategy:
       fail-fast: false
       matrix:

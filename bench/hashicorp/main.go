@@ -1,4 +1,5 @@
-// The side of hashicorp/raft in bench/library. Ours is crates/raftwright/examples/throughput.rs.
+// This program is the hashicorp/raft side of the bench/library benchmark. The Raftwright side is
+// crates/raftwright/examples/throughput.rs.
 //
 // Usage: hashicorp DIRECTORY ADDRESS,... CALLERS SECONDS
 package main
@@ -25,7 +26,8 @@ const (
 	warmUp       = 500 * time.Millisecond
 )
 
-// total is the state: the bytes of all commands. A copy of it is a snapshot.
+// total is the state machine, which sums the sizes of all commands in bytes. A copy of the value
+// serves as a snapshot.
 type total uint64
 
 func (t *total) Apply(entry *raft.Log) any {
@@ -78,7 +80,8 @@ func start(home string, server raft.Server) *raft.Raft {
 	config := raft.DefaultConfig()
 	config.LocalID = server.ID
 	config.LogLevel = "error"
-	// By default, fewer commands share a sync, which would flatter our side.
+	// The default settings batch fewer commands per fsync, which would bias the comparison in favor
+	// of Raftwright.
 	config.BatchApplyCh = true
 	config.MaxAppendEntries = 1024
 	snapshots, err := raft.NewFileSnapshotStore(home, 1, os.Stderr)
@@ -94,7 +97,8 @@ func start(home string, server raft.Server) *raft.Raft {
 	return member
 }
 
-// write returns the latency of each write.
+// write applies commands from concurrent callers for the given duration, and returns the latency of
+// each write.
 func write(leader *raft.Raft, callers int, duration time.Duration) []time.Duration {
 	begun, latencies := time.Now(), make([][]time.Duration, callers)
 	var group sync.WaitGroup

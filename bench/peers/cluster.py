@@ -1,4 +1,4 @@
-"""What servers have in common: three of them on fresh directories, under the same load."""
+"""The base class of all benchmarked clusters, which by default have three servers with fresh data directories."""
 
 import machine
 
@@ -6,7 +6,7 @@ SIZE = 3
 
 
 class Cluster:
-    """Running servers; gone at the end of `with`."""
+    """A context manager that starts the servers and waits for a leader. On exit, kills them and deletes their data."""
 
     size = SIZE
 
@@ -35,7 +35,7 @@ class Cluster:
         machine.remove(self.home)
 
     def bench(self, shape, warm_up, seconds):
-        """The load, and what the servers worked meanwhile, seen from outside."""
+        """Runs the workload `shape`, and returns its results, including the servers' CPU time as read from /proc."""
         command = self.load(shape["work"], warm_up, seconds)
         for name, value in shape.items():
             if name != "work":

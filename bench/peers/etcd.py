@@ -1,4 +1,4 @@
-"""Servers with etcd's API: etcd, and ours."""
+"""Clusters that serve etcd's API, using either etcd or Raftwright."""
 
 import base64
 import json
@@ -17,14 +17,14 @@ USER = "load"
 
 
 def build():
-    """Builds the etcd that compat/go/go.mod pins. Returns the path of the program."""
+    """Builds the etcd version that compat/go/go.mod pins, and returns the path of the binary."""
     environment = {**os.environ, "CARGO_TARGET_DIR": str(machine.TARGET)}
     machine.run([machine.ROOT / "compat/go/build"], 1800, env=environment)
     return machine.TARGET / "compat/bin/etcd"
 
 
 def certificates():
-    """Makes an issuer, and a certificate for servers and client. Returns the files by their flags."""
+    """Creates a CA, and one certificate that servers and clients share. Returns the files, keyed by client flag."""
     home = machine.directory()
     new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     machine.run([*new, "-subj", "/CN=issuer", "-out", "ca.pem", "-keyout", "ca.key"], cwd=home)
@@ -52,7 +52,7 @@ def certificates():
 
 
 class Api(Cluster):
-    """Members talk to each other at `endpoints`, and serve the API at `addresses`."""
+    """A cluster that uses `endpoints` for traffic between members, and serves etcd's API at `addresses`."""
 
     def __init__(self, programs, tls):
         super().__init__(programs)
@@ -75,8 +75,11 @@ class Api(Cluster):
         return machine.run_json(command, 120 + flags.get("seconds", 0))
 
     def pause_after_kill(self, leader):
-        """Returns the seconds from the kill to the next write. Asks both survivors every 20 ms: a
-        write that one of them sent to the old leader waits for long, a later one does not."""
+        """Kills the leader, and returns the seconds until the next write succeeds.
+
+        Sends a new write to both survivors every 20 ms. A single write would overstate the pause, because a write that
+        was forwarded to the dead leader stays blocked long after a later one succeeds.
+        """
         word = base64.b64encode(b"pause").decode()
         message, answered = json.dumps({"key": word, "value": word}).encode(), queue.Queue()
 
@@ -100,14 +103,14 @@ class Api(Cluster):
 
 
 class Raft(Api, Ours):
-    """Three of `raft server`."""
+    """A cluster of `raft server` processes with etcd's API enabled."""
 
     def command(self, at):
         return [*super().command(at), "--http", self.addresses[at]]
 
 
 class Etcd(Api):
-    """Three servers with etcd's flags: of etcd if the programs have one, else of `raft etcd`."""
+    """A cluster configured with etcd's flags. Uses etcd if `programs.etcd` is set, and otherwise `raft etcd`."""
 
     name = "the cluster"
     quota = 4 << 30
@@ -171,14 +174,14 @@ class Etcd(Api):
 
 
 class SlowSyncs(Etcd):
-    """Both systems make their data durable with the calls that this delays, and neither with O_DSYNC."""
+    """A cluster whose fsync and fdatasync calls are delayed by 5 ms. Neither system bypasses them with O_DSYNC."""
 
     def command(self, at):
         return [self.programs.slow, "syncs", "5ms", *super().command(at)]
 
 
 class FarApart(Etcd):
-    """Members reach each other through relays, with a round trip of 20 ms."""
+    """A cluster whose members connect through relays that add a round-trip time of 20 ms."""
 
     def advertised(self):
         return self.spare_addresses

@@ -1,11 +1,11 @@
-"""This project's servers: `raft server`, as its README starts them."""
+"""A Raftwright cluster that is started with `raft server`, as in the README."""
 
 import machine
 from peers.cluster import Cluster
 
 
 class Ours(Cluster):
-    """Three of them."""
+    """Three `raft server` processes, which are benchmarked over the native protocol."""
 
     name = "raft"
 
@@ -22,7 +22,7 @@ class Ours(Cluster):
         ]
 
     def load(self, work, warm_up, seconds):
-        """The command that asks them."""
+        """Returns the `raft bench` command that generates the load."""
         return [
             self.programs.raft,
             "bench",

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/operate/kubernetes.md with Helm, and with a real API server and controller manager.
+"""Tests the Helm chart by running the commands in docs/operate/kubernetes.md.
 
-There is no kubelet. This check takes its place, and runs each pod as a container of podman.
+The API server and the controller manager are real. There is no kubelet, so this check runs each pod itself, as a podman
+container.
 """
 
 import base64
@@ -34,7 +35,7 @@ FOLDER = WORK / "chart"
 PAGE = "docs/operate/kubernetes.md"
 HELM = "kubernetes-helm=4.2.0"
 DOMAIN = "default.svc.cluster.local"
-# The pods reach the name server and S3 at their gateway.
+# The DNS server and the S3 server listen on the pods' gateway address.
 SUBNET, GATEWAY = "198.18.0.0/24", "198.18.0.1"
 S3 = {"AWS_ACCESS_KEY_ID": "raft", "AWS_SECRET_ACCESS_KEY": "beer", "AWS_ENDPOINT_URL": f"http://{GATEWAY}:8333"}
 
@@ -55,13 +56,13 @@ def install():
 
 
 def start(*command, **options):
-    """Starts a server, which ends with the check."""
+    """Starts a background server, which is killed when the check exits."""
     log = (FOLDER / f"{command[0]}.log").open("w")
     subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=FOLDER, **options)
 
 
 def get(*what):
-    """Returns objects of the API server; None if there is no such object."""
+    """Returns the parsed result of `kubectl get`, or None if the object does not exist."""
     found = run("kubectl", "get", "--ignore-not-found", "--output", "json", *what)
     return json.loads(found) if found.strip() else None
 
@@ -104,7 +105,7 @@ def start_control_plane(store):
 
 
 def start_network():
-    """A name has only its full form, so that the pods must search for it."""
+    """Starts the pod network, S3 and DNS. Only fully qualified names resolve, so pods must use their search domain."""
     run("podman", "network", "create", "--disable-dns", "--subnet", SUBNET, "pods")
     run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
     records = [f"--host-record=raft-{pod}.raft.{DOMAIN},{address(f'raft-{pod}')}" for pod in range(5)]
@@ -146,7 +147,7 @@ def secret(name):
 
 
 class Kubelet(threading.Thread):
-    """Starts and stops a container for each pod, and reports its state. It restarts none."""
+    """A minimal kubelet that runs a container for each pod, and reports its status. It never restarts a container."""
 
     def __init__(self):
         super().__init__(daemon=True)
@@ -167,7 +168,7 @@ class Kubelet(threading.Thread):
             time.sleep(0.5)
 
     def has_settled(self):
-        """Whether the pods are those that the StatefulSet wants, and each has passed its startup probe or completed."""
+        """Returns whether exactly the desired pods exist, and each has passed its startup probe or completed."""
         assert self.is_alive(), "the kubelet has failed"
         pods, wanted = items("pods"), sum(members["spec"]["replicas"] for members in items("statefulsets"))
         uids = {pod["metadata"]["uid"] for pod in pods}
@@ -175,7 +176,7 @@ class Kubelet(threading.Thread):
         return len(members) == wanted and uids == set(self.started) and uids <= self.alive
 
     def mounts(self, pod):
-        """Returns a folder for each volume; None while a claim is missing."""
+        """Returns a host directory for each of the pod's volumes, or None while a volume claim is missing."""
         folders, group = {}, pod["spec"]["securityContext"]["fsGroup"]
         for volume in pod["spec"]["volumes"]:
             owner = pod
@@ -263,7 +264,7 @@ class Kubelet(threading.Thread):
             "phase": "Running" if state["Running"] else "Succeeded",
             "conditions": [{"type": "Ready", "status": str(passes("readinessProbe"))}],
         }
-        # The pod may have been deleted meanwhile.
+        # Include the UID, so that the patch fails if the pod has been deleted in the meantime.
         patch = json.dumps({"metadata": {"uid": uid}, "status": status})
         if self.reported.get(uid) != status and succeeds(
             "kubectl", "patch", "pod", name, "--subresource=status", "-p", patch
@@ -272,7 +273,7 @@ class Kubelet(threading.Thread):
 
 
 def follow(heading, kubelet, image):
-    """Runs the commands of a section. Then all members must be ready, and serve a client that has logged in."""
+    """Runs the commands under a heading, then checks that all members are ready and serve an authenticated client."""
     for command, output in podman.commands(PAGE, heading):
         podman.shell(command, output, KUBECTL, cwd=FOLDER)
         wait_for("the pods", kubelet.has_settled, interval=0.5)
@@ -335,7 +336,7 @@ def main():
         kubelet.start()
         follow("Install", kubelet, image)
         generated = secret("raft"), secret("raft-tls")
-        for heading in "Grow", "Shrink", "Replace a lost volume", "Restore from the backup":
+        for heading in "Add members", "Remove members", "Replace a lost volume", "Restore from the backup":
             follow(heading, kubelet, image)
         assert generated == (secret("raft"), secret("raft-tls")), "an upgrade has replaced a secret"
     print("ok")

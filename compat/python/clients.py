@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Runs the tests of client libraries against three members of etcd, and then of raft.
+"""Runs the tests of etcd client libraries against a three-member cluster, first of etcd and then of Raftwright.
 
-No test may fail with raft that passes with etcd. The Python and Rust libraries come with
-their own tests. For Go and Node, a session (compat/go/cmd/session and sessions/session.js) must print the same
-results with both servers.
-Needs Debian, Python 3.11, Go and cargo. Installs the rest.
+Every test that passes with etcd must also pass with Raftwright. The Python and Rust libraries bring their own tests.
+For Go and Node, a scripted session (compat/go/cmd/session and sessions/session.js) must print the same results with
+both servers.
+
+Needs Debian, Python 3.11, Go and cargo. Installs everything else.
 """
 
 import json
@@ -21,12 +22,12 @@ from harness.servers import ROOT, WORK, Cluster, Parser, install_debian, install
 HOME = WORK / "clients"
 SESSIONS = ROOT / "compat/python/sessions"
 
-# Seconds for one suite with one server.
+# The time limit for running one suite against one server, in seconds.
 TIME_LIMIT = 1800
 
 
 def execute(command, folder, log, **variables):
-    """Runs tests, which may fail. Returns their output."""
+    """Runs a test command and returns its output, even if it fails."""
     with log.open("w") as output:
         subprocess.run(
             command,
@@ -60,7 +61,8 @@ class Python:
         (folder / "source").mkdir()
         run("tar", "-xf", *folder.glob("*.tar.gz"), "--strip-components=1", "-C", folder / "source")
         for file in folder.glob("source/tests/*.py"):
-            # One suite has a fixed path for etcdctl. Each random example starts etcdctl, so 100 take too long.
+            # One suite hardcodes the path of etcdctl. Also limit Hypothesis to 10 examples, because each example starts
+            # etcdctl, and the default of 100 takes too long.
             text = re.sub(r"'/\S+/etcdctl'", "'etcdctl'", file.read_text())
             file.write_text(text.replace("deadline=None", "deadline=None, max_examples=10, derandomize=True"))
 
@@ -68,7 +70,7 @@ class Python:
         folder, report = HOME / self.name, log.with_suffix(".xml")
         report.unlink(missing_ok=True)
         pytest = [HOME / "venv/bin/python", "-m", "pytest", "-o", "addopts=", "--timeout=120", f"--junitxml={report}"]
-        # The tests read the output of etcdctl 3.4, which Debian has, and use commands that later versions lack.
+        # Use Debian's etcdctl 3.4. The tests parse its output, and use commands that later versions lack.
         execute(
             [*pytest, *self.tests.split()],
             folder / "source",
@@ -82,13 +84,13 @@ class Python:
             tags = {child.tag for child in case}
             result = "failed" if tags & {"failure", "error"} else "skipped" if "skipped" in tags else "passed"
             name = f"{case.get('classname')}.{case.get('name')}"
-            # A test is listed twice if its cleanup fails, too.
+            # A test is listed twice if its teardown fails.
             results[name] = "failed" if name in results else result
         return results
 
 
 class Rust:
-    """The tests of the crate etcd-client."""
+    """The tests of the etcd-client crate."""
 
     name, version = "etcd-client", "0.21.1"
 
@@ -123,7 +125,7 @@ class Rust:
                 shutil.copy(message["executable"], folder / message["target"]["name"])
 
     def test(self, cluster, log):
-        # The tests expect this user, and that they talk to the leader.
+        # The tests require a root user, and expect the first member to be the leader.
         run("etcdctl", "user", "add", "root:rootpwd")
         run("etcdctl", "user", "grant-role", "root", "root")
         first = int(cluster.ask(0, "/v3/maintenance/status", {})["header"]["member_id"])
@@ -134,24 +136,27 @@ class Rust:
 
 
 def session_results(output):
-    """Reads the lines "passed STEP: RESULT" and "failed STEP: ERROR" of a session. The result is part of the name."""
+    """Parses a session's "passed STEP: RESULT" and "failed STEP: ERROR" lines.
+
+    The result becomes part of the test's name, so a step that prints a different result counts as not passed.
+    """
     return {step: result for result, step in re.findall(r"^(passed|failed) (.*)", output, re.M)}
 
 
 class Go:
-    """A session with etcd's own library."""
+    """A scripted session with etcd's Go client."""
 
     name = "go"
 
     def install(self):
-        """compat/go/build has built the program."""
+        """Does nothing, because compat/go/build has already built the session binary."""
 
     def test(self, cluster, log):
         return session_results(execute([WORK / "bin/session"], HOME, log))
 
 
 class Node:
-    """A session with the npm package etcd3."""
+    """A scripted session with the etcd3 npm package."""
 
     name, package = "node", "etcd3@1.1.2"
 
@@ -168,7 +173,7 @@ class Node:
 
 URL = "http://127.0.0.1:2379"
 
-# Each suite with the number of tests that must pass with etcd. Fewer mean that the suite itself does not work.
+# Each suite, and the minimum number of tests that must pass with etcd. If fewer pass, the suite itself is broken.
 SUITES = [
     (
         Python(
@@ -236,7 +241,7 @@ def compare(suite, passes_min):
 def main():
     names = ", ".join(suite.name for suite, _ in SUITES)
     parser = Parser(__doc__)
-    parser.add_argument("--only", default="", metavar="PATTERN", help=f"regular expression for the suites: {names}")
+    parser.add_argument("--only", default="", metavar="PATTERN", help=f"regular expression that selects from: {names}")
     pattern = parser.parse_args().only
     chosen = [(suite, passes) for suite, passes in SUITES if re.search(pattern, suite.name)]
     if not chosen:

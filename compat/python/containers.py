@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Builds the image, and runs the commands of docs/operate/containers.md with podman.
+"""Builds the container image, and runs the commands in docs/operate/containers.md with podman.
 
-Then it runs the same compose file with a real etcd, and swaps the image.
+It then starts a real etcd with the same Compose file, and checks that replacing the image preserves the data.
 """
 
 import os
@@ -17,7 +17,7 @@ from harness.servers import ROOT, WORK, Parser, install_conda, install_debian, i
 FOLDER = WORK / "containers"
 PAGE = "docs/operate/containers.md"
 COMPOSE = (ROOT / "packaging/compose.yml").read_text()
-# podman runs a health check only with systemd, so this check does.
+# podman needs systemd to run health checks, so this script runs the Compose file's health check itself.
 HEALTH = re.search(r"test: \[CMD, (.*)\]", COMPOSE)[1].split(", ")
 SOCKET = Path("/run/podman.sock")
 
@@ -33,7 +33,7 @@ def install():
 
 
 def start_engine():
-    """Lets Docker's own Compose talk to podman."""
+    """Starts podman's Docker-compatible API service, so that Docker Compose can use podman."""
     os.environ["PATH"] += f":{WORK}/docker-compose/env/bin"
     os.environ |= {"DOCKER_HOST": f"unix://{SOCKET}", "DOCKER_CONFIG": str(FOLDER / "docker")}
     with (FOLDER / "podman.log").open("w") as log:
@@ -55,7 +55,7 @@ def follow(heading):
 
 
 def await_backup():
-    """Waits until the backup has the newest revision."""
+    """Waits until the backup contains the newest revision."""
     revision = re.search(r'"revision":(\d+)', execute("docker compose exec a etcdctl get beer -w json"))[1]
     restore = "podman", "exec", "raft-a-1", "raft", "backup", "verify", "/var/backups/raft", "--to-revision", revision
     until_success(*restore)
@@ -64,7 +64,7 @@ def await_backup():
 def check_layout(image):
     for command in "etcd --version", "etcdctl version", "etcdutl version", "/usr/local/bin/raft --version":
         run("podman", "run", "--rm", "--network", "none", image, *command.split())
-    # The plain command, as root; and as a user who has no name, on a new volume.
+    # Run the image's default command twice: as root, and as a user without a passwd entry on a new volume.
     for options in [], ["--user", "4321", "--read-only", "--volume", "/var/lib/etcd"]:
         container = run("podman", "run", "--detach", "--network", "none", *options, image).strip()
         until_success("podman", "exec", container, "etcdctl", "put", "beer", "cold")
@@ -85,7 +85,7 @@ def check_compose():
 
 
 def check_swap(image):
-    """The file runs etcd as its users do: as root, and without a backup."""
+    """Runs etcd as its users typically do, as root and without a backup, and then switches to the Raftwright image."""
     etcd, context = WORK / "bin/etcd", FOLDER / "etcd"
     context.mkdir()
     run("cp", "--parents", "--dereference", *re.findall(r"/\S+", run("ldd", etcd)), context)

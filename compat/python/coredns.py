@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Runs CoreDNS on three members of raft, with the Corefile of docs/etcd/clients.md, and asks it with dig.
+"""Runs CoreDNS on a three-member Raftwright cluster, and queries it with dig.
 
-Needs Debian, Python 3.11 and micromamba. Installs the rest.
+The Corefile is taken from docs/etcd/clients.md. Needs Debian, Python 3.11 and micromamba. Installs everything else.
 """
 
 import json

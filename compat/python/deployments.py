@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Runs the life cycle of a cluster with the settings, the user and the volume of each set-up in harness/setups.py.
+"""Runs a cluster's life cycle with the settings, user and volume layout of each project in harness/setups.py.
 
-Needs root. The settings and the steps are replayed: the projects' own tools do not run.
+Needs root. The check only replays each project's settings and procedures. It does not run the projects' own tools.
 """
 
 import json
@@ -16,7 +16,7 @@ from harness.hosts import PASSWORD, TOP, Failure, Host, create_hosts, prepare, s
 from harness.servers import RAFT, WORK, Parser, install_debian, isolate, wait_for
 from harness.setups import KOPS_READER, SETUPS
 
-# Bitnami's script waits for one of these lines. After any but the first, it deletes the data.
+# Bitnami's startup script waits for one of these log lines. If it finds a line from NO_MEMBER, it deletes the data.
 STILL_A_MEMBER = "established TCP streaming connection with remote peer"
 NO_MEMBER = (
     "the member has been permanently removed from the cluster",
@@ -25,7 +25,7 @@ NO_MEMBER = (
     '"level":"fatal"',
 )
 
-# etcd refuses to change its members until they have been connected for five seconds.
+# etcd rejects membership changes with this error until all members have been connected for five seconds.
 TOO_EARLY = "etcdserver: unhealthy cluster"
 
 
@@ -35,7 +35,7 @@ def expect(what, result, expected):
 
 
 def read_keys(host):
-    """Waits until a server answers a linearizable read. Returns all its keys and values."""
+    """Waits until a server serves a linearizable read, and returns all its keys and values."""
     wait_for(f"the client port of {host}", host.is_listening)
     lines = host.etcdctl("get", "", "--prefix", waits_while="", seconds=20).splitlines()
     host.wait_for_notification()
@@ -47,19 +47,19 @@ def initial_cluster(hosts):
 
 
 class Deployment:
-    """The cluster of one set-up. The commands of its operator go to the first host."""
+    """The cluster of one setup. Administrative commands are sent to the first host."""
 
     def __init__(self, setup, subnet):
         self.setup, self.subnet = setup, subnet
         *self.hosts, self.spare = create_hosts(setup, subnet)
         self.first = self.hosts[0]
         self.members = []
-        self.first_start = {}  # the values cluster and state of each host
-        self.keys = {}  # what the store must hold
+        self.first_start = {}  # each host's {cluster} and {state} values at its first start
+        self.keys = {}  # the expected contents of the store
         self.backup, self.backup_keys = TOP / setup.name / "backup.db", None
 
     def steps(self):
-        """Returns the names and functions of the steps. A set-up for one member has no way to add another."""
+        """Returns the name and function of each step. Single-member setups cannot grow or replace a member."""
         steps = [("start", self.start), ("restart", self.restart)]
         if self.setup.size > 1:
             steps += [("grow", self.grow), ("replace", self.replace)]
@@ -119,7 +119,7 @@ class Deployment:
     def replace(self):
         dead = self.hosts[-1]
         dead.kill()
-        # The member that is asked for the dead one has not seen it since its start.
+        # Restart the first member, so that it must list and remove a member that it has not seen since startup.
         self.first.stop()
         self.start_with_data(self.first)
         self.expect_keys(self.hosts[:-1])
@@ -159,7 +159,7 @@ class Deployment:
         self.rebuild("restored")
 
     def reset_survivor(self):
-        """RKE2's --cluster-reset: one start with --force-new-cluster and a new name, then an ordinary one."""
+        """Replays RKE2's --cluster-reset: starts once with --force-new-cluster and a new name, then starts normally."""
         self.first.stop()
         self.first.name += "-reset"
         self.form([self.first])
@@ -174,7 +174,7 @@ class Deployment:
         self.reset_survivor()
 
     def copy_backup(self):
-        """etcd-manager creates a new cluster, and fills it from a temporary server."""
+        """Restores like kops' etcd-manager, which creates a new cluster and copies the keys from a temporary server."""
         self.close()
         for host in *self.hosts, self.spare:
             host.install()
@@ -189,7 +189,7 @@ class Deployment:
         self.keys = dict(self.backup_keys)
         self.check("restored")
 
-    # What the wrappers do
+    # Operations that the projects' scripts and operators perform
 
     def form(self, hosts):
         self.members = list(hosts)
@@ -207,7 +207,7 @@ class Deployment:
         host.start(**self.setup.with_data(self.first_start[host], initial_cluster(self.members)))
 
     def log_shows_member(self, host):
-        """Starts and stops a server, and concludes from its log what Bitnami's script would."""
+        """Starts and stops a server, and returns whether Bitnami's script would conclude that it is still a member."""
 
         def has_line():
             has_ended = host.process.poll() is not None
@@ -262,17 +262,17 @@ class Deployment:
         self.keys = dict(keys)
 
     def rebuild(self, event):
-        """Adds the other hosts, with new volumes, to a cluster of one member."""
+        """Grows a single-member cluster by adding the other hosts, with new volumes."""
         self.expect_keys([self.first])
         for host in self.hosts[1:]:
             host.install()
         self.join_the_others()
         self.check(event)
 
-    # What must hold
+    # Assertions
 
     def check(self, event):
-        """All members have all keys and the right names, take a write, and pass the probe."""
+        """Checks that all members have the expected keys and names, and pass the probe, and that a write succeeds."""
         self.expect_keys(self.members)
         self.wait_for_voters()
         self.keys[event] = f"number {len(self.keys)}"
@@ -300,7 +300,7 @@ class Deployment:
 
 
 def run_life_cycle(setup):
-    """Prints the result of one set-up, and returns whether it has passed."""
+    """Runs all steps of one setup, prints the result, and returns whether the setup passed."""
     begun, deployment = time.monotonic(), Deployment(setup, subnet=SETUPS.index(setup) + 1)
     try:
         for step, function in deployment.steps():
@@ -319,8 +319,8 @@ def run_life_cycle(setup):
 
 def main():
     parser = Parser(__doc__)
-    parser.add_argument("--only", default="", metavar="PATTERN", help="regular expression for the set-ups' names")
-    parser.add_argument("--parallel", type=int, default=3, metavar="N", help="number of set-ups at the same time")
+    parser.add_argument("--only", default="", metavar="PATTERN", help="regular expression that selects setups by name")
+    parser.add_argument("--parallel", type=int, default=3, metavar="N", help="number of setups to run concurrently")
     parser.add_argument("--etcd", action="store_true", help="check the reference etcd instead")
     options = parser.parse_args()
     setups = [setup for setup in SETUPS if re.search(options.only, setup.name)]

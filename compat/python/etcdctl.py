@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs every command of etcdctl with every option against three members of etcd and of raft, and compares.
+"""Runs every etcdctl command and option against three-member etcd and Raftwright clusters, and compares the results.
 
-Output and exit code must be the same, except for ids, addresses, times and sizes. The commands are in
-sessions/etcdctl.txt. After them, the holders of a lock and of an election are killed, and make-mirror copies from an
-etcd that takes writes. Needs Debian, Python 3.11 and Go.
+The output and exit code must be the same, except for IDs, addresses, times and sizes. The commands are listed in
+sessions/etcdctl.txt. Afterwards, the check kills the holder of a lock and the leader of an election, and runs
+make-mirror from an etcd that is receiving writes. Needs Debian, Python 3.11 and Go.
 """
 
 import base64
@@ -33,7 +33,7 @@ LEFT_OUT = {
     r"--debug": "it prints the log of the client",
 }
 
-# Parts of the output that differ between any two clusters, and their replacements.
+# Patterns for the parts of the output that differ between any two clusters, and their replacements.
 VARIABLE = [
     (r'(?m)^\{"level":"warn".*"error":(".*")\}$', r"\1"),
     (r'(?m)^(\{"level":"info"|\d{4}-\d\d-\d\d ).*\n', ""),
@@ -45,7 +45,7 @@ VARIABLE = [
     (r"\b3\.[67]\.\d+", "VERSION"),
 ]
 
-# The same for single commands.
+# Additional replacements that apply only to specific commands.
 VARIABLE_IN = {
     "endpoint status": [
         (r"(true|false), false, \d+, \d+, \d+", "LEADER, false, TERM, INDEX, INDEX"),
@@ -56,7 +56,7 @@ VARIABLE_IN = {
     "auth status": [(r"Revision: \d+", "Revision: N")],
     "endpoint hashkv": [(r", \d+", ", HASH")],
     "lease timetolive": [(r'(?i)("ttl" ?: ?)\d+', r"\1N")],
-    # The order of the members follows their ids.
+    # Members are listed in the order of their IDs, which differs between clusters.
     "member": [
         (r"pifpaf\d|fourth(?==)|(?<![\w.]):\d+", "NAME"),
         (r"(?m)^\d,", "ID,"),
@@ -66,7 +66,7 @@ VARIABLE_IN = {
     "move-leader": [(r"\b\d\b", "ID")],
     # The progress bar does not end its line, so any message can follow it.
     "check": [(r"\d+ / \d+ \[[-_>]*\] [\d.]+% \S+ p/s *", ""), (r"(?m)^\s*\n", "")],
-    # The verdict and the number of writes depend on the machine. Lines about errors stay.
+    # The verdict and the number of writes depend on the machine. Error lines are still compared.
     "check perf": [
         (r"(?m)^(PASS|FAIL|.*(Throughput|Slowest|Stddev).*|exit [01])\n", ""),
         (r"revision \d+", "revision N"),
@@ -79,7 +79,7 @@ def options_in(text):
 
 
 def help_of(command=""):
-    """Yields each command that has no subcommands, with its help."""
+    """Yields the name and help text of each etcdctl command that has no subcommands."""
     text = run("etcdctl", *command.split(), "--help")
     lists = "".join(re.findall(r"(?m)^[A-Z].* [Cc]ommands:?\n((?:  .*\n)+)", text))
     for name in re.findall(r"(?m)^  ([a-z-]+) ", lists):
@@ -89,7 +89,7 @@ def help_of(command=""):
 
 
 def find_missing(cases):
-    """Returns all commands and options of `etcdctl --help`, and those that no case has."""
+    """Returns all commands and options in etcdctl's help, and the subset that no test case uses."""
     common = options_in(run("etcdctl", "options"))
     wanted, used = set(common), {"--endpoints"}
     for command, text in help_of():
@@ -114,7 +114,7 @@ def read_cases():
 
 
 def start(cluster, line, endpoint=None, **options):
-    """Starts etcdctl. It is killed if it takes too long."""
+    """Starts etcdctl, with a timer that kills it if it runs too long."""
     command = ["etcdctl", f"--endpoints={endpoint or cluster.urls[0]}", *shlex.split(line)]
     process = subprocess.Popen(
         command,
@@ -133,7 +133,7 @@ def start(cluster, line, endpoint=None, **options):
 
 
 def ids_of(cluster):
-    """Returns the values for the names in braces."""
+    """Returns the values of the placeholders in sessions/etcdctl.txt, such as {leader}."""
 
     def id_of(member):
         return f"{int(cluster.ask(member, '/v3/maintenance/status', {})['header']['member_id']):x}"
@@ -150,7 +150,7 @@ def ids_of(cluster):
 
 
 def answer(cluster, line, settings):
-    """Returns the output and the exit code of a case, without the parts that vary."""
+    """Runs a test case, and returns its output and exit code with the variable parts replaced."""
     names = ids_of(cluster) if "{" in line + settings.get("endpoint", "") else {}
     process = start(cluster, line.format(**names), settings.get("endpoint", "").format(**names))
     if "lines" in settings:
@@ -171,7 +171,7 @@ def compare(clusters, cases):
     """Runs all cases. Returns the numbers of expected and of unexpected differences."""
     expected = unexpected = 0
     for cluster in clusters:
-        # etcdctl cannot choose the id of a lease.
+        # Grant the lease through the API, because etcdctl cannot choose a lease ID.
         cluster.ask(0, "/v3/lease/grant", {"ID": 0xBEE5, "TTL": 3000})
     with (LOGS / "answers.log").open("w") as log, ThreadPoolExecutor() as pool:
         for line, settings in cases:
@@ -188,7 +188,7 @@ def compare(clusters, cases):
 
 
 def kill_the_holder(cluster, name, first, second, ttl, expect):
-    """The second client must get its turn when the lease of the first one ends."""
+    """Kills the holder of a lock or an election's leader. A waiting client must take over when the lease expires."""
     holder = start(cluster, first)
     key = holder.stdout.readline().strip()
     waiter = start(cluster, second, cluster.urls[1])
@@ -198,7 +198,7 @@ def kill_the_holder(cluster, name, first, second, ttl, expect):
     killed = time.monotonic()
     next_key = waiter.stdout.readline().strip()
     waited = time.monotonic() - killed
-    # The client renews its lease after a third of the time.
+    # The holder renewed its lease every third of the TTL, so more than half of the TTL must pass after the kill.
     expect(
         f"{cluster.kind}: `{second}` follows a killed holder after {waited:.1f} s, with a lease of {ttl} s",
         (run(*queue).split(), next_key != key, ttl / 2 < waited < ttl + 5),
@@ -208,7 +208,7 @@ def kill_the_holder(cluster, name, first, second, ttl, expect):
 
 
 def mirror(source, destination, options, prefixes, expect):
-    """Copies keys while they change. The copy must have the same keys and values in the end."""
+    """Runs make-mirror while the source's keys change. The destination must end up with the same keys and values."""
 
     def encode(text):
         return base64.b64encode(text.encode()).decode()
@@ -221,7 +221,7 @@ def mirror(source, destination, options, prefixes, expect):
         return [(base64.b64decode(kv["key"])[len(prefix) :], kv["value"]) for kv in found.get("kvs", [])]
 
     def change():
-        """Changes two keys and deletes a third one. Returns `True` once the first copy is complete."""
+        """Updates two keys and deletes a third. Returns `True` once the initial copy is complete."""
         nonlocal changes
         if process.poll() is not None:
             sys.exit(f"error: make-mirror has ended: {process.stdout.read()}")
@@ -234,7 +234,7 @@ def mirror(source, destination, options, prefixes, expect):
     changes = 0
     for cluster in (source, destination):
         run("etcdctl", "--endpoints", cluster.urls[0], "del", "--from-key", "")
-    # These are more keys than make-mirror reads at once.
+    # Write more keys than make-mirror reads in one request.
     for first in range(0, 1200, 100):
         source.ask(0, "/v3/kv/txn", {"success": [put(number, "old") for number in range(first, first + 100)]})
     process = start(source, f"{options} {destination.urls[0]}")
@@ -251,7 +251,7 @@ def mirror(source, destination, options, prefixes, expect):
     process.kill()
 
 
-# Commands of make-mirror, each with the prefix of the keys in the source and in the copy.
+# The make-mirror commands to test, each with the key prefixes in the source and in the destination.
 MIRRORS = {
     "make-mirror --dest-insecure-transport": ("", ""),
     "make-mirror --prefix a/ --dest-prefix b/ --max-txn-ops 64 --rev 0": ("a/", "b/"),

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Checks that the keys of a lease are deleted in time: never early, and at most 4 seconds late.
+"""Checks that the keys of an expired lease are deleted on time: never early, and at most 4 seconds late.
 
-Twenty leases end undisturbed. For twenty more, the leader is killed at different times of the lease.
+Twenty leases expire without faults. For twenty more, the leader is killed at a different point in each lease's TTL.
 """
 
 import json
@@ -15,7 +15,7 @@ ROUNDS, TTL, LATE_MAX = 20, 3, 4
 
 
 def lateness(cluster, kill_after):
-    """Returns the seconds from the end of a lease's time until a follower reports the deletion."""
+    """Returns the seconds from the end of a lease's TTL until a follower reports the deletion of its key."""
     leader = cluster.leader()
     follower, key = (leader + 1) % len(cluster.ports), encode("holder")
     watch = {"create_request": {"key": key, "filters": ["NOPUT"]}}
@@ -46,7 +46,7 @@ def main():
         for case, kills in cases.items():
             late = [lateness(cluster, kill_after) for kill_after in kills]
             print(f"{case:15} {min(late):7.3f} {statistics.median(late):7.3f} {max(late):7.3f}")
-            # The cluster time has a resolution of a millisecond.
+            # Allow 1 ms of early expiry, which is the resolution of the cluster's clock.
             is_good &= -0.001 <= min(late) and max(late) <= LATE_MAX
     if not is_good:
         sys.exit(f"error: a lease ended early, or more than {LATE_MAX} s late")

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Stops three members of etcd under load, and starts raft on their directories with the same flags.
+"""Stops a three-member etcd cluster under load, and starts Raftwright on its data directories with the same flags.
 
-Each round must end with a completed move, by the printed remedy if need be, and with exactly etcd's data.
+In each round, the migration must complete and preserve exactly etcd's data. If Raftwright refuses to start, the check
+follows the remedy in the error message, after which the migration must succeed.
 """
 
 import filecmp
@@ -28,7 +29,7 @@ def expect(is_true, failure):
 
 
 class Moving(Cluster):
-    """A cluster that changes its program. Each start of a member has a log of its own."""
+    """A cluster that can switch between etcd and Raftwright. Each start of a member writes a separate log file."""
 
     def __init__(self):
         shutil.rmtree(HOME, ignore_errors=True)
@@ -52,7 +53,7 @@ class Moving(Cluster):
         wait_for(f"the end of {self.kind}", lambda: not self.running())
 
     def serves_as(self, kind):
-        """Starts all members with a program. Returns True when all serve, and False when all have ended."""
+        """Starts all members as `kind`. Returns True once all of them serve requests, or False once all have exited."""
 
         def outcome():
             running = self.running()
@@ -79,7 +80,7 @@ class Moving(Cluster):
 
 
 def write(port, writer, acknowledged):
-    """Puts new keys until the first failure, and notes the revision of each acknowledged one."""
+    """Puts new keys until the first failure, and records the revision of each acknowledged put."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     try:
         for number in itertools.count():
@@ -96,7 +97,7 @@ def write(port, writer, acknowledged):
 
 
 def stop_under_load(cluster, how):
-    """Returns the acknowledged writes."""
+    """Stops the cluster with the signal `how` while clients are writing, and returns the acknowledged writes."""
     acknowledged, count = {}, random.randrange(200, 1000)
     writers = [
         threading.Thread(target=write, args=(cluster.ports[writer % len(MEMBERS)], writer, acknowledged))
@@ -113,7 +114,7 @@ def stop_under_load(cluster, how):
 
 
 def apply_remedy(cluster):
-    """Checks a refusal, and follows it. Returns the contents of etcd."""
+    """Checks that the failed start left etcd's files unchanged, and applies the remedy. Returns etcd's contents."""
     for member in MEMBERS:
         log = cluster.log_of(member)
         expect(REMEDY in log.read_text().lower(), f'raft has ended without the words "{REMEDY}" in {log.name}')
@@ -128,7 +129,7 @@ def apply_remedy(cluster):
 
 
 def contents_of_copy(cluster):
-    """Returns what etcd would have served, had it been started in the place of raft."""
+    """Starts etcd on the copy of its data directories from before the migration, and returns its contents."""
     (HOME / "data").rename(HOME / "moved")
     (HOME / "copy").rename(HOME / "data")
     expect(cluster.serves_as("etcd"), "etcd does not start on the copy of its directories")
@@ -136,7 +137,7 @@ def contents_of_copy(cluster):
 
 
 def move(cluster, how):
-    """Runs one round, and returns its description."""
+    """Runs one migration, and returns a description of the result."""
     acknowledged = stop_under_load(cluster, how)
     run("cp", "-a", "--sparse=always", HOME / "data", HOME / "copy")
     from_remedy = None if cluster.serves_as("raft") else apply_remedy(cluster)
@@ -164,7 +165,7 @@ def move(cluster, how):
 
 def main():
     parser = Parser(__doc__)
-    parser.add_argument("--rounds", type=int, default=20, metavar="N", help="number of moves")
+    parser.add_argument("--rounds", type=int, default=20, metavar="N", help="number of migrations (default 20)")
     options = parser.parse_args()
     isolate()
     for number, how in zip(range(1, options.rounds + 1), itertools.cycle([signal.SIGTERM, signal.SIGKILL])):

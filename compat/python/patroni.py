@@ -1,8 +1,8 @@
 #!/usr/bin/python3
-"""Lets Patroni fail over between two PostgreSQL servers, and checks that there are never two primaries.
+"""Triggers Patroni failovers between two PostgreSQL servers, and checks that there are never two primaries.
 
-A client tries to write to both servers all the time. Their writes must never overlap. Needs root.
-Twenty failovers take about 12 minutes.
+Clients continuously try to write to both servers, and the periods in which the two servers accept writes must never
+overlap. Needs root. Twenty failovers take about 12 minutes.
 """
 
 import contextlib
@@ -18,7 +18,8 @@ import time
 from harness.databases import TTL, Database, create_directory, install, start_both, wait_for_standby
 from harness.servers import Cluster, Parser, isolate, wait_for
 
-# Each fault: is the primary killed or cut off from the cluster, and is the cluster's leader killed too?
+# Each fault is a pair of flags: whether the primary is killed rather than partitioned from the Raftwright cluster, and
+# whether that cluster's leader is also killed.
 FAULTS = {
     "primary killed": (True, False),
     "primary and leader killed": (True, True),
@@ -28,7 +29,7 @@ FAULTS = {
 
 
 class Proxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a running server. While it is cut, it discards all bytes."""
+    """Forwards connections to a running member. While `is_cut` is set, it discards all data to simulate a partition."""
 
     daemon_threads = allow_reuse_address = True
 
@@ -52,7 +53,7 @@ class Proxy(socketserver.ThreadingTCPServer):
 
 
 class ProxiedDatabase(Database):
-    """A database whose Patroni can be cut off from the cluster."""
+    """A database whose Patroni connects through a proxy, so that it can be partitioned from the cluster."""
 
     def __init__(self, name, port, directory, cluster):
         self.proxy = Proxy(port + 1, cluster)
@@ -61,7 +62,7 @@ class ProxiedDatabase(Database):
 
 
 def fail_over(cluster, primary, standby, fault):
-    """Returns the seconds from the fault until the standby accepts writes."""
+    """Injects a fault, and returns the seconds until the PostgreSQL standby accepts writes."""
     kills_primary, kills_leader = FAULTS[fault]
     wait_for_standby(primary, standby)
     if standby.writes:
@@ -85,7 +86,7 @@ def fail_over(cluster, primary, standby, fault):
 
 
 def reap_orphans():
-    """PostgreSQL is a child of the first process, which is this one. Patroni waits until it is gone."""
+    """Reaps orphaned PostgreSQL processes, whose parent is this script (PID 1). Patroni waits until they are gone."""
     with contextlib.suppress(ChildProcessError):
         while True:
             os.wait()

@@ -1,7 +1,8 @@
 #!/usr/bin/python3
-"""Takes over from etcd under Patroni with two PostgreSQL servers, and checks that neither is disturbed.
+"""Cuts over from etcd to Raftwright while Patroni manages two PostgreSQL servers, and checks that neither is affected.
 
-Between two cutovers, the data goes back to a new etcd. Needs root. Ten cutovers take about two minutes.
+After each cutover, the data is moved back to a new etcd cluster for the next one. Needs root. Ten cutovers take about
+two minutes.
 """
 
 import base64
@@ -18,12 +19,13 @@ from harness.servers import RAFT, TIMEOUT, WORK, Cluster, Parser, install_debian
 
 PREFIX, PASSWORD = "/service/demo/", "pw"
 
-# Debian's Patroni cannot log in to etcd 3.7. Its package still supplies the libraries.
+# Debian's Patroni cannot authenticate to etcd 3.7, so install a newer one. Debian's package still provides its
+# dependencies.
 PATRONI = "patroni==4.1.5"
 
 
 class Standby(Cluster):
-    """Servers with etcd's flags and its client URLs, but other peer URLs."""
+    """A Raftwright cluster that replicates etcd. It has etcd's flags and client URLs, but different peer URLs."""
 
     def peer_urls(self):
         return [f"http://127.0.0.1:{port + 101}" for port in self.ports]
@@ -38,7 +40,7 @@ class Standby(Cluster):
 
 
 class RestoredEtcd(Cluster):
-    """An etcd that starts from a snapshot."""
+    """An etcd cluster that is restored from a snapshot."""
 
     def __init__(self, log, snapshot):
         self.snapshot = snapshot
@@ -46,7 +48,7 @@ class RestoredEtcd(Cluster):
 
     def start(self, member):
         server = self.server(member)
-        # Patroni refuses a cluster whose id it knows if its term is lower. The token changes the id.
+        # Use a new token to get a new cluster ID. Patroni rejects a cluster with a known ID if its term has decreased.
         run(
             "etcdutl",
             "snapshot",
@@ -100,7 +102,7 @@ def require_passwords():
 
 
 def set_variables(etcd, directory):
-    """Sets the variables for the standby's servers and for the commands."""
+    """Sets the environment variables for the standby's servers and for the client commands."""
     (directory / "password").touch(0o600)
     (directory / "password").write_text(PASSWORD)
     os.environ.update(
@@ -113,7 +115,7 @@ def set_variables(etcd, directory):
 
 
 class Observer:
-    """Remembers everything that a failover, a demotion, a restart or a lost lease would change."""
+    """Records all state that a failover, a demotion, a restart or a lost lease would change."""
 
     def __init__(self, primary, standby):
         self.primary, self.standby = primary, standby
@@ -135,7 +137,10 @@ class Observer:
         return facts
 
     def wait_for_both(self):
-        """Waits until each Patroni has written to the store. The primary writes `status` only after a renewal."""
+        """Waits until each Patroni has written to the store, and exits if any recorded state has changed.
+
+        The primary writes the `status` key only after it has renewed its lease.
+        """
 
         def have_written():
             keys = read_keys()[1]
@@ -151,12 +156,12 @@ class Observer:
 
 
 def cutover(etcd, log):
-    """Returns the new cluster, and the seconds from the fence to the promotion."""
+    """Runs a cutover. Returns the new cluster, and the seconds from fencing etcd to promoting the standby."""
     raft = Standby("raft", log)
     wait_for("the import", raft.is_following)
-    # Otherwise each cutover would meet Patroni at the same point of its loop.
+    # Wait a random time, so that the cutovers happen at different points in Patroni's loop.
     time.sleep(random.uniform(0, LOOP_WAIT))
-    # After SIGTERM, etcd can hang for longer than retry_timeout before it ends.
+    # Use SIGKILL, because after SIGTERM etcd can take longer than Patroni's retry_timeout to exit.
     stop = "kill -KILL " + " ".join(str(process.pid) for process in etcd.processes)
     result = json.loads(run(*raft.command("standby", "cutover", "--stop", stop, "-o", "json"), timeout=TIMEOUT))
     etcd.close()
@@ -194,7 +199,7 @@ def main():
         print(f"{number:3} taken over {seconds:.1f} s after the fence", flush=True)
         if number < count:
             etcd = go_back(raft, directory / f"etcd-{number + 1}.log", directory / f"{number + 1}.db")
-    # A leader key whose lease never ends would pass all of the above.
+    # Check that a failover still works. The checks above would also pass if the leader key's lease never expired.
     primary.kill()
     wait_for("a failover after the primary was killed", lambda: standby.writes)
     standby.kill()

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Builds the files of a release, and runs its two static programs in one cluster. The foreign one runs under qemu."""
+"""Builds the release artifacts, and runs the static x86-64 and arm64 binaries in one cluster.
+
+The binary for the non-native architecture runs under QEMU.
+"""
 
 import os
 import platform
@@ -24,7 +27,7 @@ def install():
 
 
 def unpack(processor):
-    """Returns the command for the program of an archive. The package must have the same one."""
+    """Unpacks a release archive, and returns the command for its binary. The .deb must contain the same binary."""
     (archive,) = FOLDER.glob(f"raft-*-{processor}-linux.tar.gz")
     (package,) = FOLDER.glob(f"raft_*_{ARCHITECTURES[processor]}.deb")
     tarfile.open(archive).extractall(FOLDER)
@@ -37,7 +40,7 @@ def unpack(processor):
 
 
 def walk_through(name, programs):
-    """Runs the classic walk-through. `programs` are those of the three first members, a fourth one, and the client."""
+    """Runs the classic walk-through. `programs` has the commands for three initial members, a fourth and a client."""
     home = FOLDER / name
     home.mkdir()
     os.environ |= {"HOME": str(home), "RAFT_TIMEOUT": "60s"}
@@ -54,7 +57,7 @@ def walk_through(name, programs):
 
     servers = [start(program, port) for program, port in zip(programs[:4], range(9990, 9994), strict=True)]
     for port in 9990, 9991, 9992:
-        shows(port, " leads in term ")
+        shows(port, " is the leader in term ")
     for message, port in ("I like beer.", 9990), ("Me too.", 9991), ("print", 9992):
         raft("-C", "clientcommand", "-m", message, "-S", f":{port}")
     for port in 9990, 9991, 9992:
@@ -66,7 +69,7 @@ def walk_through(name, programs):
     shows(9993, "Count 4")
     raft("verify", "--endpoints", ":9990")
 
-    # The files of each member go to the program of the next.
+    # Restart the members with swapped binaries, so that each architecture reads files that the other one wrote.
     for port in 9990, 9991, 9993:
         raft("backup", "snapshot", "--endpoints", f":{port}")
     for server in servers:
@@ -74,7 +77,7 @@ def walk_through(name, programs):
         server.wait()
     servers = [start(programs[place], port) for place, port in ((1, 9990), (0, 9991), (2, 9993))]
     for port in 9990, 9991, 9993:
-        shows(port, " leads in term ")
+        shows(port, " is the leader in term ")
         assert raft("get", "beer", "--endpoints", f":{port}") == "cold\n"
     for server in servers:
         server.terminate()

@@ -2,7 +2,7 @@
 
 package suites
 
-// These imports keep what etcd's tests need in go.mod.
+// These imports keep the dependencies of etcd's tests in go.mod.
 import (
 	_ "go.etcd.io/etcd/tests/v3/common"
 	_ "go.etcd.io/etcd/tests/v3/e2e"

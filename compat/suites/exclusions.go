@@ -1,4 +1,4 @@
-// Package suites says which of other people's tests are not run.
+// Package suites lists the third-party tests that are excluded from the checks.
 package suites
 
 import (
@@ -10,8 +10,8 @@ import (
 //go:embed exclusions.md
 var document string
 
-// Exclusions returns the names in the first column of the tables in a check's section of
-// exclusions.md. So no test is left out without a reason in that document.
+// Exclusions returns the tests that a check excludes. It reads them from the first column of the
+// tables in the check's section of exclusions.md, so that every exclusion has a documented reason.
 func Exclusions(check string) (names []string) {
 	_, section, _ := strings.Cut(document, "\n## "+check+"\n")
 	section, _, _ = strings.Cut(section, "\n## ")

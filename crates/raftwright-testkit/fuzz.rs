@@ -1,13 +1,17 @@
-//! The fuzz harness of all crates: stored inputs, random changes, and limits on memory.
+//! The fuzz harness for all crates. It replays a stored corpus, tries random mutations of it, and
+//! limits memory use.
 //!
-//! A target is a function that takes any bytes. It panics if something is wrong. Otherwise it
-//! returns whether the input was accepted, with a short description. The inputs are stored in
-//! `tests/corpus/<target>.txt` of the crate, one on each line: `+` (accepted) or `-` (refused), the
-//! bytes in hexadecimal, and a description.
+//! A target is a function that takes arbitrary bytes, and panics if it finds a bug. Otherwise, it
+//! returns whether the input was accepted, with a short description. The corpus is stored in the
+//! crate's `tests/corpus/<target>.txt`. Each line holds one input: `+` (accepted) or `-`
+//! (rejected), the bytes in hexadecimal, and a description.
 //!
-//! A normal run tries all of them and some thousand variations. Variation N is the same in every
-//! run. `RAFT_FUZZ_SEED=N` runs only variation N, `RAFT_TEST_LONG=1` runs many more, and
-//! `UPDATE_GOLDENFILES=1` adds new inputs to the file. Lines are never removed.
+//! A normal run tries the whole corpus and a few thousand mutations. Mutation N is the same in
+//! every run. These environment variables change the run:
+//!
+//! - `RAFT_FUZZ_SEED=N` runs only mutation N.
+//! - `RAFT_TEST_LONG=1` runs many more mutations.
+//! - `UPDATE_GOLDENFILES=1` adds new inputs to the corpus. It never removes any.
 
 pub mod image;
 mod mutate;
@@ -21,13 +25,13 @@ use std::path::{Path, PathBuf};
 pub use mutate::mutate;
 pub use raftwright_core::Random;
 
-/// The result for an input: a description if it is accepted, or the reason for the refusal.
+/// The result for an input: a description if it is accepted, or the reason why it is rejected.
 pub type Verdict = Result<String, String>;
 
 /// An input with its description.
 pub type Named = (String, Vec<u8>);
 
-/// Gives an input its description.
+/// Pairs an input with its description.
 pub fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
     (what.into(), bytes.into())
 }
@@ -36,25 +40,25 @@ pub fn named(what: &str, bytes: impl Into<Vec<u8>>) -> Named {
 pub struct Target {
     /// The name of the corpus file, without its extension.
     pub name: &'static str,
-    /// Byte sequences of the format, which are inserted into inputs at random.
+    /// A dictionary of byte sequences from the format, which are inserted into inputs at random.
     pub words: &'static [&'static [u8]],
-    /// The maximum size of an input.
+    /// The maximum size of an input, in bytes.
     pub bytes_max: usize,
-    /// Number of variations in a normal run.
+    /// Number of mutations in a normal run.
     pub runs: u64,
     /// Tries one input.
     pub check: fn(&[u8]) -> Verdict,
 }
 
-/// A limit on memory that grows with the input: a base, and an amount for each byte.
+/// A memory limit that grows with the input: `base` bytes, plus `each` bytes per byte of input.
 #[derive(Clone, Copy)]
 pub struct Cap {
     pub base: u64,
     pub each: u64,
 }
 
-/// Runs a decoder and checks its allocations: the memory in use at once, the total memory, and the
-/// number of allocations, which stands for the running time.
+/// Runs a decoder and checks its peak memory use, its total allocated bytes and its number of
+/// allocations. The number of allocations is a proxy for the running time.
 pub fn within<T>(cap: Cap, length: usize, decode: impl FnOnce() -> T) -> T {
     let mut result = None;
     let used = allocation_counter::measure(|| result = Some(decode()));
@@ -79,8 +83,8 @@ pub fn within<T>(cap: Cap, length: usize, decode: impl FnOnce() -> T) -> T {
     result.expect("it was run")
 }
 
-/// Tries all stored inputs, then variations of them. `made` returns inputs that the current encoder
-/// creates.
+/// Runs a target on all stored inputs, and then on mutations of them. `made` returns inputs from
+/// the current encoder, which are used to update the corpus.
 pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
     let mut corpus = Corpus::read_file(&Corpus::path(target.name));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -102,7 +106,7 @@ pub fn fuzz(target: &Target, made: impl FnOnce() -> Vec<Named>) {
     }
 }
 
-/// Tries one input. If it panics, prints the command that repeats it.
+/// Tries one input. If the target panics, prints the command that reproduces the failure.
 #[expect(clippy::print_stderr, reason = "a failed test prints the command that repeats it")]
 fn attempt(target: &Target, input: &[u8], seed: Option<u64>) -> Verdict {
     catch_unwind(AssertUnwindSafe(|| (target.check)(input))).unwrap_or_else(|panic| {
@@ -122,7 +126,7 @@ struct Line {
     what: String,
 }
 
-/// The stored inputs of a target in another crate.
+/// Returns the corpus of a target in another crate.
 pub fn kept(krate: &str, name: &str) -> Vec<Vec<u8>> {
     let corpus =
         Corpus::read_file(&crate::in_project(&format!("crates/{krate}")).join(Corpus::path(name)));
@@ -133,8 +137,8 @@ struct Corpus {
     lines: Vec<Line>,
 }
 
-/// Limits on the inputs that one update adds: their number, their total size, and the number with
-/// the same result.
+/// Limits on the inputs that one corpus update adds: their number, their total size, and how many
+/// may have the same result.
 const FOUND_MAX: usize = 40;
 const FOUND_BYTES_MAX: usize = 16 << 10;
 const ALIKE_MAX: usize = 3;
@@ -168,7 +172,8 @@ impl Corpus {
         fs::write(Self::path(name), text).expect("a writable corpus file");
     }
 
-    /// Checks that all stored inputs give the same result as before. Both results must occur.
+    /// Checks that every stored input is still accepted or rejected as recorded. The corpus must
+    /// contain inputs of both kinds.
     fn replay(&self, target: &Target) {
         for Line { accepted, bytes, what } in &self.lines {
             let verdict = attempt(target, bytes, None);
@@ -180,7 +185,7 @@ impl Corpus {
         assert!(accepted > 0 && refused > 0, "{}: +{accepted} -{refused}", target.name);
     }
 
-    /// Adds the inputs of the current encoder, and variations of them that lead to new results.
+    /// Adds the inputs from the current encoder, and any mutations that produce new results.
     fn update(&mut self, target: &Target, made: Vec<Named>) {
         let mut known: BTreeSet<Vec<u8>> = self.lines.iter().map(|l| l.bytes.clone()).collect();
         let mut ends: BTreeMap<String, usize> = BTreeMap::new();
@@ -218,8 +223,8 @@ impl Corpus {
     }
 }
 
-/// A result without its numbers and names. Different texts stand for different paths through a
-/// decoder.
+/// Reduces a result to its letters and basic punctuation. Different strings approximate different
+/// code paths through the decoder.
 fn ending(verdict: &Verdict) -> String {
     let (Ok(text) | Err(text)) = verdict;
     let plain = |c: &char| c.is_ascii_alphabetic() || matches!(c, ' ' | ':' | ',');
@@ -227,7 +232,7 @@ fn ending(verdict: &Verdict) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Bytes in hexadecimal, or a dot if there are none.
+/// Formats bytes as hexadecimal, or as a dot if there are none.
 pub fn hex(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return ".".into();

@@ -1,4 +1,5 @@
-//! What system tests need of their machine. A test fails if something is missing, and says what to install.
+//! Checks that the machine has what a system test needs. If something is missing, the test fails
+//! and says what to install.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -30,13 +31,14 @@ const PACKAGES: &[(&str, &str)] = &[
     ("unshare", "util-linux"),
 ];
 
-/// Programs that Debian lacks, with their packages of conda-forge.
+/// Programs that Debian lacks, with their conda-forge packages.
 const OF_CONDA: &[(&str, &str)] = &[("weed", "seaweedfs")];
 
-/// Programs of the etcd release that `compat/go/go.mod` pins. Another version on the machine does not count.
+/// Programs that must come from the etcd release pinned in `compat/go/go.mod`. Other versions on
+/// the machine are not accepted.
 const OF_ETCD: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
-/// Returns the folder into which `compat/go/build` puts the programs of etcd.
+/// Returns the directory where `compat/go/build` puts the etcd binaries.
 pub fn etcd_folder() -> PathBuf {
     target_dir().join("compat/bin")
 }
@@ -63,7 +65,7 @@ pub fn require(programs: &[&str]) {
         let in_conda = OF_CONDA.iter().map(|(name, it)| (name, format!("micromamba install {it}")));
         let known = in_debian.chain(in_conda).find(|(name, _)| *name == program);
         let (_, install) = known.unwrap_or_else(|| panic!("{program} is not in PACKAGES"));
-        // An absolute path replaces the folder.
+        // If `program` is an absolute path, `join` ignores the directory.
         let is_in = |folder: &str| Path::new(folder).join(program).exists();
         assert!(
             search_path().split(':').any(is_in),
@@ -72,7 +74,8 @@ pub fn require(programs: &[&str]) {
     }
 }
 
-/// Fails unless the test can mount disks, create networks and become another user.
+/// Fails unless the test runs as root, which it needs to mount disks, create networks and switch
+/// users.
 #[track_caller]
 pub fn require_root() {
     assert!(

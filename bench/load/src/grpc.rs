@@ -1,5 +1,7 @@
-//! gRPC over HTTP/2 (RFC 9113). Each connection has a fixed number of slots for calls, whose buffers
-//! are used again. Anything but a call that ends with status 0 is an error.
+//! A minimal gRPC client over HTTP/2 (RFC 9113).
+//!
+//! Each connection has a fixed number of slots. A slot holds one call at a time, and reuses its
+//! buffers for the next call. Any outcome other than gRPC status 0 (OK) is an error.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -31,27 +33,28 @@ const INITIAL_WINDOW_SIZE: u16 = 4;
 
 const DEFAULT_WINDOW: u32 = 65_535;
 
-/// The largest window to which grpc-go grows.
+/// The flow-control window, in bytes. This is the maximum to which grpc-go grows its window.
 const WINDOW: u32 = 16 << 20;
 
-/// The size of frames that every server accepts. grpc-go sends no larger ones either.
+/// The largest frame that every HTTP/2 server must accept. grpc-go does not send larger frames
+/// either.
 const FRAME_BYTES: usize = 16_384;
 
-/// A message begins with a flag for compression and with its length.
+/// The size of a gRPC message's prefix, which holds a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[derive(Clone, Default)]
 struct Call {
-    /// 0 while it has no stream.
+    /// The HTTP/2 stream ID, or 0 while the call has no stream.
     stream: u32,
     path: &'static str,
     request: Vec<u8>,
     sent: usize,
     window: i64,
     response: Vec<u8>,
-    /// Bytes since the last update of the server's window.
+    /// The bytes received since the last `WINDOW_UPDATE` that we sent for this stream.
     received: u32,
 }
 
@@ -63,32 +66,32 @@ pub struct Connection {
     output: Vec<u8>,
     encoder: Encoder,
     decoder: Decoder,
-    /// The headers that are being received, and the flags of their first frame.
+    /// The header block that is being received, and the flags of its first frame.
     block: Vec<u8>,
     block_flags: u8,
     calls: Vec<Call>,
-    /// Slots whose requests wait for a stream or a window, the oldest first.
+    /// The slots whose requests are waiting for a stream or for flow control, oldest first.
     unsent: Vec<usize>,
-    /// The open streams with their slots, in ascending order.
+    /// The ID and slot of each open stream, in ascending order of ID.
     streams: VecDeque<(u32, usize)>,
-    /// Slots whose calls have ended.
+    /// The slots whose calls have completed.
     answered: VecDeque<usize>,
     next_stream: u32,
-    /// Unknown until the server's first settings arrive.
+    /// The server's limit on concurrent streams. `None` until its first `SETTINGS` frame arrives.
     streams_max: Option<u32>,
-    /// A size of the header table that the next headers have to confirm.
+    /// A new header table size from the server, which the next header block must acknowledge.
     table_bytes: Option<u32>,
     stream_window: i64,
     window: i64,
     received: u32,
 }
 
-/// Sends what can be sent, waits for the server, and reads what has arrived.
+/// Sends pending requests, waits for the server, and reads the data that has arrived.
 pub fn exchange(connections: &mut [Connection]) -> Result<()> {
     exchange_until(connections, None)
 }
 
-/// Like [`exchange`], but waits no longer than until this time.
+/// Like [`exchange`], but stops waiting at the deadline `until`.
 pub fn exchange_until(connections: &mut [Connection], until: Option<Instant>) -> Result<()> {
     connections.iter_mut().try_for_each(Connection::send)?;
     let mut sockets: Vec<_> = connections.iter_mut().map(|each| &mut each.socket).collect();
@@ -129,7 +132,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Begins a call in a free slot.
+    /// Starts a call in a free slot. `message` writes the encoded request.
     pub fn start(&mut self, slot: usize, path: &'static str, message: impl FnOnce(&mut Vec<u8>)) {
         let call = &mut self.calls[slot];
         call.request.clear();
@@ -142,12 +145,12 @@ impl Connection {
         self.unsent.push(slot);
     }
 
-    /// Begins a stream of etcd's service `Watch`, which never ends.
+    /// Opens a stream to etcd's `Watch` service. The stream stays open indefinitely.
     pub fn start_watch(&mut self, slot: usize, message: impl FnOnce(&mut Vec<u8>)) {
         self.start(slot, WATCH, message);
     }
 
-    /// Returns the slot and the answer of the next call that has ended.
+    /// Returns the slot and the response of the next completed call, if there is one.
     pub fn answer(&mut self) -> Result<Option<(usize, &[u8])>> {
         let Some(slot) = self.answered.pop_front() else { return Ok(None) };
         let call = &self.calls[slot];
@@ -157,7 +160,7 @@ impl Connection {
         }
     }
 
-    /// Visits and removes the messages that all streams have received.
+    /// Passes every complete message received on any stream to `visit`, and removes it.
     pub fn messages(&mut self, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         for call in &mut self.calls {
             let mut rest = &call.response[..];
@@ -170,7 +173,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes one call in the first slot, and waits for its answer.
+    /// Makes one call in the first slot, and waits for the response.
     pub fn call(
         &mut self,
         path: &'static str,
@@ -192,7 +195,8 @@ impl Connection {
         self.socket.write(&mut self.output)
     }
 
-    /// Sends as much as the server allows. Returns `true` if that was all.
+    /// Sends as much of a request as the server's limits allow. Returns `true` if the whole request
+    /// has been sent.
     fn send_request(&mut self, slot: usize) -> bool {
         if self.calls[slot].stream == 0 {
             if self.streams.len() >= self.streams_max.unwrap_or(0) as usize {
@@ -369,7 +373,7 @@ fn without_padding(flags: u8, mut payload: &[u8]) -> Result<&[u8]> {
     Ok(&payload[..length])
 }
 
-/// Returns the first message and the bytes after it, if it is complete.
+/// Returns the first message and the bytes after it, or `None` if the message is incomplete.
 fn split_message(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let ([_, length @ ..], rest) = bytes.split_first_chunk::<PREFIX_BYTES>()?;
     rest.split_at_checked(u32::from_be_bytes(*length) as usize)

@@ -1,4 +1,4 @@
-//! As much of header compression (RFC 7541) as a client of gRPC needs.
+//! The subset of HPACK header compression (RFC 7541) that a gRPC client needs.
 
 use std::collections::VecDeque;
 
@@ -8,21 +8,25 @@ use crate::protobuf::{put_varint, take, take_varint};
 /// Index of the newest entry of the dynamic table.
 const NEWEST: usize = 62;
 
-/// Number of the smallest entries that fit into a table of the default size.
+/// The maximum number of entries in a dynamic table of the default size. Each entry takes at least
+/// 32 bytes.
 const ENTRIES_MAX: usize = 4096 / 32;
 
-/// A table of this size holds all headers that the encoder ever sends.
+/// A dynamic table of this size can hold every header that the encoder sends, so the encoder never
+/// has to evict an entry.
 pub const TABLE_BYTES_MIN: u32 = 2048;
 
-/// The Huffman code is canonical, so the symbols of each length, from 1 bit on, define it. Longer
-/// codes are not those of printable characters, except for the backslash.
+/// The symbols of HPACK's Huffman code, grouped by code length, starting at 1 bit. The code is
+/// canonical, so this table defines it. Longer codes are omitted, because they do not encode
+/// printable characters.
 #[rustfmt::skip]
 const SYMBOLS: [&str; 19] = [
     "", "", "", "", "012aceiost", " %-./3456789=A_bdfghlmnpru", ":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
     "&*,;XZ", "", "!\"()?", "'+|", "#>", "\0$@[]~", "^}", "<`{", "", "", "", "\\",
 ];
 
-/// Like grpc-go, it sends each header once as text, and as an index of one byte afterwards.
+/// Encodes headers. Like grpc-go, it sends each header as a literal the first time, and as a
+/// one-byte index afterwards.
 #[derive(Default)]
 pub struct Encoder {
     table: VecDeque<(&'static str, String)>,
@@ -42,8 +46,9 @@ impl Encoder {
     }
 }
 
-/// Indexes count from the newest entry, so it does no harm to keep entries that the server has
-/// evicted. The names of the static table are read as empty: none of them belongs to gRPC.
+/// Decodes headers, with two simplifications. It may keep entries that the server has evicted,
+/// which is harmless because indexes count from the newest entry. It also decodes static table
+/// entries as empty strings, because the static table contains no gRPC headers.
 #[derive(Default)]
 pub struct Decoder {
     table: VecDeque<(String, String)>,
@@ -108,9 +113,9 @@ fn take_text(block: &mut &[u8]) -> Result<String> {
     Ok(if is_coded { huffman(bytes) } else { String::from_utf8_lossy(bytes).into_owned() })
 }
 
-/// Decodes up to the first character that is not printable.
+/// Decodes a Huffman-coded string, up to the first character that is not in [`SYMBOLS`].
 fn huffman(bytes: &[u8]) -> String {
-    // `rank` is the position among the codes of this length.
+    // `rank` is the position of the bits read so far among the codes of the same length.
     let (mut text, mut length, mut rank) = (String::new(), 0, 0);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         let Some(symbols) = SYMBOLS.get(length) else { break };

@@ -1,5 +1,8 @@
-//! A load for etcd's API that costs so little that the servers are measured, and not the client.
-//! It has one thread, and writes the frames of HTTP/2 itself: a library costs as much as a server.
+//! A load generator for etcd's API that uses so little CPU that a benchmark measures the servers
+//! rather than the client.
+//!
+//! It runs on one thread and writes HTTP/2 frames itself, because a gRPC library would use as much
+//! CPU as a server.
 
 mod grpc;
 mod hpack;
@@ -19,29 +22,31 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 const USAGE: &str = "\
 Usage: etcd-load WORK HOST:PORT [OPTIONS]
 
-Puts a load on one server, and prints one line of JSON. The first wrong answer ends the program.
+Sends load to one server, and prints the results as one line of JSON. Exits at the first wrong
+response.
 
-Work:
+Workloads:
   put     put a key
   cas     compare and swap, as Kubernetes updates an object
-  get     get a key, linearizable
-  list    get the 500 keys of a prefix, linearizable
-  watch   put, while watchers receive each change with the previous value; figures are per event
+  get     get a key (linearizable)
+  list    get the 500 keys under a prefix (linearizable)
+  watch   put, while watchers receive each change with the previous value; results are per event
   fill    put each key once, in transactions
-  leader  no load: print whether the server is the leader
+  leader  send no load, and print whether the server is the leader
 
 Options:
-  --connections N     [default: 8]
-  --calls N           concurrent calls on each connection [default: 32]
-  --rate N            begin so many calls a second; a latency counts from when its call was due
-  --watchers N        for watch, on up to 16 connections of their own [default: 3]
-  --value-size BYTES  [default: 1024]
-  --keys N            a multiple of 500; they are put first if they are missing [default: 10000]
-  --order ORDER       fixed, or random: a new one in each run, of keys that fill has put [default: fixed]
-  --warm-up SECONDS   [default: 0.2]
-  --seconds SECONDS   [default: 2]
-  --processes ID,...  report the processor time of these processes as server_us
-  --cacert FILE       use TLS, and trust these issuers
+  --connections N     number of connections [default: 8]
+  --calls N           concurrent requests on each connection [default: 32]
+  --rate N            send N requests/s; latency counts from each request's scheduled time
+  --watchers N        watchers for watch, on up to 16 separate connections [default: 3]
+  --value-size BYTES  size of each value [default: 1024]
+  --keys N            number of keys, a multiple of 500; missing keys are put first [default: 10000]
+  --order ORDER       key order: fixed, or random, which differs in each run and requires an
+                      earlier fill [default: fixed]
+  --warm-up SECONDS   duration of the warm-up [default: 0.2]
+  --seconds SECONDS   duration of the measurement [default: 2]
+  --processes ID,...  report the CPU time of these processes as server_us
+  --cacert FILE       use TLS, and trust the CA certificates in this file
   --cert FILE, --key FILE  certificate and private key of the client";
 
 const WATCH_CONNECTIONS_MAX: usize = 16;
@@ -52,7 +57,7 @@ struct Options {
     server: String,
     connections: usize,
     calls: usize,
-    /// Between two calls, if there is a rate.
+    /// The time between two requests, if `--rate` is set.
     interval: Option<Duration>,
     watchers: usize,
     value_size: usize,
@@ -158,7 +163,8 @@ fn run(options: &Options) -> Result<String> {
     let mut load = Load::new(options, work)?;
     load.watch(watchers)?;
     load.run(options.warm_up)?;
-    // No call is open at either end, so all work between them belongs to the counted calls.
+    // No request is in flight when the CPU time is sampled, so all work between the two samples
+    // belongs to the counted requests.
     let worked = || Result::Ok((processor_time(&options.processes)?, processor_time(&[0])?));
     let (before, begun) = (worked()?, Instant::now());
     let mut latencies = load.run(options.seconds)?;
@@ -177,7 +183,7 @@ fn run(options: &Options) -> Result<String> {
     ))
 }
 
-/// Sends one call after the other. It has keys of its own, so no compare-and-swap has a conflict.
+/// Sends one request at a time. Each caller has its own keys, so compare-and-swaps never conflict.
 struct Caller {
     key: usize,
     begun: Instant,
@@ -187,7 +193,7 @@ struct Load<'a> {
     options: &'a Options,
     work: Work,
     keys: Keys,
-    /// Those of the callers, then those of the watchers.
+    /// The callers' connections, followed by the watchers' connections.
     connections: Vec<Connection>,
     callers: Vec<Caller>,
     watchers: usize,
@@ -225,10 +231,11 @@ impl<'a> Load<'a> {
         Ok(())
     }
 
-    /// Begins calls for so long, and waits for all answers and events. Returns the latencies.
+    /// Sends requests for the duration `time`, then waits for all responses and watch events.
+    /// Returns the latency of each request.
     fn run(&mut self, time: Duration) -> Result<Vec<Duration>> {
         let Options { connections, calls, interval, .. } = *self.options;
-        // In this order, calls at a rate go to the connections in turn.
+        // This order spreads rate-limited requests over the connections round-robin.
         let mut idle: VecDeque<usize> =
             (0..self.callers.len()).map(|at| at % connections * calls + at / connections).collect();
         let (mut latencies, mut events) = (Vec::<Duration>::new(), 0);
@@ -270,7 +277,8 @@ impl<'a> Load<'a> {
         self.keys.start(self.work, self.callers[caller].key, &mut self.connections[at], slot);
     }
 
-    /// Checks the next answer of a connection. Returns its caller.
+    /// Checks the next response on the connection `at`, and returns the caller that sent the
+    /// request.
     fn finish(&mut self, at: usize) -> Result<Option<usize>> {
         let Some((slot, answer)) = self.connections[at].answer()? else { return Ok(None) };
         let caller = at * self.options.calls + slot;
@@ -290,7 +298,8 @@ impl<'a> Load<'a> {
     }
 }
 
-/// Returns the seconds that all threads of these processes have worked. 0 is this process.
+/// Returns the total CPU time of all threads of these processes, in seconds. The ID 0 means this
+/// process.
 fn processor_time(processes: &[i32]) -> Result<f64> {
     let seconds = |&process: &i32| {
         let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });

@@ -1,8 +1,9 @@
-//! The two kinds of fields that etcd's messages have: numbers, and bytes or messages.
+//! Encodes and decodes the two protobuf wire types that etcd's messages use: varints, and
+//! length-delimited bytes or messages.
 
 use crate::Result;
 
-/// A field that was read. `bytes` is empty if it is a number.
+/// A decoded field. `bytes` is empty if the field is a varint.
 #[derive(Clone, Copy, Default)]
 pub struct Field<'a> {
     pub number: u64,
@@ -24,7 +25,8 @@ pub fn put_message(tag: u8, out: &mut Vec<u8>, fields: impl FnOnce(&mut Vec<u8>)
     out.push(tag << 3 | 2);
     let start = out.len();
     fields(out);
-    // The length is known only now, and belongs before the fields.
+    // The length precedes the fields but is known only now, so append it and rotate it to the
+    // front.
     let length = out.len() - start;
     put_varint(length as u64, out);
     out[start..].rotate_left(length);
@@ -38,7 +40,7 @@ pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// Visits the fields with this tag. Returns their number.
+/// Passes each field with this tag to `visit`, and returns how many there were.
 pub fn each<'a>(
     tag: u64,
     mut message: &'a [u8],
@@ -60,7 +62,8 @@ pub fn each<'a>(
     Ok(count)
 }
 
-/// Returns a field, by its tag after those of the messages around it. A missing one is empty.
+/// Returns the nested field at the path `tags`. For example, `[1, 3]` is field 3 of the message in
+/// field 1. A missing field is returned as empty.
 pub fn find<'a>(tags: &[u64], message: &'a [u8]) -> Result<Field<'a>> {
     let mut found = Field { number: 0, bytes: message };
     for &tag in tags {

@@ -1,4 +1,4 @@
-//! A socket that never blocks, with or without TLS.
+//! A non-blocking TCP socket, with optional TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -34,7 +34,7 @@ impl Socket {
         Ok(Self { tcp, tls, buffer, unwritten: Vec::new(), is_readable: false })
     }
 
-    /// Takes all the bytes, and makes at most one system call.
+    /// Moves all of `bytes` to the send buffer, and writes as much as one system call accepts.
     pub fn write(&mut self, bytes: &mut Vec<u8>) -> Result<()> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(bytes)?;
@@ -51,7 +51,8 @@ impl Socket {
         Ok(())
     }
 
-    /// Appends what [`wait`] has found, with at most one system call.
+    /// Appends received data to `input` if [`wait`] found the socket readable. Makes at most one
+    /// system call.
     pub fn read(&mut self, input: &mut Vec<u8>) -> Result<()> {
         if !std::mem::take(&mut self.is_readable) {
             return Ok(());
@@ -76,7 +77,8 @@ impl Socket {
     }
 }
 
-/// Waits until one of the sockets can go on, or until this time.
+/// Waits until one of the sockets is ready, or until the deadline `until`. Without a deadline,
+/// fails after [`STALL_TIMEOUT`].
 pub fn wait(sockets: &mut [&mut Socket], until: Option<Instant>) -> Result<()> {
     let interest = |socket: &&mut Socket| libc::pollfd {
         fd: socket.tcp.as_raw_fd(),
@@ -87,7 +89,8 @@ pub fn wait(sockets: &mut [&mut Socket], until: Option<Instant>) -> Result<()> {
     let left = until.map_or(STALL_TIMEOUT, |until| until.saturating_duration_since(Instant::now()));
     let left = libc::timespec { tv_sec: left.as_secs() as _, tv_nsec: left.subsec_nanos().into() };
     let count = polled.len() as libc::nfds_t;
-    // SAFETY: the vector has this length, it and the time outlive the call, and no mask is needed.
+    // SAFETY: `polled` has `count` elements, `polled` and `left` outlive the call, and the signal
+    // mask may be null.
     match unsafe { libc::ppoll(polled.as_mut_ptr(), count, &raw const left, std::ptr::null()) } {
         0 if until.is_none() => {
             return Err(format!("the server sent nothing for {STALL_TIMEOUT:?}").into());

@@ -1,5 +1,5 @@
-//! The keys, the requests of each kind of work, and the checks of their answers. The numbers are
-//! the tags in etcd's `rpc.proto` and `kv.proto`.
+//! Generates the keys and the requests of each workload, and checks the responses. The numeric
+//! literals are field tags from etcd's `rpc.proto` and `kv.proto`.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,12 +7,14 @@ use crate::grpc::{self, Connection};
 use crate::protobuf::{each, find, put_bytes, put_message, put_number};
 use crate::{Options, Result};
 
-/// Keys in a namespace, and so in a list. Kubernetes lists in pages of this size.
+/// The number of keys in a namespace, which is also the size of a list. Kubernetes lists objects in
+/// pages of this size.
 pub const LIST_KEYS: usize = 500;
 
-/// Transactions that a fill has under way.
+/// The number of transactions in flight during a fill.
 const FILL_CALLS: usize = 8;
-/// Each value is another piece of so many random bytes, so that no server can compress them.
+/// The size of a buffer of random bytes. Each key's value is a different slice of this buffer, so
+/// that servers cannot compress the values.
 const NOISE_BYTES: usize = 4 << 20;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -27,14 +29,14 @@ pub enum Work {
     List,
 }
 
-/// Keys have numbers. Those that follow each other are in different namespaces.
+/// The numbered keys of a workload. Keys with consecutive numbers are in different namespaces.
 pub struct Keys {
     prefix: String,
     count: usize,
-    /// Callers count up. Their `n` is the key `first + n * stride`, modulo the count.
+    /// Callers pass increasing numbers `n`, which map to the key `(first + n * stride) % count`.
     first: usize,
     stride: usize,
-    /// The revision of each key's last change, as far as a compare-and-swap needs it.
+    /// The modification revision of each key, which a compare-and-swap needs.
     revisions: Vec<u64>,
     value_size: usize,
     noise: Vec<u8>,
@@ -51,7 +53,8 @@ impl Keys {
         }
         let words = (NOISE_BYTES + options.value_size).div_ceil(8);
         Self {
-            // Runs with other sizes have other keys, so that one cluster can serve them all.
+            // The prefix includes the key count and value size, so that runs with different
+            // settings can share a cluster.
             prefix: format!("/registry/pods/load-{count}x{}-", options.value_size),
             count,
             first,
@@ -62,7 +65,7 @@ impl Keys {
         }
     }
 
-    /// Puts the keys, unless an earlier run has done so.
+    /// Puts the keys, unless an earlier run already did.
     pub fn put_missing(&mut self, options: &Options) -> Result<()> {
         let mut connection = Connection::open(options, 1)?;
         self.read_revisions(&mut connection)?;
@@ -91,7 +94,7 @@ impl Keys {
     }
 
     pub fn fill(&self, options: &Options) -> Result<()> {
-        // etcd accepts 128 operations and 1.5 MiB in a transaction.
+        // etcd accepts at most 128 operations and 1.5 MiB per transaction.
         let step = ((1 << 20) / self.value_size).clamp(1, 100);
         let mut firsts = (0..self.count).step_by(step);
         let mut connections = [Connection::open(options, FILL_CALLS)?];
@@ -137,7 +140,7 @@ impl Keys {
                 put_prefix(&self.namespace(key), out);
                 put_number(3, LIST_KEYS as u64, out); // limit
             }),
-            // If the key's last change has the known revision then put it, else get it.
+            // Put the key if its modification revision is the expected one, and otherwise get it.
             Work::Cas => connection.start(slot, TXN, |out| {
                 let name = &self.name(key);
                 put_message(1, out, |compare| {
@@ -179,7 +182,7 @@ impl Keys {
         });
     }
 
-    /// Returns the number of events in a message to a watcher.
+    /// Checks the events in a watch response, and returns how many there are.
     pub fn events(&self, message: &[u8]) -> Result<usize> {
         if find(&[4], message)?.number != 0 {
             let reason = String::from_utf8_lossy(find(&[6], message)?.bytes);
@@ -207,7 +210,7 @@ impl Keys {
     }
 }
 
-/// Returns `true` if the message tells a watcher that it has begun.
+/// Returns `true` if a watch response confirms that the watcher was created.
 pub fn is_created(message: &[u8]) -> Result<bool> {
     Ok(find(&[3], message)?.number != 0)
 }
@@ -222,7 +225,7 @@ fn revision(answer: &[u8]) -> Result<u64> {
     Ok(find(&[1, 3], answer)?.number)
 }
 
-/// Writes the first key and the end of a range.
+/// Writes the `key` and `range_end` fields that select all keys with this prefix.
 fn put_prefix(prefix: &str, out: &mut Vec<u8>) {
     put_bytes(1, prefix.as_bytes(), out);
     put_bytes(2, prefix.as_bytes(), out);

@@ -1,1 +1,1 @@
-"""Code that the checks share. Each file in the folder above is one check."""
+"""Code that the Python checks share. Each file in the parent directory is one check."""

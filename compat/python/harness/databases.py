@@ -1,4 +1,4 @@
-"""Shared by the checks with Patroni: PostgreSQL servers, and clients that write to them."""
+"""PostgreSQL servers managed by Patroni, and clients that write to them. Shared by the Patroni checks."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from harness.servers import install_debian, wait_for
 
-# In seconds. Patroni accepts no shorter lease. Its defaults are 30, 10 and 10.
+# Patroni's timeouts, in seconds. Its defaults are 30, 10 and 10, and 20 is the shortest TTL that it accepts.
 TTL, LOOP_WAIT, RETRY_TIMEOUT = 20, 2, 5
 
 
@@ -22,7 +22,7 @@ def install():
 
 
 def create_directory():
-    """Returns a new folder for data and logs, which the user postgres can reach."""
+    """Creates a temporary directory for data and logs, which is owned by the postgres user."""
     directory = Path(tempfile.mkdtemp(prefix="patroni-"))
     shutil.chown(directory, "postgres")
     print(f"logs are in {directory} until the check has passed", flush=True)
@@ -41,12 +41,12 @@ def wait_for_standby(primary, standby):
 
 
 class Database:
-    """A PostgreSQL server with Patroni, and the client that writes to it."""
+    """A PostgreSQL server managed by Patroni, and a client that continuously tries to write to it."""
 
     def __init__(self, name, port, directory, etcd):
         self.name, self.port, self.directory = name, port, directory
         self.etcd, self.patroni = etcd, None
-        # Start and end of each successful write.
+        # The start and end time of each successful write.
         self.writes = []
         (directory / f"{name}.yml").write_text(json.dumps(self.configuration()))
         threading.Thread(target=self.write_always, daemon=True).start()
@@ -85,7 +85,7 @@ class Database:
         }
 
     def start(self):
-        # A check may put another Patroni there, which then comes before Debian's.
+        # A check can install a different Patroni version here, which then takes precedence over Debian's.
         packages = self.directory / "packages"
         variables = {
             "PATH": f"{packages}/bin:{os.environ['PATH']}",
@@ -111,12 +111,12 @@ class Database:
             self.patroni = None
             with contextlib.suppress(OSError):
                 pid = (self.directory / self.name / "postmaster.pid").read_text().split()[0]
-                # SIGQUIT also ends the other processes of PostgreSQL, without a checkpoint.
+                # SIGQUIT also stops PostgreSQL's child processes, without a checkpoint.
                 os.kill(int(pid), signal.SIGQUIT)
 
     def query(self, statement):
         """Returns the first value of the result, or None after an error."""
-        import psycopg2  # It is installed with Patroni.
+        import psycopg2  # Imported late, because it is installed with Patroni.
 
         address = {"host": "127.0.0.1", "port": self.port, "user": "postgres", "connect_timeout": 5}
         with contextlib.suppress(psycopg2.Error), contextlib.closing(psycopg2.connect(**address)) as db:

@@ -1,4 +1,7 @@
-"""The machines of compat/deployments. Each has a network, a folder, and a server with the settings of a set-up."""
+"""The simulated hosts of `compat/run deployments`.
+
+Each host has a network namespace, a directory, and a server with the settings of one setup from setups.py.
+"""
 
 import os
 import shutil
@@ -10,7 +13,8 @@ from pathlib import Path
 
 from harness.servers import TIMEOUT, WORK, run, wait_for
 
-# Other users may be unable to enter the target directory, so they see the check's folder and the server here.
+# The servers run as other users, who may not have access to the target directory. The check's directory and the server
+# binary are therefore bind-mounted at these paths.
 TOP, PROGRAM = Path("/run/deployments"), Path("/run/etcd")
 PASSWORD = "pw"
 
@@ -22,11 +26,11 @@ RESTORE = """restore() {{
 
 
 class Failure(Exception):
-    """A step did not do what it does with etcd."""
+    """A step failed, or behaved differently than it does with etcd."""
 
 
 def prepare(program):
-    """Creates TOP, in the mounts of the check alone. `program` becomes the etcd of all hosts."""
+    """Creates TOP in the check's private mount namespace, and mounts `program` as the etcd binary of all hosts."""
     os.umask(0o022)
     shutil.rmtree(WORK / "deployments", ignore_errors=True)
     (WORK / "deployments").mkdir()
@@ -60,7 +64,7 @@ def signed_by(ca):
 
 
 def create_hosts(setup, subnet):
-    """Returns the hosts of a set-up, with one to spare, in a network of their own."""
+    """Creates the hosts of a setup and one spare host, on their own subnet."""
     pki = TOP / setup.name / "pki"
     pki.mkdir(parents=True)
     if "jwt" in setup.flags + setup.variables:
@@ -78,7 +82,7 @@ def create_hosts(setup, subnet):
 
 
 def fill(parts, values):
-    """Returns the parts with their values, without those that lack one."""
+    """Fills in the placeholders of each part. Omits parts that use {cluster}, {state} or {force} if that is unset."""
     for part in parts:
         try:
             yield part.format(**values)
@@ -88,7 +92,7 @@ def fill(parts, values):
 
 
 class Host:
-    """Its folder is TOP/SETUP/hostN, and the log of its server TOP/SETUP/hostN.log."""
+    """A simulated host. Its directory is TOP/SETUP/hostN, and its server logs to TOP/SETUP/hostN.log."""
 
     def __init__(self, setup, subnet, number):
         self.setup, self.number = setup, number
@@ -140,7 +144,7 @@ class Host:
                 certify(self.folder, name, self.setup.key, self.name, f"{signed_by(self.pki / ca)} {names}")
 
     def install(self):
-        """Gives the host a new volume. Its certificates stay."""
+        """Replaces the host's volume with an empty one, and keeps its certificates."""
         self.shell("rm -rf -- */")
         self.shell(self.setup.volume)
 
@@ -148,12 +152,12 @@ class Host:
         shell(self.folder, command.format(**self.values(), **values))
 
     def restore(self, snapshot, cluster):
-        """Replaces the data as the set-up's runbook does."""
+        """Restores a snapshot in the way that the setup's runbook describes."""
         owner = self.setup.owner or self.setup.user
         self.shell(RESTORE + self.setup.put_in_place, snapshot=snapshot, cluster=cluster, owner=owner)
 
     def start(self, **initial):
-        """Starts the server as the set-up's user. `initial` has the values cluster, state and force, if any."""
+        """Starts the server as the setup's user. `initial` may set the placeholders cluster, state and force."""
         setup, values = self.setup, self.values() | initial
         command = [PROGRAM, *fill(setup.flags.split(), values)]
         variables = dict(variable.split("=", 1) for variable in fill(setup.variables.split(), values))
@@ -165,7 +169,7 @@ class Host:
             variables["NOTIFY_SOCKET"] = self.listen_as_systemd()
         self.shell(setup.before_start)
         user, group = setup.user.split(":")
-        # A volume with fsGroup has the user's id as its group.
+        # Add the user ID as a supplementary group, because it is the group of a volume with Kubernetes' fsGroup.
         command = ["setpriv", "--reuid", user, "--regid", group, "--groups", user, *command]
         if setup.mount:
             command = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$0" && exec "$@"', setup.mount, *command]
@@ -205,7 +209,7 @@ class Host:
         self.stop(signal.SIGKILL)
 
     def output(self):
-        """Returns what the server has printed since its start."""
+        """Returns what the server has printed since it was last started."""
         return self.log.read_bytes()[self.log_start :].decode(errors="replace")
 
     def expect_running(self):
@@ -214,7 +218,7 @@ class Host:
             raise Failure(f"the server of {self} ended with code {self.process.returncode}:\n{last_lines}")
 
     def is_listening(self):
-        """Asking earlier would cost the second for which gRPC waits after a refused connection."""
+        """Returns whether the client port is open. Connecting any earlier would incur gRPC's 1 s reconnect backoff."""
         self.expect_running()
         scheme, address = self.setup.endpoint.split("://")
         if scheme == "unixs":
@@ -238,7 +242,7 @@ class Host:
         )
 
     def etcdctl(self, *words, waits_while=None, seconds=TIMEOUT):
-        """Returns the output of etcdctl. Repeats it while its error contains `waits_while`, which may be empty."""
+        """Returns etcdctl's output. Retries while the error contains `waits_while`; '' matches every error."""
 
         def attempt():
             nonlocal error

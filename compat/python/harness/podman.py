@@ -1,4 +1,4 @@
-"""Shared by the checks that run the image: a podman with a storage of its own, and the commands of a page."""
+"""Helpers for the checks that run the container image: an isolated podman, and running the commands in a guide."""
 
 import os
 import re
@@ -10,7 +10,8 @@ from harness.servers import RAFT, ROOT, run, succeeds, wait_for
 
 PACKAGES = "podman", "runc", "netavark", "aardvark-dns", "iptables", "ca-certificates"
 
-# crun refuses a machine with both versions of cgroups, and podman's default limits may be above those of the machine.
+# Use runc, because crun refuses to run on a machine that has both cgroup v1 and v2. Set the ulimits, because podman's
+# defaults may exceed the machine's limits.
 CONFIGURATION = """
 [engine]
 runtime = "runc"
@@ -26,7 +27,7 @@ network_config_dir = "{folder}/networks"
 
 
 def prepare(folder):
-    """Lets podman keep all its files in a new folder, and builds the image. Needs the namespaces of `isolate`."""
+    """Configures podman to keep all its files in `folder`, and builds the image. Call `isolate` first."""
     if os.geteuid() != 0:
         sys.exit("error: this check needs root")
     shutil.rmtree(folder, ignore_errors=True)
@@ -42,14 +43,17 @@ def prepare(folder):
 
 
 def commands(page, heading):
-    """Returns the commands below a heading of a page, each with the output that the page shows."""
+    """Returns each command under a heading of a Markdown page, with the output that the page shows for it."""
     section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     blocks = "".join(re.findall(r"```text\n(.*?)```", section, re.S)).replace("\\\n", "")
     return [tuple(part.partition("\n")[::2]) for part in re.split(r"^\$ ", blocks, flags=re.M)[1:]]
 
 
 def shell(command, output, functions, **options):
-    """Runs a command line that must succeed, and must print `output` if that is not empty. It may call `functions`."""
+    """Runs a shell command, which must succeed and print `output` unless that is empty.
+
+    `functions` contains definitions of shell functions that the command can call.
+    """
     print("$", " ".join(command.split()), flush=True)
     printed = run("bash", "-ec", functions + command, stdin=subprocess.DEVNULL, **options)
     if output and printed.split() != output.split():
@@ -58,7 +62,7 @@ def shell(command, output, functions, **options):
 
 
 def until_success(*command):
-    """Waits until a command succeeds. If it never does, its last error ends the check."""
+    """Retries a command until it succeeds. After the timeout, exits with the error of a final attempt."""
     try:
         wait_for(command[0], lambda: succeeds(*command))
     except TimeoutError:

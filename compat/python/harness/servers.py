@@ -1,4 +1,4 @@
-"""Shared by the checks that are written in Python: installation, isolation, and clusters of etcd and of raft."""
+"""Helpers for all Python checks: installing packages, isolating a check, and running etcd and Raftwright clusters."""
 
 import argparse
 import base64
@@ -19,15 +19,15 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 WORK = TARGET / "compat"
 RAFT = Path(sys.argv[1] if len(sys.argv) > 1 and not sys.argv[1].startswith("-") else TARGET / "debug/raft").resolve()
 
-# Seconds after which a check stops waiting for an event.
+# The longest that a check waits for any event, in seconds.
 TIMEOUT = 120
 
-# The etcd that compat/go/go.mod pins comes before any other one.
+# Prefer the etcd version that compat/go/go.mod pins over any installed one.
 os.environ["PATH"] = f"{WORK / 'bin'}:{os.environ['PATH']}"
 
 
 class Parser(argparse.ArgumentParser):
-    """The command line of a check: `compat/run CHECK [BINARY] [OPTIONS]`."""
+    """Parses the command line of a check: `compat/run CHECK [BINARY] [OPTIONS]`."""
 
     def __init__(self, description, takes_binary=True):
         check = Path(sys.argv[0]).stem.replace("_", "-")
@@ -77,7 +77,7 @@ def install_debian(*packages):
 
 
 def install_once(name, versions, install):
-    """Calls `install` with an empty folder, unless the folder has these versions already."""
+    """Calls `install` with the empty directory WORK/name, unless `versions` is already installed there."""
     folder = WORK / name
     stamp = folder / "installed-versions"
     if not stamp.exists() or stamp.read_text() != versions:
@@ -89,7 +89,7 @@ def install_once(name, versions, install):
 
 
 def install_conda(name, *packages):
-    """Installs packages of conda-forge. Their programs are then in WORK/name/env/bin."""
+    """Installs conda-forge packages. Their binaries are placed in WORK/name/env/bin."""
     if not shutil.which("micromamba"):
         sys.exit("missing: micromamba, which installs packages of conda-forge")
     create = ["micromamba", "create", "-qy", "-c", "conda-forge", *packages]
@@ -97,9 +97,10 @@ def install_conda(name, *packages):
 
 
 def isolate(install=lambda: None, needs_raft=True):
-    """Builds etcd and calls `install`. Then starts this program again with its own network and process ids.
+    """Builds etcd and calls `install`, then re-executes this script in new network and PID namespaces.
 
-    All ports are free there, a test can signal no other process, and all processes end with this one.
+    In those namespaces all ports are free, a test cannot signal unrelated processes, and all child processes are killed
+    when the script exits.
     """
     if os.environ.get("RAFT_COMPAT_ISOLATED"):
         run("ip", "link", "set", "lo", "up")
@@ -126,7 +127,7 @@ def wait_for(what, condition, interval=0.1):
 
 
 def encode(text):
-    """Returns bytes as the JSON gateway takes them."""
+    """Encodes text as base64, which the JSON gateway requires for keys and values."""
     return base64.b64encode(text.encode()).decode()
 
 
@@ -137,7 +138,7 @@ def example(heading):
 
 
 class Cluster:
-    """A new cluster of "etcd" or of "raft". Clients use every second port from `port` on, members the others."""
+    """A new "etcd" or "raft" cluster. Member N listens for clients on `port` + 2N, and for peers on the next port."""
 
     def __init__(self, kind, log, size=3, port=2379):
         self.kind = kind
@@ -171,7 +172,10 @@ class Cluster:
         return [f"http://127.0.0.1:{port + 1}" for port in self.ports]
 
     def server(self, member):
-        """Returns a Server of compat/go/internal/cluster. The Python suites expect its name."""
+        """Returns a member's settings, as the `Server` type in compat/go/internal/cluster defines them.
+
+        The test suites of the Python clients expect members to be named pifpafN.
+        """
         return {
             "Program": "etcd" if self.kind == "etcd" else str(RAFT),
             "IsEtcd": self.kind == "etcd",
@@ -190,7 +194,7 @@ class Cluster:
         return [member for member, process in enumerate(self.processes) if process.poll() is None]
 
     def start_missing(self):
-        """Starts the members that do not run, and waits until all are healthy."""
+        """Starts any members that are not running, and waits until all members are healthy."""
         for member in set(range(len(self.ports))) - set(self.running()):
             self.processes[member] = self.start(member)
         for member in range(len(self.ports)):
@@ -213,7 +217,7 @@ class Cluster:
             return False
 
     def leader(self):
-        """Returns the number of the member that is the leader."""
+        """Waits for a leader, and returns its index."""
 
         def find():
             statuses = {at: self.ask(at, "/v3/maintenance/status", {}) for at in self.running()}
@@ -223,7 +227,7 @@ class Cluster:
 
 
 class Steps:
-    """Prints the steps of a check, and ends the check at the first wrong result."""
+    """Prints the result of each step of a check, and exits at the first unexpected result."""
 
     def __init__(self, logs):
         self.logs = logs

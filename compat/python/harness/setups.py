@@ -1,14 +1,14 @@
-"""How 14 public projects run etcd: the table of compat/deployments.
+"""Describes how 14 public projects configure and operate etcd. `compat/run deployments` replays these setups.
 
-A host has a folder, in which its server and the shell commands of this table run. Settings may use these values;
-a flag, variable or line whose value is missing at a start is left out.
+Each host has a directory, in which its server and the setup's shell commands run. Settings can use the placeholders
+below. If a placeholder has no value when a server starts, the flag, variable or line that uses it is omitted.
 
-    {dir}, {data}         the host's folder, and the data directory
-    {name}, {peer_url}    the member
-    {address}, {host}     its IP address, and its name in DNS
-    {cluster}, {state}    --initial-cluster and --initial-cluster-state
-    {force}               --force-new-cluster
-    {pki}                 the folder with the CAs and the keys for JWT; the host's certificates are in {dir}
+    {dir}, {data}         the host's directory, and the data directory
+    {name}, {peer_url}    the member's name and peer URL
+    {address}, {host}     the member's IP address and DNS name
+    {cluster}, {state}    the values of --initial-cluster and --initial-cluster-state
+    {force}               the value of --force-new-cluster
+    {pki}                 the directory with the CAs and JWT keys; the host's certificates are in {dir}
 """
 
 import signal
@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 RSA, P256 = "rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-256"
 
 
-# What a start with data gets as {cluster} and {state}, given those of the first start and the present members.
+# These functions return {cluster} and {state} for a server that restarts with existing data. `first` has the values
+# from its first start, and `members` is the current member list.
 def unchanged(first, members):
     return first
 
@@ -35,7 +36,7 @@ def without_both(first, members):
     return {}
 
 
-# How a runbook puts a restored directory in place. The shell function `restore DIR` runs etcdutl.
+# The ways in which runbooks install a restored data directory. The shell function `restore DIR` runs etcdutl.
 REPLACE_DIRECTORY = "rm -rf {data} && restore {data}"
 REPLACE_MEMBER = "rm -rf {data}/member && restore {data}"
 MOVE_MEMBER = "mv {data}/member {data}/member.old && restore restored && mv restored/member {data}"
@@ -51,30 +52,30 @@ class Setup:
     config: str = ""
     config_file: str = "etcd.conf"
     member: str = "node{number}"
-    domain: str = ""  # of the members' names in DNS, if the set-up does not use addresses
+    domain: str = ""  # the DNS domain of the members, if the setup uses names instead of IP addresses
     peer_url: str = "https://{address}:2380"
     endpoint: str = "https://127.0.0.1:2379"  # for a client on the same host
-    key: str = ""  # the kind of key in certificates, if there are any
+    key: str = ""  # the key type of the certificates, if the setup uses TLS
     peer_ca: str = "ca"
     login: str = ""  # "password" or "certificate", if authentication is enabled
 
     # User and volume
     user: str = "0:0"
-    owner: str = ""  # of restored files, if that is not the user
+    owner: str = ""  # the owner of restored files, if different from `user`
     data: str = "data"
-    volume: str = "true"  # prepares a new host, as root
-    mount: str = ""  # the folder that the server sees as a mount point
-    before_start: str = "true"  # runs before each start, as root
+    volume: str = "true"  # a shell command that prepares a new host, as root
+    mount: str = ""  # the directory that the server sees as a mount point
+    before_start: str = "true"  # a shell command that runs before each start, as root
 
     # Life cycle
     size: int = 3
-    founders: int = 3  # the other members join one by one
+    founders: int = 3  # the number of initial members; the others join one by one
     joins_as_learner: bool = False
-    join_file: str = ""  # in the data directory; gets the output of `member add`
+    join_file: str = ""  # a file in the data directory that receives the output of `member add`
     with_data: Callable = unchanged
     stop: signal.Signals = signal.SIGTERM
-    has_data: str = "true"  # the test by which the wrapper tells a restart from a join
-    reads_log: bool = False  # a trial start and its log tell whether the server is still a member
+    has_data: str = "true"  # the shell test with which the project distinguishes a restart from a join
+    reads_log: bool = False  # the project starts the server briefly, and reads its log to see if it is still a member
     notifies: bool = False  # systemd waits for READY=1
     probe: str = ""
     recoveries: tuple[str, ...] = ("restore all members",)
@@ -118,7 +119,7 @@ CIPHER_SUITES = ",".join(
     for cipher in ("AES_128_GCM_SHA256", "AES_256_GCM_SHA384", "CHACHA20_POLY1305_SHA256")
 )
 
-# etcd 3.7 has lost the `experimental-` flags of Talos, so these are their successors.
+# etcd 3.7 removed the `experimental-` flags that Talos uses, so this setup uses their replacements.
 TALOS = Setup(
     name="talos",
     key=P256,
@@ -172,7 +173,7 @@ KOPS = Setup(
     """,
 )
 
-# The server with which etcd-manager reads a backup. Its URLs name sockets in its working directory.
+# The temporary server with which etcd-manager reads a backup. Its URLs refer to Unix sockets in its working directory.
 KOPS_READER = replace(
     KOPS,
     member="restore",
@@ -296,7 +297,7 @@ MILVUS_COMPOSE = Setup(
     flags="-advertise-client-urls=http://etcd:2379 -listen-client-urls http://0.0.0.0:2379 --data-dir {data}",
 )
 
-# The scripts of Bitnami's image have variables of their own, which the server inherits.
+# The scripts in Bitnami's image use additional ETCD_ variables, which the server inherits.
 BITNAMI_IMAGE = """
     ETCD_DATA_DIR={data} ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 ETCD_LOG_LEVEL=info
     ETCD_AUTO_TLS=false ETCD_PEER_AUTO_TLS=false ETCD_CLIENT_CERT_AUTH=false
@@ -313,7 +314,7 @@ BITNAMI_POD = (
 """
 )
 
-# The kubelet applies fsGroup to all files at each start. Then the image's script makes the data private again.
+# The kubelet applies fsGroup to all files at each start. The image's script then resets the data directory to mode 700.
 BITNAMI_VOLUME = {
     "data": "volume/data",
     "mount": "volume",
@@ -335,7 +336,7 @@ MILVUS_CHART = Setup(
     variables=BITNAMI_POD + MILVUS_VARIABLES + "ETCD_HEARTBEAT_INTERVAL=500 ETCD_ELECTION_TIMEOUT=2500",
 )
 
-# The data directory is the home of the user.
+# The data directory is also the user's home directory, so it contains dotfiles.
 AUTOBASE = Setup(
     name="autobase",
     key=RSA,
@@ -377,7 +378,7 @@ K0S = Setup(
     """,
 )
 
-# With the CIS profile, which runs the server as a user of its own.
+# RKE2 with the CIS profile, which runs the server as a dedicated user.
 RKE2 = Setup(
     name="rke2",
     member="node{number}-5f3a9c1e",
@@ -429,7 +430,7 @@ RKE2 = Setup(
     """,
 )
 
-# Kubernetes adds the variables of the service, whose name is etcd.
+# The service is named etcd, so Kubernetes injects variables such as ETCD_SERVICE_HOST.
 BITNAMI_CHART = Setup(
     name="bitnami-chart",
     member="etcd-{index}",
@@ -449,7 +450,7 @@ BITNAMI_CHART = Setup(
     """,
 )
 
-# Bitnami's image, whose directories belong to root and are writable for the group.
+# This setup uses Bitnami's image, whose directories are owned by root and group-writable.
 APISIX_COMPOSE = Setup(
     name="apisix-compose",
     **ALONE,

@@ -1,5 +1,5 @@
-// A session with the npm package etcd3, for compat/clients. Each step prints its result, which must be the same with
-// etcd and with raft. The server must be new.
+// Exercises the etcd3 npm package for `compat/run clients`. Each step prints its result, which must be the same for
+// etcd and for Raftwright. The cluster must be new.
 const { once } = require('node:events');
 const { Etcd3 } = require('etcd3');
 

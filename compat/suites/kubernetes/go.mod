@@ -2,7 +2,7 @@ module raft/compat/suites/kubernetes
 
 go 1.26.0
 
-// The storage tests embed etcd. This module starts a program instead.
+// The storage tests embed an etcd server. This replacement module starts an external binary instead.
 replace go.etcd.io/etcd/server/v3 => ./external
 
 require (

@@ -1,4 +1,5 @@
-// Package kubernetes keeps the package that the check kubernetes-storage tests in go.mod.
+// Package kubernetes exists only to keep the packages that `compat/run kubernetes-storage` tests in
+// go.mod.
 package kubernetes
 
 import (

@@ -13,9 +13,10 @@ type call struct {
 	response model.MaybeEtcdResponse
 }
 
-// reconstructLog returns the requests that the servers have applied, which etcd's own tests read
-// from its log files. Each revision belongs to the request whose response says so. If that response
-// was lost, it belongs to the request that explains the events of this revision.
+// reconstructLog returns the requests that the servers applied, in order. etcd's own tests read
+// this list from etcd's WAL, but this function derives it from the responses. Each revision belongs
+// to the request whose response contains that revision. If the response was lost, the revision
+// belongs to the request that explains its watch events.
 func reconstructLog(reports []report.ClientReport) (log []model.EtcdRequest, err error) {
 	var all, lostCompactions []model.EtcdRequest
 	var writes []call
@@ -35,10 +36,11 @@ func reconstructLog(reports []report.ClientReport) (log []model.EtcdRequest, err
 			}
 		}
 	}
-	// The response to a revocation does not say whether it has changed anything, so it counts less.
+	// Try the most reliable evidence first. A revocation ranks below a transaction, because its
+	// response does not say whether it changed anything.
 	slices.SortStableFunc(writes, func(a, b call) int { return a.doubt() - b.doubt() })
 
-	// This is the empty state, but it knows all keys.
+	// Start from an empty state that already knows the names of all keys.
 	state, err := model.NewReplay(all).StateForRevision(1)
 	if err != nil {
 		return nil, err
@@ -57,7 +59,8 @@ func reconstructLog(reports []report.ClientReport) (log []model.EtcdRequest, err
 		state, _ = state.Step(writes[index].request)
 		writes = slices.Delete(writes, index, index+1)
 	}
-	// The validation would assume that a request which is not in the log has had no effect.
+	// Include compactions whose response was lost, because the validation assumes that any request
+	// missing from the log had no effect.
 	return append(log, lostCompactions...), nil
 }
 
@@ -73,7 +76,7 @@ func (c call) doubt() int {
 	return 0
 }
 
-// follows says whether this call has made the revision after a state.
+// follows reports whether this call created the revision that follows the given state.
 func (c call) follows(state model.EtcdState, events []model.WatchEvent) bool {
 	if !c.isLost() && c.response.Revision != state.Revision+1 {
 		return false

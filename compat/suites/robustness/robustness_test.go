@@ -1,5 +1,6 @@
 // Package robustness runs the parts of etcd's robustness tests that need neither failpoints in the
-// server nor its log files. The traffic, the faults and the validation are etcd's.
+// server nor access to its WAL files. The traffic, the faults and the validation all come from
+// etcd.
 package robustness
 
 import (
@@ -42,7 +43,8 @@ func testFaults(t *testing.T, requests traffic.Traffic, rate traffic.KeyValue) {
 		{"MemberReplace", 3, failpoint.MemberReplace},
 	} {
 		profile := traffic.Profile{KeyValue: &rate, Watch: &traffic.WatchDefault}
-		// While the only member is down, no watcher is left that is sure to see a write before it is compacted.
+		// Do not compact a single-member cluster. While its member is down, no watcher is
+		// connected, so a write could be compacted before any watcher sees it.
 		if s.members > 1 {
 			profile.Compaction = &traffic.CompactionDefault
 		}
@@ -71,13 +73,14 @@ func (s scenario) test(t *testing.T, requests traffic.Traffic, profile traffic.P
 	config := validate.Config{ExpectRevisionUnique: requests.ExpectUniqueRevision()}
 	result := validate.ValidateAndReturnVisualize(zaptest.NewLogger(t), config, reports, log, 5*time.Minute)
 	require.NoError(t, result.Error())
-	// A validation that did not run has no error either.
+	// Check each status, because a validation that was skipped also reports no error.
 	for _, part := range []validate.Result{result.Linearization.Result, result.Watch, result.Serializable} {
 		require.Equal(t, validate.Success, part.Status)
 	}
 }
 
-// record returns what the clients saw before, during and after the fault.
+// record runs the traffic and injects the fault. It returns what the clients observed before,
+// during and after the fault.
 func (s scenario) record(t *testing.T, servers *e2e.EtcdProcessCluster, requests traffic.Traffic, profile traffic.Profile) []report.ClientReport {
 	const trafficWithoutFault = time.Second
 	logger, start, ids := zaptest.NewLogger(t), time.Now(), identity.NewIDProvider()

@@ -1,4 +1,5 @@
-//! Tests of the reader of etcd's database, with snapshots of real servers (`files/make`), and with damage to them.
+//! Tests of the reader for etcd's database format. They use snapshots from real etcd servers
+//! (created by `files/make`), both intact and corrupted.
 
 use std::io::{self, Cursor, ErrorKind};
 
@@ -22,7 +23,8 @@ fn read(file: &[u8]) -> io::Result<Imported> {
     Database::open(Cursor::new(file), &mut |done, all| assert!(done <= all))?.import(true, u64::MAX)
 }
 
-/// Returns the database in a snapshot, which has no hash that would find all damage.
+/// Strips the trailing SHA-256 hash from a snapshot. The hash would otherwise detect all corruption
+/// before the parser sees it.
 fn without_hash(snapshot: &[u8]) -> Vec<u8> {
     snapshot[..snapshot.len() - 32].to_vec()
 }
@@ -40,7 +42,7 @@ fn replaced(snapshot: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Gives both meta pages the checksum of their present content.
+/// Recomputes the checksums of both meta pages.
 fn mend_checksums(file: &mut [u8]) {
     for meta in [16, PAGE + 16] {
         let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -155,7 +157,8 @@ fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_refused() {
     change_branches(&|page| page[12..16].fill(0xff));
 }
 
-/// Overwrites a few numbers, mostly in heads and elements of pages, and sometimes cuts the file short.
+/// Overwrites a few integers, mostly in page headers and page elements, and sometimes truncates the
+/// file.
 fn damage(file: &mut Vec<u8>, random: &mut Random) {
     let pages = (file.len() / PAGE) as u64;
     for _ in 0..=random.below(3) {
@@ -177,7 +180,7 @@ fn damage(file: &mut Vec<u8>, random: &mut Random) {
     }
 }
 
-/// Whatever is accepted must be a state with which a server can start.
+/// Any file that is accepted must yield a state from which a server can start.
 #[test]
 fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
     let runs = if raftwright_testkit::is_long() { 400_000 } else { 4000 };

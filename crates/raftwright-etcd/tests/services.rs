@@ -1,4 +1,5 @@
-//! Tests of each service in process: a node, and the API of one connection without its socket.
+//! In-process tests of each etcd service. They run a node, and call the API of one connection
+//! directly, without a socket.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -33,7 +34,7 @@ fn bytes(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// Returns the next object of a response.
+/// Returns the next JSON object from a response body.
 async fn next(body: &mut ResponseBody) -> Value {
     let frame = body.frame().await.expect("more").expect("no error");
     serde_json::from_reader(frame.into_data().expect("data").reader()).expect("JSON")
@@ -72,7 +73,7 @@ impl Server {
         next(&mut self.open(path, request).await).await
     }
 
-    /// Makes calls of the service Auth that must succeed.
+    /// Makes calls to the Auth service, all of which must succeed.
     async fn administer(&self, calls: &[(&str, Value)]) {
         for (path, request) in calls {
             let answer = self.call(&format!("auth/{path}"), request.clone()).await;
@@ -96,7 +97,8 @@ impl Server {
         answer["error"].is_null()
     }
 
-    /// Puts the keys `k00000` and so on, a hundred at a revision. Their values fall.
+    /// Puts the keys `k00000`, `k00001` and so on, 100 in each revision. The values decrease as the
+    /// keys increase.
     async fn fill(&self, hundreds: usize) {
         for first in (0..hundreds).map(|number| 100 * number) {
             let put = |number| {
@@ -321,7 +323,8 @@ async fn a_password_may_be_sent_as_its_hash() {
 
 const SECRET: &[u8] = b"secret";
 
-/// Starts a server with JSON Web Tokens, the users root and alice, and a login of root.
+/// Starts a server that uses JSON Web Tokens, creates the users root and alice, and authenticates
+/// as root.
 async fn start_with_jwt() -> Server {
     let keys = JwtKeys::new("HS256", Some(SECRET), None, Duration::from_secs(900)).expect("keys");
     let options = ApiOptions { jwt: Some(keys.into()), bcrypt_cost: 4, ..ApiOptions::default() };

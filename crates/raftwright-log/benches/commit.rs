@@ -1,14 +1,16 @@
-//! Compares the log with a plain file on the same disk: `cargo bench -p raftwright-log --bench commit`.
+//! Compares the log with a plain file on the same disk:
+//! `cargo bench -p raftwright-log --bench commit`.
 //!
 //! The benchmark measures:
 //!
-//! - Group commits, in turn with plain writes of the same bytes into a file of zeros, each followed
-//!   by a sync.
-//! - The journal commits that the file system reports meanwhile (ext4 does).
-//! - The time and memory that it takes to open a log of 1 GiB.
+//! - The latency of group commits. As a baseline, they alternate with plain writes of the same size
+//!   to a zero-filled file, each followed by an fsync.
+//! - The number of file system journal commits during that time, if the file system reports them
+//!   (ext4 does).
+//! - The time and memory needed to open a 1 GiB log.
 //!
-//! `RAFT_BENCH_DIR` selects a directory on another disk, and `RAFT_BENCH_ROUNDS` the number of
-//! commits.
+//! Set `RAFT_BENCH_DIR` to use a directory on another disk, and `RAFT_BENCH_ROUNDS` to change the
+//! number of commits.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a benchmark prints a table")]
 
@@ -27,7 +29,8 @@ use raftwright_log::{
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// The headers of a block and of an entry, which a commit writes in addition to the payload.
+/// The size of the block header and the entry header, which a commit writes in addition to the
+/// payload.
 const HEADERS_BYTES: usize = 128 + 32;
 const SEGMENT_BYTES: u64 = 64 << 20;
 const GIB: u64 = 1 << 30;
@@ -46,7 +49,7 @@ fn main() -> Outcome<()> {
     recovery(directory.path())
 }
 
-/// The number of commits to compare. They fit into the segments that exist at the start.
+/// Returns the number of commits to measure. They all fit into the preallocated segments.
 fn rounds(bytes: usize) -> Outcome<usize> {
     if let Ok(rounds) = std::env::var("RAFT_BENCH_ROUNDS") {
         return Ok(rounds.parse()?);
@@ -85,7 +88,7 @@ fn commits(directory: &Path, bytes: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// Opens a log of 1 GiB again.
+/// Measures reopening a 1 GiB log.
 fn recovery(directory: &Path) -> Outcome<()> {
     let path = directory.join("large");
     let mut log = Opened::new(&path, 2)?;
@@ -125,7 +128,7 @@ struct Opened {
 }
 
 impl Opened {
-    /// Creates a log with this number of spare segments.
+    /// Creates a log with the given number of spare segments.
     fn new(path: &Path, segments: usize) -> Outcome<Self> {
         let (dir, log) = open(path, segments)?;
         let opened = Self { _dir: dir, log, next: Index(1), written: 0 };
@@ -172,7 +175,7 @@ fn open(path: &Path, spares: usize) -> Outcome<(DataDir, Log)> {
     Ok((dir, log))
 }
 
-/// Creates a durable file of zeros.
+/// Creates a zero-filled file and makes it durable.
 fn zeroed(disk: &RealDisk, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name)?;
     let zeros = Bytes::from(vec![0; 1 << 20]);
@@ -189,7 +192,7 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-/// Number of transactions that the journal of the file system has committed, if it reports them.
+/// Returns the number of transactions that the file system's journal has committed, if available.
 fn journal(directory: &Path) -> Option<u64> {
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     let inside = |point: &&str| directory.starts_with(point);
@@ -204,7 +207,7 @@ fn journal(directory: &Path) -> Option<u64> {
     info.split_whitespace().next()?.parse().ok()
 }
 
-/// Memory of this process in KiB: the current and the highest value.
+/// Returns the current and the peak resident memory of this process, in KiB.
 fn resident() -> Option<(u64, u64)> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let field = |name: &str| {

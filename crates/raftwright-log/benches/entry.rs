@@ -1,9 +1,9 @@
-//! Measures encoding and decoding of entries, and the log buffer:
+//! Measures entry encoding, entry decoding and the log buffer:
 //! `cargo bench -p raftwright-log --bench entry`.
 //!
-//! - `encode`, `decode`: 64 entries with a payload of the given size, including checksums.
-//! - `buffer`: a batch is appended, read for two peers and the disk, and removed when the buffer
-//!   has 64 MiB.
+//! - `encode`, `decode`: process 64 entries of the given payload size, including their checksums.
+//! - `buffer`: appends a batch, and reads it for two peers and the disk. Old entries are evicted
+//!   when the buffer reaches 64 MiB.
 
 #![allow(missing_docs, reason = "a benchmark has no public interface")]
 
@@ -17,7 +17,7 @@ use raftwright_log::{Kind, LogBuffer, decode_entries};
 const BATCH: u64 = 64;
 const HELD_BYTES: u64 = 64 << 20;
 
-/// Appends this number of commands. Returns the first and the last index.
+/// Appends `count` commands, and returns the first and the last index.
 fn append(buffer: &mut LogBuffer, count: u64, payload: &[u8]) -> (Index, Index) {
     let first = buffer.next();
     for _ in 0..count {

@@ -1,9 +1,11 @@
-//! The sweep: damages every byte, every page and every file of small data directories. A simple
-//! reader of the format (`layout`) computes the expected result. An inspection and a start must
-//! both give this result: never wrong data, and never a loss of acknowledged data without an error.
+//! Corrupts every byte, every page and every file of several small data directories, one at a time.
 //!
-//! `RAFT_LOG_CASE` selects a single case. A failed run prints its value. A normal run tries a
-//! sample of the bytes; `RAFT_TEST_LONG` flips every bit of all of them.
+//! A simple reference reader for the format (`layout`) computes the expected result, and both an
+//! inspection and a startup must match it. They must never return wrong data, and never lose
+//! acknowledged data without an error.
+//!
+//! Set `RAFT_LOG_CASE` to run a single case. A failed run prints the value to use. A normal run
+//! tries a sample of the bytes. With `RAFT_TEST_LONG`, it flips every bit of every byte.
 #![allow(clippy::print_stdout, reason = "a failed case prints the command that repeats it")]
 
 use std::collections::BTreeMap;
@@ -23,7 +25,7 @@ use raftwright_testkit::log::damage::layout::{Expected, shown};
 use raftwright_testkit::log::format::PAGE;
 use raftwright_testkit::log::model::Model;
 
-/// Number of cases for each result.
+/// The number of cases with each outcome.
 type Outcomes = BTreeMap<&'static str, u64>;
 
 const REFUSED: &str = "refused, and named";
@@ -36,13 +38,16 @@ const SPARED: &str = "whole, and a snapshot that is damaged is not used";
 const UNREAD: &str = "whole, and a snapshot is refused when it is read";
 const PROOF_CUT: &str = "what was proven cut with its only proof, and the end is called torn";
 
-/// All data that a change of pages can lose, by directory and result. Without a second copy, a log
-/// cannot detect the loss of its last commit while nothing was written after it.
+/// The exact number of page corruptions that lose data, by directory and outcome.
 ///
-/// If a page of that commit reads as zeros, or as old bytes of a reused segment, it looks as if it
-/// was never written. Otherwise the start reports an incomplete end. The vote is stored in two
-/// pages, and is never lost: if both are corrupt, the log is refused. The one case of two corrupt
-/// pages that loses data is a swap of a page of the last commit with the ATTEST block that proves it.
+/// The log has only one copy of its last commit, and cannot detect the loss of that commit until
+/// something is written after it. If a page of the last commit reads as zeros, or as stale bytes of
+/// a recycled segment, it looks as if it was never written. If the page contains anything else, the
+/// startup reports an incomplete last write.
+///
+/// The vote is stored in two pages and is never lost, because the log does not open if both are
+/// corrupt. Only one case with two corrupt pages loses data: swapping a page of the last commit
+/// with the ATTEST block that proves that commit durable.
 const LOSSES: [(&str, &str, u64); 10] = [
     ("fresh", CUT, 118),
     ("fresh", GONE, 18),
@@ -74,7 +79,7 @@ fn open(image: &MemDisk) -> Result<(DataDir, Log), OpenError> {
     Ok((dir, log))
 }
 
-/// The result of an inspection: the recovered state, or the first error.
+/// Inspects the directory, and returns the recovered state or the first error.
 fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
     let disk: Arc<dyn Disk> = Arc::new(image.clone());
     match inspect(&disk, &mut |_| {}) {
@@ -88,7 +93,7 @@ fn look(image: &MemDisk) -> Result<(RecoveredLog, Shown), String> {
     }
 }
 
-/// Inspects the directory and starts in it. Returns the result.
+/// Inspects the directory, opens it, checks both results, and returns the outcome.
 fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str {
     let _case = Case(fixture, change);
     let before = image.fork();
@@ -111,7 +116,8 @@ fn try_case(fixture: &Fixture, change: &Change, image: &MemDisk) -> &'static str
             let (mut recovered, mark) =
                 looked.expect("the inspection refuses a directory that opens");
             recovered.boot = log.recovered.boot;
-            // An inspection does not read STARTS. A start creates it again if it is damaged.
+            // An inspection does not read `STARTS`, whereas a startup recreates it if it is
+            // corrupt.
             let mut started = log.recovered.clone();
             started.notes.retain(|note| !note.contains("STARTS"));
             assert_eq!(recovered, started, "the inspection and the start find different states");
@@ -131,13 +137,15 @@ fn check_refusal(refusal: &OpenError, expected: &Expected) {
     };
     assert!(files.iter().any(|name| file.ends_with(name)), "{refusal}; expected one of {files:?}");
     assert_eq!(*offset, *at as u64, "{refusal}");
-    // If a file is missing or too short, another file may show which indexes it contained.
+    // Skip the index range at offset 0. If a file is missing or too short, the error may take the
+    // range from another file.
     if *at > 0 {
         assert_eq!((first.map(|i| i.0), last.map(|i| i.0)), (*from, *to), "{refusal}");
     }
 }
 
-/// Checks the snapshots: a start checks their ends, and a reader checks the rest.
+/// Checks the snapshots. A startup validates only the two ends of each snapshot file, and a reader
+/// validates the rest.
 fn check_snapshots(fixture: &Fixture, log: &Log, image: &MemDisk) -> (usize, &'static str) {
     let (layout, recovered) = (&fixture.layout, &log.recovered);
     let usable = layout.usable(image);
@@ -208,7 +216,7 @@ fn judge_loss(
     }
 }
 
-/// The table of peers as stored in a block.
+/// Encodes the peer table as it is stored in a block.
 fn rows(peers: &[PeerBoot]) -> Vec<u8> {
     let row = |peer: &PeerBoot| {
         let (id, incarnation) = (peer.id.0.to_le_bytes(), peer.incarnation.to_le_bytes());
@@ -217,7 +225,7 @@ fn rows(peers: &[PeerBoot]) -> Vec<u8> {
     peers.iter().flat_map(row).collect()
 }
 
-/// Tries all changes on two threads.
+/// Tries all changes, using two threads.
 fn run(fixture: &Fixture, changes: &[Change]) -> Outcomes {
     let wanted = std::env::var("RAFT_LOG_CASE").ok();
     let half = |parity: usize| {
@@ -244,8 +252,8 @@ fn run(fixture: &Fixture, changes: &[Change]) -> Outcomes {
     all
 }
 
-/// The values to try for a byte: one flipped bit, all zeros, and all ones. For a byte that is zero,
-/// one of them is sufficient. With `RAFT_TEST_LONG`, every bit is flipped.
+/// Adds the changes to try for one byte: flipping one bit, clearing all bits, and setting all bits.
+/// If the byte is zero, one change is sufficient. With `RAFT_TEST_LONG`, every bit is flipped.
 fn bytes_at(file: &str, at: usize, old: u8, changes: &mut Vec<Change>) {
     let chosen = (at.wrapping_mul(0x9e37_79b1) >> 7) % 8;
     let mut values = vec![old ^ (1 << chosen), 0x00, 0xff];
@@ -260,7 +268,7 @@ fn bytes_at(file: &str, at: usize, old: u8, changes: &mut Vec<Change>) {
     changes.extend(values.into_iter().map(|value| Change::Byte { file: file.into(), at, value }));
 }
 
-/// Changes of all bytes that are in use, and of some others.
+/// Returns changes for all bytes that are in use, and for some unused bytes.
 fn byte_changes(fixture: &Fixture) -> Vec<Change> {
     let mut changes = Vec::new();
     let newest_only = fixture.name != "fresh" && !is_long();
@@ -288,7 +296,7 @@ fn byte_changes(fixture: &Fixture) -> Vec<Change> {
     changes
 }
 
-/// The results with a loss of data.
+/// Returns the outcomes in which data was lost.
 fn losses(fixture: &Fixture, outcomes: &Outcomes) -> Vec<(&'static str, &'static str, u64)> {
     let lost = outcomes
         .iter()
@@ -296,13 +304,14 @@ fn losses(fixture: &Fixture, outcomes: &Outcomes) -> Vec<(&'static str, &'static
     lost.map(|(outcome, count)| (fixture.name, *outcome, *count)).collect()
 }
 
-/// A single damaged byte loses at most the last commit, never a vote, and the start reports it.
+/// A single corrupt byte loses at most the last commit and never a vote, and the startup reports
+/// the loss.
 #[test]
 fn every_byte() {
     for fixture in fixtures() {
         let mut changes = byte_changes(&fixture);
         if !is_long() && std::env::var_os("RAFT_LOG_CASE").is_none() {
-            // A prime, so that the samples meet every offset in headers and pages.
+            // The step is prime, so that the sample hits every offset within headers and pages.
             changes = changes.into_iter().step_by(37).collect();
         }
         let outcomes = run(&fixture, &changes);
@@ -326,8 +335,8 @@ fn every_page() {
     }
 }
 
-/// A truncated, extended, missing or exchanged file loses no data, because the directory is
-/// refused.
+/// A truncated, extended, missing or swapped file never loses data silently, because the directory
+/// then fails to open.
 #[test]
 fn every_file() {
     for fixture in fixtures() {

@@ -1,5 +1,5 @@
-//! Compares the log with `docs/reference/read_log.py`, which was written from the documentation alone. Both
-//! must give the same result for every directory, also for damaged ones.
+//! Compares the log with `docs/reference/read_log.py`, a reader that was written from the format
+//! documentation alone. Both must give the same result for every directory, including corrupt ones.
 
 #![allow(clippy::print_stdout, reason = "the tests print their counts")]
 
@@ -22,8 +22,8 @@ use raftwright_testkit::log::model::{Model, entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
 use raftwright_testkit::system::require;
 
-/// Runs the `main` function of the script for many directories in one process, because starting
-/// Python takes longer than reading.
+/// A Python driver that calls the script's `main` for many directories in one process, because
+/// starting Python takes longer than reading a directory.
 const ONE_AFTER_THE_OTHER: &str = r#"
 import contextlib, io, sys
 import read_log
@@ -37,7 +37,7 @@ for line in sys.stdin:
     print(said.getvalue(), refusal, sep="\0", end="\0", flush=True)
 "#;
 
-/// The running script.
+/// The running Python process.
 struct Script {
     process: Child,
     directories: ChildStdin,
@@ -57,7 +57,8 @@ impl Script {
         Self { process, directories, said }
     }
 
-    /// Returns the output for a directory, and the error if it is refused.
+    /// Returns the script's output for a directory, and its error message if it rejects the
+    /// directory.
     fn read(&mut self, dir: &Path) -> (String, String) {
         writeln!(self.directories, "{}", dir.display()).unwrap();
         let mut answer = || {
@@ -81,7 +82,7 @@ fn look(dir: &Path) -> Result<Inspection, InspectError> {
     inspect(&disk, &mut |_| {})
 }
 
-/// The expected output for an undamaged directory.
+/// Returns the output that the script should print for an intact directory.
 fn told(inspection: &Inspection) -> String {
     let mut text = String::new();
     let mut line = |words: String| writeln!(text, "{words}").unwrap();
@@ -133,7 +134,7 @@ fn told(inspection: &Inspection) -> String {
     text
 }
 
-/// The file that an error names.
+/// Returns the name of the file that an error refers to.
 fn named(error: &OpenError) -> String {
     let (OpenError::Damaged { file, .. }
     | OpenError::OtherIdentity { file, .. }
@@ -144,7 +145,8 @@ fn named(error: &OpenError) -> String {
     file.file_name().unwrap().to_string_lossy().into_owned()
 }
 
-/// Compares both readers. Returns true if they read the directory, and false if they refuse it.
+/// Checks that both readers agree on `dir`. Returns true if they read it, and false if they reject
+/// it.
 fn compare(script: &mut Script, dir: &Path, case: &str) -> bool {
     let (out, err) = script.read(dir);
     let refusal = match look(dir) {
@@ -205,7 +207,8 @@ fn the_script_uses_a_snapshot_only_if_its_state_files_are_intact() {
     }
 }
 
-/// A directory after random writes, several starts, a crash, and sometimes damage.
+/// Returns a directory after random writes, several restarts and a crash. Sometimes it also flips a
+/// bit.
 fn random_directory(seed: u64) -> MemDisk {
     let mut random = Random(seed);
     let (disk, mut model) = (MemDisk::default(), Model::default());
@@ -221,9 +224,9 @@ fn random_directory(seed: u64) -> MemDisk {
         let names = image.names();
         let name = &names[usize::try_from(random.below(names.len() as u64)).unwrap()];
         let mut bytes = image.contents(name).unwrap().to_vec();
-        // Only the first part of the file, because the rest is mostly zeros.
+        // Flip a bit only in the first part of the file, because the rest is mostly zeros.
         let at = random.below(bytes.len().min(30_000) as u64);
-        // LOCK and SHOWN are not synced, so a crash may leave them empty.
+        // `LOCK` and `SHOWN` are not synced, so a crash may leave them empty.
         if let Some(byte) = bytes.get_mut(usize::try_from(at).unwrap()) {
             *byte ^= 1 << random.below(8);
         }
@@ -232,8 +235,8 @@ fn random_directory(seed: u64) -> MemDisk {
     image
 }
 
-/// Compares many directories on two threads. Returns how many were refused and how many were read,
-/// or `None` without Python.
+/// Compares both readers on many directories, using two threads. Returns how many directories were
+/// rejected and how many were read.
 fn compare_all(count: usize, make: impl Fn(usize) -> Option<(MemDisk, String)> + Sync) -> [u32; 2] {
     let half = |parity: usize| {
         let (mut script, mut read) = (Script::start(), [0; 2]);

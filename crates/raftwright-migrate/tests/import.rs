@@ -1,4 +1,5 @@
-//! The agreement on an import: its refusals, and a search of all orders of events among three members.
+//! Tests of how members agree on an in-place import from etcd. They cover the conflicts that stop
+//! an import, and search all interleavings of events among three members.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ fn offered(member: usize, consistent_index: u64, last_change: u64) -> Status {
     Status { offer, stage: Stage::Offered }
 }
 
-/// Returns what the first member does, after `change` was made to the offers of three equal ones.
+/// Creates three members with identical data, applies `change` to each member's offer, and returns
+/// the first member's next step.
 fn step_after(change: impl Fn(&mut Offer)) -> Result<Step, Conflict> {
     let mut all = [0, 1, 2].map(|member| offered(member, 7, 7));
     all.iter_mut().for_each(|status| change(&mut status.offer));
@@ -97,11 +99,12 @@ fn a_survivor_keeps_its_revisions_only_if_it_was_alone() {
 struct Member {
     status: Status,
     serves: bool,
-    /// Answers of its present round. They grow old while other events happen.
+    /// The responses that the member has collected in its current round. They may become stale as
+    /// other events happen.
     answers: [Option<(Status, bool)>; MEMBERS],
 }
 
-/// Three members, and the index of the last write that etcd has acknowledged.
+/// The state of the model: three members, and the index of the last write that etcd acknowledged.
 #[derive(Clone, Debug)]
 struct World {
     members: [Member; MEMBERS],
@@ -114,14 +117,16 @@ impl World {
         self.members[member].answers[other] = Some((status.clone(), *serves));
     }
 
-    /// Ends a round.
+    /// Finishes a member's round by taking the next step based on the responses that it has
+    /// collected.
     fn step(&mut self, member: usize) {
         let own = &mut self.members[member];
         let answers = std::mem::take(&mut own.answers).into_iter().flatten();
         let (serving, importing): (Vec<_>, Vec<_>) = answers.partition(|(_, serves)| *serves);
         let is_served = serving.iter().any(|(status, _)| status.stage == own.status.stage);
         let importing: Vec<_> = importing.into_iter().map(|(status, _)| status).collect();
-        // Answers from before and after a run of etcd may conflict. That changes no file, and the member is started again.
+        // Responses from before and after a run of etcd may conflict. A conflict changes no files,
+        // and the member is simply restarted.
         let Ok(step) = next_step(&own.status, &importing, is_served) else { return };
         match (step, own.status.stage.clone()) {
             (Step::Wait(_), _) => {}
@@ -133,7 +138,8 @@ impl World {
         }
     }
 
-    /// Starts etcd on all members but one, if it can start there, and makes a write.
+    /// Starts etcd on all members except `absent`, and acknowledges one write. Does nothing if one
+    /// of these members has already moved etcd's files away.
     fn run_etcd_without(&mut self, absent: usize) {
         let majority = (0..MEMBERS).filter(|member| *member != absent);
         let has_moved =
@@ -175,7 +181,8 @@ impl World {
         assert!(self.members.iter().all(|member| member.serves), "{self:?}");
     }
 
-    /// Returns all that tells this world from others. The indexes of a plan's offers stand for the plan.
+    /// Returns a key that identifies this state in the search. A plan is represented by the indexes
+    /// of its offers.
     fn key(&self) -> Vec<u64> {
         let of_status = |status: &Status| {
             let (stage, offers) = match &status.stage {
@@ -196,7 +203,8 @@ impl World {
     }
 }
 
-/// A kill needs no event of its own: it ends a round with some answers missing.
+/// Crashes are not modeled as separate events, because a crash is equivalent to finishing a round
+/// with some responses missing.
 #[test]
 fn no_order_of_events_loses_a_write_or_gets_stuck() {
     let member = |member| Member {
@@ -219,7 +227,7 @@ fn no_order_of_events_loses_a_write_or_gets_stuck() {
             }
         };
         if world.acknowledged == 1 {
-            // The members are alike, so one majority stands for all.
+            // The members are symmetric, so it is enough to try one majority.
             after(&|world| world.run_etcd_without(0));
         }
         for member in (0..MEMBERS).filter(|member| !world.members[*member].serves) {

@@ -1,5 +1,5 @@
-//! Races around a standby that are too rare for the simulator. In each, something happens while a connection to the
-//! source is opened.
+//! Tests of standby races that are too rare for the simulator to find. In each, something happens
+//! while a connection to the source is being opened.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use raftwright_server::{Entry, LogId, Output, Queries, StateMachine};
 use raftwright_store::standby::{Phase, Step, stage_record};
 use raftwright_store::{Command, Keys, Record, RecordMeta, Store};
 
-/// Id of the source, and the epoch of the first fence at the date 0.
+/// The source's cluster ID, and the epoch of the first fence when the clock reads 0.
 const SOURCE: u64 = 7;
 const FENCED: u64 = 2;
 
@@ -60,7 +60,8 @@ impl Pair {
 
 #[test]
 fn each_attempt_has_a_fence_of_its_own() {
-    // The first command may still run, and set its fence again after somebody has disarmed it.
+    // Each attempt needs its own fence, because the first cutover command may still be running, and
+    // may set its fence again after someone has disarmed it.
     let pair = &Pair::fencing();
     let waits = migrate::cutover(pair, async || Ok(pair), pair).now_or_never().is_none();
     assert!(waits && pair.standby.borrow().standby().expect("a standby").phase == Phase::Stopping);
@@ -99,7 +100,7 @@ impl Cluster for Pair {
     }
 
     async fn read(&self, query: Bytes) -> Result<Bytes, Error> {
-        // The leader copies the users as soon as it is asked to.
+        // Simulate a leader that copies the users as soon as it is asked to.
         self.apply(Step::Users(1));
         Ok(self.standby.borrow().query(&query))
     }

@@ -1,7 +1,8 @@
-//! Measures encoding and decoding of frames: `cargo bench -p raftwright-protocol --bench frames`.
+//! Measures frame encoding and decoding: `cargo bench -p raftwright-protocol --bench frames`.
 //!
-//! The frames are an `AppendEntries` message with entries of 256 bytes, which are not decoded, and
-//! a client's write of 256 bytes. Decoding starts with a buffer as a socket fills it.
+//! It uses two kinds of frames: an `AppendEntries` message with 256-byte entries, and a 256-byte
+//! client write. The entries themselves are not decoded. Decoding starts from a buffer of raw
+//! bytes, as read from a socket.
 
 #![allow(missing_docs, reason = "a benchmark has no public interface")]
 

@@ -1,13 +1,14 @@
-//! Measures three replicas in one process, without disk and network: `cargo bench -p raftwright-server`.
+//! Measures three replicas in one process, without disk or network:
+//! `cargo bench -p raftwright-server`.
 //!
-//! One thread drives all three replicas, and passes the messages of each to the others. A
-//! measured time covers one write of each client, all in flight at the same time. The throughput
-//! counts answered writes.
+//! One thread drives all three replicas and passes messages between them. In each measured
+//! iteration, every client sends one write, and all these writes are in flight at once. Throughput
+//! counts acknowledged writes.
 //!
-//! The measurement includes admission, sessions (one for each client), encoding and checking of
-//! entries by each member, consensus, the log in memory, applying on all members, and answers. It
-//! excludes disks (every write is durable at once), frames, sockets, timers, and the work of the
-//! state machine.
+//! The measurement includes admission, sessions (one per client), entry encoding and validation on
+//! each member, consensus, the in-memory log, applying on all members, and responses. It excludes
+//! disks (every write is durable immediately), framing, sockets, timers, and the work of the state
+//! machine.
 
 #![allow(missing_docs, reason = "a benchmark has no public interface")]
 
@@ -53,7 +54,7 @@ struct Client {
     sequence: u64,
 }
 
-/// The replicas. The first one is the leader and serves all clients.
+/// The replicas and their clients. The first replica is the leader and serves all clients.
 struct Cluster {
     replicas: Vec<Replica>,
     ready: Ready,
@@ -95,7 +96,7 @@ impl Cluster {
         cluster
     }
 
-    /// Sends the request of each client and waits for all answers.
+    /// Sends one request from each client, and waits for all responses.
     fn request_all(&mut self, request: impl Fn(&Client) -> Request) {
         for (client, connection) in self.clients.iter().zip(0..) {
             let origin = Origin { connection, request: 1, ..Origin::default() };
@@ -120,7 +121,7 @@ impl Cluster {
         });
     }
 
-    /// Runs until no message is on its way and all committed entries are applied.
+    /// Runs until no message is in flight and all committed entries are applied.
     fn settle(&mut self) {
         while self.replicas.iter().any(Replica::has_work) {
             for at in 0..self.replicas.len() {
@@ -165,7 +166,7 @@ impl Cluster {
             client.sequence += 1;
             self.answered += 1;
         }
-        // The rest has no effect here. The buffers are used again.
+        // Discard the other outputs, which do not matter here, and keep the buffers for reuse.
         let (messages, replies) = (std::mem::take(messages), std::mem::take(replies));
         self.ready = Ready { messages, replies, ..Ready::default() };
     }

@@ -1,4 +1,4 @@
-//! Services inside this process, as a program that embeds them sees them.
+//! Tests of services that run in this process, as an embedding application would use them.
 
 use std::error::Error as _;
 use std::io::{self, Cursor, ErrorKind};
@@ -23,13 +23,13 @@ use raftwright_store::Store;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{TIMEOUT, free_ports};
 
-/// Beginnings of the names of a server's threads.
+/// The name prefixes of a server's threads.
 const THREADS: [&str; 7] = ["raft", "http", "supervisor", "top", "standby", "inspector", "tokio"];
 
 const METADATA: Metadata =
     Metadata { user_agent: "test", token: String::new(), needs_leader: false };
 
-/// Lets one test run at a time, so that all threads of servers are its own.
+/// Serializes the tests, so that all server threads in the process belong to the running test.
 struct Alone {
     _turn: MutexGuard<'static, ()>,
 }
@@ -40,13 +40,14 @@ impl Alone {
         Self { _turn: TURN.lock().unwrap_or_else(PoisonError::into_inner) }
     }
 
-    /// Checks that no service has a thread any more, nor a file below `dir`. Only Linux lists these.
+    /// Checks that no server thread is left, and that no file under `dir` is open. The check has an
+    /// effect only on Linux.
     fn check_nothing_runs(&self, dir: &Path) {
         let entries = |path| fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path());
         let threads =
             || entries("/proc/self/task").filter_map(|it| fs::read_to_string(it.join("comm")).ok());
         let is_of_server = |name: String| THREADS.iter().any(|prefix| name.starts_with(prefix));
-        // The system still lists a thread for a moment after its last step.
+        // The kernel still lists a thread for a moment after it has finished.
         wait_until("all threads are gone", || !threads().any(is_of_server));
         let files = entries("/proc/self/fd").filter_map(|fd| fs::read_link(fd).ok());
         assert_eq!(Vec::from_iter(files.filter(|file| file.starts_with(dir))), [] as [&Path; 0]);
@@ -130,7 +131,7 @@ fn three_services_form_a_cluster_in_one_process_and_one_restarts() {
     assert_eq!(get(&configs[2], "beer").as_deref(), Some("cold"));
     assert_eq!(get(&configs[2], "wine").as_deref(), Some("red"));
 
-    // The three ways to stop.
+    // Use each of the three ways to stop a service.
     c.stop().expect("a clean stop");
     let stop = b.stop_handle();
     let waiter = thread::spawn(|| b.wait());
@@ -260,7 +261,8 @@ fn a_start_that_waits_for_another_server_can_be_stopped() {
     let starting = config.clone();
     let start = thread::spawn(|| Service::start_with(starting, hooks));
 
-    // The start is waiting once it has dialled the server of its token, which then goes away.
+    // Once the service connects to the server in its join token, startup is known to be waiting.
+    // That server then disappears.
     drop(issuer.accept().expect("a connection"));
     drop(issuer);
     stop.stop();
@@ -279,7 +281,8 @@ fn write_etcd_directory(dir: &Path) -> PathBuf {
         Database::open(Cursor::new(database), &mut |_, _| {}).and_then(Database::summarize);
     let summary = summary.expect("a database");
 
-    // The WAL names the member, and ends with the last entry that the database has applied.
+    // The WAL contains the member ID, and ends with the last entry that was applied to the
+    // database.
     let ids = WalMetadata { member_id: summary.members[0].id, cluster_id: 1 };
     let last = WalEntry { term: 2, index: summary.consistent_index, ..WalEntry::default() };
     let (mut wal, mut crc) = (Vec::new(), 0);

@@ -1,5 +1,5 @@
-//! Tests of damage to the simulated disk of one server: each kind of damage hits the intended data,
-//! and the next start either recovers correctly or refuses the disk.
+//! Tests corruption of one server's simulated disk. Each kind of corruption must hit the intended
+//! data, and the next startup must either recover correctly or reject the disk.
 
 use std::collections::BTreeMap;
 
@@ -44,12 +44,12 @@ fn vote(start: u64) -> Write {
     Write { hard_state: Some(hard_state), ..Write::default() }
 }
 
-/// Returns a disk after several starts, and the index of the last entry on it.
+/// Returns a disk that has been through several restarts, and the index of its last entry.
 fn used(seed: u64) -> (SimulatedDisk, u64) {
     let sim_disk = SimulatedDisk::new(seed);
     let mut last = 0;
     for start in 0..3 {
-        // After a start that writes little, the next start reuses a segment.
+        // If a process writes little, the next startup recycles a segment.
         for idle in 0..seed % 4 {
             drop(open(&sim_disk, 10 * start + idle).expect("an undamaged disk"));
             sim_disk.end_process();
@@ -71,7 +71,8 @@ fn used(seed: u64) -> (SimulatedDisk, u64) {
     (sim_disk, last)
 }
 
-/// Opens the log after a power cut. It must be correct, or refused with the file named.
+/// Opens the log after a power failure. The log must either be correct, or fail to open with an
+/// error that names the corrupt file.
 fn verdict(sim_disk: &SimulatedDisk, last: u64, forgets: Option<Index>) -> &'static str {
     sim_disk.cut_power();
     let (_dir, log) = match open(sim_disk, 99) {

@@ -1,4 +1,5 @@
-//! Checks that each lesson reaches the events that it explains, and that its recording is faithful.
+//! Checks that each lesson of `raft learn` produces the events that it explains, and that its
+//! recording matches a real run.
 
 use raftwright_sim::story::{Action, Flight, Idea, LESSONS, Lesson, Recording, Rule};
 
@@ -6,7 +7,8 @@ fn lesson(name: &str) -> Lesson {
     LESSONS.into_iter().find(|lesson| lesson.name == name).expect("a lesson")
 }
 
-/// Checks that the rules apply in this order after the replay begins. Other rules may come between.
+/// Checks that the replay mentions the expected rules in this order. Other rules may appear between
+/// them.
 fn assert_rules(recording: &Recording, expected: &[Rule]) {
     let shown = recording.sentences.iter().filter(|(at, _)| *at >= recording.begin);
     let mut rules = shown.filter_map(|(_, sentence)| sentence.rule);
@@ -15,7 +17,8 @@ fn assert_rules(recording: &Recording, expected: &[Rule]) {
     }
 }
 
-/// Checks the rules of a lesson, and that its actions alone reproduce the run.
+/// Checks the rules that a lesson mentions, and that its recorded actions are enough to reproduce
+/// the run.
 fn assert_lesson(name: &str, branches: usize, expected: &[Rule]) {
     let recorded = lesson(name).record().expect("a recording");
     assert_rules(&recorded.main, expected);
@@ -28,7 +31,7 @@ fn assert_lesson(name: &str, branches: usize, expected: &[Rule]) {
 #[test]
 fn copying_a_log() {
     assert_lesson("replication", 1, &[Rule::Answer]);
-    // One server is the whole cluster until the lesson adds the others.
+    // The cluster consists of a single server until the lesson adds the others.
     let run = lesson("replication").record().expect("a recording").main;
     let (added, _) = run.ideas.iter().find(|(_, idea)| *idea == Idea::Cluster).expect("the idea");
     assert!(
@@ -177,7 +180,7 @@ fn only_an_unchecked_read_is_stale() {
     assert_eq!(reads(unchecked), ["n1 x=1", "n1 x=1"]);
 }
 
-/// The reader may do anything at any moment, also before the cluster exists.
+/// A user may trigger any action at any moment, even before the cluster exists.
 #[test]
 fn any_actions_give_a_run() {
     let verbs = [

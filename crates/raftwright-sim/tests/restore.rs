@@ -1,8 +1,9 @@
-//! Restored clusters in simulation: revisions never go back.
+//! Simulates restoring clusters from backups, and checks that revisions never decrease.
 //!
-//! Three replicas with the built-in store run on simulated disks, with clocks that are years apart. Messages get
-//! lost, the power fails, and snapshots are taken at any time. Then the cluster is restored from the snapshot of
-//! one member, perhaps before it ever had a leader. The checker sees every revision that a client could see.
+//! Three replicas with the built-in store run on simulated disks, and their wall clocks are years
+//! apart. Messages are lost, the power fails, and snapshots are taken at random times. The cluster
+//! is then restored from one member's snapshot, possibly before it has ever had a leader. The
+//! checker observes every revision that a client could see.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,8 @@ const MEMBERS: usize = 3;
 /// Milliseconds between two steps of a member.
 const STEP_MS: u64 = 20;
 
-/// Dates of the members at the start of a run, in milliseconds since 1970: unset, right, ten years ahead, absurd.
+/// The possible wall-clock times of a member at the start of a run, in ms since 1970: unset,
+/// correct, ten years ahead, and absurdly large.
 const DATES: [u64; 4] = [0, 1_800_000_000_000, 2_100_000_000_000, u64::MAX / 2];
 
 /// A running member.
@@ -50,11 +52,12 @@ struct Member {
 /// Checks the revisions that the clients of one cluster see.
 #[derive(Default)]
 struct Checker {
-    /// Highest revision that the clients of earlier clusters have seen.
+    /// The highest revision that clients of earlier clusters have seen.
     floor: u64,
     highest: u64,
-    /// Oldest revision in the history. All members must agree on it, and it must never change: the cluster bumps its
-    /// revision once, and makes too few changes for a compaction.
+    /// The oldest revision in the history. All members must agree on it. It must also never change,
+    /// because the cluster bumps its revision only once and makes too few changes to trigger a
+    /// compaction.
     oldest: Option<u64>,
 }
 
@@ -63,7 +66,7 @@ struct Cluster {
     now: Time,
     members: Vec<Member>,
     checker: Checker,
-    /// Session of the client, and the number of its last write.
+    /// The client's session, and the sequence number of its last write.
     session: Option<u64>,
     sequence: u64,
     written: u64,
@@ -123,7 +126,7 @@ impl Process {
         Self { replica, log, view, _dir: dir }
     }
 
-    /// Runs a step with the work of the state machine, and does the work of the disk.
+    /// Runs one step of the replica, including its state machine job and its disk operations.
     fn step(&mut self, now: Time) -> [Ready; 2] {
         let mut results = [Ready::default(), Ready::default()];
         self.replica.handle_timer(now);
@@ -135,7 +138,8 @@ impl Process {
         results
     }
 
-    /// The log is never compacted, so no member needs the snapshot of another.
+    /// Executes the disk operations in `ready`. The log is never compacted, so snapshots never need
+    /// to be transferred.
     fn use_disk(&mut self, now: Time, ready: &mut Ready) {
         assert!(ready.halt.is_none() && ready.alarms.is_empty(), "{ready:?}");
         if let Some((write_id, write)) = ready.write.take() {
@@ -154,7 +158,7 @@ impl Process {
 }
 
 impl Cluster {
-    /// Creates a cluster from a state. Its clients have seen the revision `floor`.
+    /// Creates a cluster from a restored state. Its clients have already seen revision `floor`.
     fn restore(
         mut random: Random,
         (machine, at): (&Machine, LogId),
@@ -186,16 +190,18 @@ impl Cluster {
         Self { random, now: Time(0), members, checker, session: None, sequence: 0, written: 0 }
     }
 
-    /// Creates the next cluster from the newest snapshot of any member.
+    /// Creates the next cluster from the newest snapshot of a random member.
     fn restore_backup(mut self) -> Self {
         let disk = &self.members[self.random.below(MEMBERS as u64) as usize].disk;
         disk.cut_power();
         let machine = Process::start(disk, 1, self.now).replica.into_machine();
         let at = machine.restored_snapshot().expect("a snapshot").at;
-        // Nothing is lost if the cluster has served nobody. Its own bump must not be lost either.
+        // If the cluster has not served any client, the backup is complete and needs no new bump.
+        // The cluster's own pending bump must still be preserved.
         let is_complete = self.checker.oldest.is_none();
         let revisions = if is_complete { Revisions::Keep } else { Revisions::Bump };
-        // The backup may be older than the bump. Only right clocks could lead above that.
+        // The backup may predate this cluster's bump. In that case, only correct clocks could
+        // ensure that the next bump exceeds it, so the floor is not raised.
         let has_bump = machine.revisions_of_new_cluster(Revisions::Keep) == Revisions::Keep;
         let floor = if has_bump { self.checker.highest } else { self.checker.floor };
         Self::restore(self.random, (&machine, at), revisions, floor)
@@ -211,7 +217,8 @@ impl Cluster {
         }
     }
 
-    /// A leader often crashes early, while its first entry is on the way.
+    /// Randomly starts or crashes a member. An early leader is especially likely to crash, so that
+    /// crashes often happen while its first entry is in flight.
     fn start_or_crash(&mut self, place: usize, has_faults: bool) {
         let (member, random) = (&mut self.members[place], &mut self.random);
         let Some(process) = &member.process else {
@@ -243,7 +250,7 @@ impl Cluster {
             process.replica.handle_request(now, Origin::default(), request);
         }
         if has_faults && self.random.below(200) == 0 {
-            // This makes the member write its snapshot again, even before the bump.
+            // Make the member rewrite its snapshot, which can happen even before the bump.
             let (peer, answer) =
                 (id_of((place + 1) % MEMBERS), SnapshotAnswer::Useless(String::new()));
             process.replica.handle_snapshot_answer(now, peer, LogId::new(1, 1), &answer);
@@ -309,7 +316,7 @@ impl Cluster {
         }
     }
 
-    /// Ends the faults. Then the cluster must take writes, and every member must serve.
+    /// Stops injecting faults. The cluster must then accept writes, and every member must serve.
     fn check_liveness(&mut self) {
         let before = self.written;
         self.run(8000, false);
@@ -328,7 +335,8 @@ fn revisions_never_go_back() {
     for seed in first..first + seeds {
         let run = || {
             let empty = empty_machine(Hosted::new(Store::default), Membership::default());
-            // The first backup is of an empty log, and lacks a thousand revisions.
+            // The first backup has an empty log, so it lacks the 1000 revisions that clients have
+            // seen.
             let backup = (&empty, LogId::default());
             let mut cluster = Cluster::restore(Random::new(seed), backup, Revisions::Bump, 1000);
             for _ in 0..3 {

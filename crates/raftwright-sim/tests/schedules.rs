@@ -1,5 +1,5 @@
-//! Tests of the fault schedules of the simulator: each schedule causes the faults in its name, and
-//! leaving out one fault does not change the others.
+//! Tests the simulator's fault schedules. Each schedule must cause the faults that it is named
+//! after, and omitting one fault must not change the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,11 +59,11 @@ fn every_schedule_causes_its_faults_and_enough_events() {
             Schedule::CrashAll => &["blackout"],
             Schedule::PauseTheLeader => &["pause"],
             Schedule::SlowLeaderDisk | Schedule::FullWindow => &["disk hang"],
-            // Its faults are settings that last for the whole run.
+            // This schedule's faults are settings that last for the whole run.
             Schedule::SlowNotDown => continue,
         };
         assert!(!kinds.is_empty(), "{schedule}: no faults");
-        // Most schedules have this fault in some runs.
+        // Ignore this fault, because most schedules inject it in some runs.
         kinds.remove("wrong state");
         let other = kinds.keys().find(|kind| !only.is_empty() && !only.contains(kind));
         assert_eq!(other, None, "{schedule}: {kinds:?}");
@@ -123,7 +123,7 @@ fn leaving_out_a_fault_does_not_change_the_others() {
             all.faults.iter().map(|t| (t.number, (t.time, t.kind))).collect();
         for fault in &less.faults {
             let same = times.get(&fault.number).copied();
-            // A fault that had no target in the complete run may have one now.
+            // A fault that had no target in the full run may have one now.
             assert!(
                 same.is_none_or(|same| same == (fault.time, fault.kind)),
                 "seed {seed}: fault {} was {same:?} and is {fault:?}",

@@ -1,9 +1,14 @@
-//! Simulates many random clusters, and all plans in `seeds.txt`, which once found a bug.
+//! Simulates many random clusters, and all regression plans in `seeds.txt`.
 //!
-//! These commands repeat one run and print its events:
-//! `RAFT_SIM_SEED=17 cargo test -p raftwright-sim --test seeds -- --nocapture` and
-//! `raft sim --seed 17 --trace`. `RAFT_SIM_RUNS=5000` changes the number of runs. `.ci/run`
-//! simulates many more clusters with `raft sim`.
+//! Either of these commands repeats one run and prints its events:
+//!
+//! ```text
+//! raft sim --seed 17 --trace
+//! RAFT_SIM_SEED=17 cargo test -p raftwright-sim --test seeds -- --nocapture
+//! ```
+//!
+//! Set `RAFT_SIM_RUNS=5000` to change the number of runs. `.ci/run` simulates many more clusters
+//! with `raft sim`.
 
 #![allow(
     clippy::print_stdout,
@@ -19,20 +24,22 @@ use raftwright_sim::plan::parse_fault_numbers;
 use raftwright_sim::story::{Rule, story_of};
 use raftwright_sim::{Plan, Probe, Reach, RunReport, Schedule, Storage, run};
 
-/// Probes that the runs must reach together. Fewer would mean that the simulation misses
-/// situations.
+/// The minimum number of distinct probes that the runs must reach together. A probe is a coverage
+/// point for an interesting situation, so a lower count means that the simulation has lost
+/// coverage.
 const PROBES_MIN: usize = 80;
 
-/// Number of runs that reach this many probes.
+/// The number of runs needed to reach `PROBES_MIN` probes.
 const RUNS: u64 = 150;
 
-/// Number of runs of a standby that reach all its steps and faults.
+/// The number of standby runs needed to cover every kind of step and fault.
 const STANDBY_RUNS: u64 = 200;
 
-/// Number of runs with a backup that reach all its faults.
+/// The number of backup runs needed to cover every kind of fault.
 const BACKUP_RUNS: u64 = 30;
 
-/// Set in the child process of the test `a_run_depends_only_on_its_plan`.
+/// The environment variable that marks the child process of the test
+/// `a_run_depends_only_on_its_plan`.
 const CHILD: &str = "RAFT_SIM_CHILD";
 
 fn number(name: &str) -> Option<u64> {
@@ -71,7 +78,7 @@ fn random_clusters_recover_from_faults() {
         sum.events += report.events;
         sum.committed += report.committed;
         sum.acknowledged += report.acknowledged;
-        slowest = slowest.max(report.healed_after);
+        slowest = slowest.max(report.recovered_after);
         for (what, often) in report.probes {
             *sum.probes.entry(what).or_default() += often;
         }
@@ -99,8 +106,8 @@ fn random_clusters_recover_from_faults() {
     );
 }
 
-/// Damage on any disks, more than a cluster can survive. A server either refuses its damaged disk
-/// or works correctly.
+/// Corrupts more disks than a cluster can survive. Each server must either reject its corrupt disk
+/// or work correctly.
 #[test]
 fn damage_beyond_repair_is_refused() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();
@@ -165,7 +172,7 @@ fn stories_of_random_runs_have_all_kinds_of_events() {
     panic!("no story has {missing:?}");
 }
 
-/// Parses the options of `raft sim`, exactly as a plan prints them.
+/// Parses `raft sim` options in the exact form in which a plan prints them.
 fn parse_plan(text: &str) -> Plan {
     let words: Vec<&str> = text.split_whitespace().collect();
     let value = |option: &str| words.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
@@ -204,8 +211,9 @@ fn hashes(seeds: impl Iterator<Item = u64>) -> BTreeMap<u64, String> {
     seeds.map(|seed| (seed, hash(seed))).collect()
 }
 
-/// Runs have the same trace in two processes. Addresses, seeds of hash maps, environment variables,
-/// earlier contents of memory and earlier runs differ there, and must have no influence.
+/// A run must produce the same trace in two processes. Memory addresses, hash map seeds,
+/// environment variables, previous memory contents and earlier runs all differ between the
+/// processes, and must have no influence.
 #[test]
 fn a_run_depends_only_on_its_plan() {
     let long = env::var_os("RAFT_TEST_LONG").is_some();

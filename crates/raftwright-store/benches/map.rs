@@ -1,10 +1,10 @@
-//! Measures the map with a million keys: `cargo bench -p raftwright-store --bench map`.
+//! Measures the key-value store with a million keys: `cargo bench -p raftwright-store --bench map`.
 //!
-//! Values have 100 bytes. The benchmark measures the time of a put, a get and a range, with and
-//! without a snapshot in use, the memory of a key, and the time that a snapshot blocks the applying
-//! thread.
+//! Values are 100 bytes long. The benchmark measures the time of a put, a get and a range read,
+//! both with and without a snapshot in use. It also measures the memory per key, and how long
+//! taking a snapshot blocks the thread that applies commands.
 //!
-//! `RAFT_BENCH_KEYS` changes the number of keys.
+//! Set `RAFT_BENCH_KEYS` to change the number of keys.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a benchmark prints a table")]
 
@@ -23,7 +23,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const VALUE_BYTES: usize = 100;
 
-/// Returns each key once, in an irregular order.
+/// An iterator that visits all keys in a scattered order.
 struct Jumps {
     next: u64,
     count: u64,
@@ -33,7 +33,7 @@ impl Iterator for Jumps {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
-        // This number has no common divisor with powers of ten, so each key is visited.
+        // The step is coprime with every power of ten, so each key is visited.
         self.next = (self.next + 617_917) % self.count;
         Some(format!("key-{:09}", self.next).into())
     }
@@ -69,7 +69,8 @@ fn puts(keys: &mut Jumps, count: u64) -> Vec<Bytes> {
     keys.take(count as usize).map(put).collect()
 }
 
-/// Nanoseconds for each command, including decoding and the answer.
+/// Applies the commands, and returns the average time per command in ns. This includes decoding the
+/// command and encoding its response.
 fn time(store: &mut Store, commands: &[Bytes]) -> f64 {
     let begin = clock();
     commands.iter().for_each(|command| apply(store, command));
@@ -106,7 +107,7 @@ fn snapshots(store: &Store) -> Outcome<()> {
     Ok(())
 }
 
-/// The memory of a key with its value, as requested from the allocator.
+/// Prints how much memory a key and its value request from the allocator.
 fn memory() {
     const COUNT: u64 = 200_000;
     let commands = puts(&mut Jumps { next: 0, count: COUNT }, COUNT);

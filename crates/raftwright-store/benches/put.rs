@@ -1,12 +1,14 @@
-//! Measures puts as in a busy cluster: `cargo bench -p raftwright-store --bench put`.
+//! Measures puts under the conditions of a busy cluster:
+//! `cargo bench -p raftwright-store --bench put`.
 //!
-//! The store has 100,000 random keys of 16 bytes, values of 256 bytes, and a full history. The data
-//! of a put is rarely in the cache of the processor, so most of the time is spent waiting for
-//! memory. Three stores in turn share the cache, like three servers on one machine. Each batch of
-//! commands is created before the measurement starts, because a server has also just read its
-//! commands.
+//! The store has 100,000 random 16-byte keys, 256-byte values, and a full history. The data that a
+//! put touches is rarely in the CPU cache, so most of the time is spent waiting for memory. Three
+//! stores take turns and share the cache, like three servers on one machine. Each batch of commands
+//! is created just before it is measured, because a server has also just read the commands that it
+//! applies.
 //!
-//! `RAFT_BENCH_KEYS` changes the number of keys, and `RAFT_BENCH_PUTS` the number of puts.
+//! Set `RAFT_BENCH_KEYS` to change the number of keys, and `RAFT_BENCH_PUTS` to change the number
+//! of puts.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a benchmark prints a table")]
 
@@ -37,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             nanoseconds = puts(&mut stores, &mut random, keys, count);
         });
         report(what, nanoseconds);
-        // Three of these allocations belong to the command.
+        // The count includes three allocations for building the command.
         let allocations = used.count_total as f64 / count as f64;
         println!("{:>28} {allocations:>8.1} times", "all of it allocates");
         if let [store] = &stores[..] {
@@ -52,7 +54,7 @@ fn key(random: &mut Random, keys: u64) -> Bytes {
     format!("key-{:012}", random.below(keys)).into()
 }
 
-/// Nanoseconds for one put in one store.
+/// Returns the average time of one put in one store, in ns.
 fn puts(stores: &mut [Store], random: &mut Random, keys: u64, count: u64) -> f64 {
     let mut nanoseconds = 0;
     for _ in 0..count / BATCH {
@@ -67,7 +69,7 @@ fn puts(stores: &mut [Store], random: &mut Random, keys: u64, count: u64) -> f64
     nanoseconds as f64 / (count / BATCH * BATCH * stores.len() as u64) as f64
 }
 
-/// Reads single keys, at the current revision and at older ones.
+/// Measures reads of single keys, at the current revision and at older ones.
 fn gets(store: &Store, random: &mut Random, keys: u64) {
     for (ago, times) in [(0, 100_000), (100, 10_000), (10_000, 1000), (99_000, 1000)] {
         let revision = store.revision() - ago;

@@ -1,9 +1,11 @@
-//! Measures the text log with ten million messages: `cargo bench -p raftwright-store --bench text`.
+//! Measures the message log with ten million messages:
+//! `cargo bench -p raftwright-store --bench text`.
 //!
-//! The benchmark measures the time of an append, the memory of a message in addition to its text,
-//! and the time to take, write and restore a snapshot.
+//! The benchmark measures the time of an append, the memory overhead per message, and the time to
+//! take, write and restore a snapshot.
 //!
-//! `RAFT_BENCH_MESSAGES` changes the number of messages, and `RAFT_BENCH_BYTES` their length.
+//! Set `RAFT_BENCH_MESSAGES` to change the number of messages, and `RAFT_BENCH_BYTES` to change
+//! their length.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a benchmark prints a table")]
 
@@ -48,7 +50,8 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Nanoseconds for all appends, without the time to create the messages.
+/// Appends `count` messages, and returns the total time in ns. Creating the messages is not
+/// measured.
 fn append(store: &mut Store, count: u64, bytes: usize) -> u64 {
     const AT_ONCE: u64 = 10_000;
     let mut nanoseconds = 0;

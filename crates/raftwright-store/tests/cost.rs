@@ -1,8 +1,8 @@
-//! Tests of the limit for the keys that a transaction scans.
+//! Tests the limit on the number of keys that a transaction may scan.
 
 use bytes::Bytes;
 use raftwright_server::{Admission, Entry, LogId, NotAdmitted, Output, StateMachine};
-use raftwright_store::{Command, Compare, Is, Keys, Op, Range, Store, Test, Txn};
+use raftwright_store::{Command, Compare, CompareOp, Keys, Op, Range, Store, Test, Txn};
 
 fn encoded(txn: Txn) -> Bytes {
     Command::from(txn).encode()
@@ -45,7 +45,7 @@ fn a_transaction_that_scans_too_many_keys_is_refused() {
     assert!(!is_refused(&store, ops(100, read("data/", 0, 1))));
     assert!(!is_refused(&store, ops(100, Op::Delete(Keys::prefix("data/")))));
 
-    let equal = |count| compares(count, Test::Value(Is::Equal, vec![0; 100_000].into()));
+    let equal = |count| compares(count, Test::Value(CompareOp::Equal, vec![0; 100_000].into()));
     assert!(!is_refused(&store, equal(1)), "one range may have any size");
     assert!(is_refused(&store, equal(2)));
 

@@ -1,5 +1,7 @@
-//! Tests of the map on disk. A store that has everything in memory is the oracle: whatever the sizes and the times of
-//! flushes, compactions, GC, restarts and transfers are, a store with files must give the same answers.
+//! Tests the on-disk key-value store, using an in-memory store as the oracle.
+//!
+//! The on-disk store must give the same responses as the oracle, regardless of its size settings
+//! and of when flushes, compactions, garbage collection, restarts and transfers happen.
 #![allow(missing_docs)]
 
 mod support;
@@ -56,7 +58,7 @@ fn hash(store: &Store) -> Vec<u8> {
     bytes
 }
 
-/// Reads a range as a server does: in batches, each of which is first tried without the disk.
+/// Reads a range in batches, as a server does. Each batch is first tried without disk access.
 fn read_in_batches(view: &ReadView, range: &Range) -> Result<Vec<Record>, ReadError> {
     let mut rest = Range { only: Only::All, ..range.clone() };
     let mut records = Vec::new();
@@ -111,7 +113,8 @@ fn compare_all(store: &Store, oracle: &Store) {
     assert_eq!(all(store), all(oracle));
 }
 
-/// Lets a member do something that a server does between two commands, or nothing.
+/// Randomly runs one of the background operations that a server may perform between two commands,
+/// or does nothing.
 fn disturb(member: &mut Member, chance: &mut Chance) {
     match chance.below(40) {
         0..3 => member.capture(),
@@ -188,7 +191,8 @@ fn a_store_that_was_filled_without_files_stays_in_memory() {
     assert_eq!((member.store.key_count(), member.file_bytes()), (20, 0));
 }
 
-/// Returns a member that has applied this many random commands, and the oracle for it.
+/// Returns a member that has applied `count` random commands, its oracle, and the command
+/// generator.
 fn after_random_commands(seed: u64, count: usize) -> (Member, Store, Chance) {
     let mut chance = Chance::new(seed, 200);
     let mut member = Member::new(seed, TINY);
@@ -330,7 +334,8 @@ fn an_import_into_files_gives_the_store_of_one_in_memory() {
     }
 }
 
-/// Returns the steps with which a new standby imports a store, in pieces that cut its records.
+/// Returns the commands with which a new standby imports `source`. The data is split into chunks in
+/// the middle of records.
 fn steps_of_import(source: &Store) -> Vec<Bytes> {
     let mut records = Vec::new();
     source.map_view().all_records().for_each(|it| stage_record(&mut records, &it.unwrap()));
@@ -377,7 +382,8 @@ fn a_standby_stages_and_imports_in_files() {
     }
 }
 
-/// Otherwise this member alone would record that the source's snapshot is unfit.
+/// Applying the import must fail. Otherwise, this one member would record that the source's
+/// snapshot is invalid, and its state would differ from that of the other members.
 #[test]
 fn damage_of_the_staged_records_fails_the_import_of_that_member() {
     let (_, source, _) = after_random_commands(0, 600);

@@ -1,4 +1,5 @@
-//! Tests of the history: when a leader compacts it, how it makes way for writes, and when its memory is freed.
+//! Tests the MVCC history: when a leader compacts it, how it is compacted to make room for writes,
+//! and when its memory is freed.
 #![allow(missing_docs)]
 
 mod support;
@@ -24,12 +25,12 @@ fn apply(store: &mut Store, time_ms: u64, command: Bytes) {
     store.apply(entry).expect("no error");
 }
 
-/// Returns a put whose record has this size.
+/// Returns a put whose record is `bytes` long.
 fn put(key: &'static str, bytes: usize) -> Bytes {
     Command::from(Txn::put(key, vec![0; bytes - 36 - key.len()])).encode()
 }
 
-/// Applies the compaction that is due. Returns `true` if there was one.
+/// Applies the compaction that a leader would propose at `time_ms`. Returns `true` if one was due.
 fn lead(store: &mut Store, time_ms: u64) -> bool {
     let Some(compaction) = store.leader_proposal(time_ms) else { return false };
     apply(store, time_ms, compaction);

@@ -1,5 +1,5 @@
-//! Tests of the map: random commands compared with a simple second implementation, and the rules of
-//! revisions in etcd's documentation.
+//! Tests the key-value store by comparing random commands with a simple reference model, and
+//! against the rules for revisions in etcd's documentation.
 #![allow(missing_docs)]
 
 mod support;
@@ -7,7 +7,7 @@ mod support;
 use bytes::Bytes;
 use raftwright_server::{Admission, Index, Queries, StateMachine};
 use raftwright_store::{
-    Answer, COMMAND_OPS_MAX, Command, Compare, Done, Is, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX,
+    Answer, COMMAND_OPS_MAX, Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX,
     OPS_MAX, Only, Op, Query, Range, Record, Refusal, Store, Test, Txn, Watch,
 };
 
@@ -30,7 +30,7 @@ fn outcome(answer: Answer) -> Outcome {
     (revision, succeeded, done.iter().flat_map(results).collect())
 }
 
-/// Returns the results of an operation; an inner transaction has several.
+/// Returns the results of an operation. A nested transaction can have several.
 fn results(done: &Done) -> Vec<(u64, Vec<Row>)> {
     vec![match done {
         Done::Put => (0, Vec::new()),
@@ -60,7 +60,8 @@ fn compare_reads(store: &Store, reference_model: &ReferenceModel, chance: &mut C
                     assert_eq!(through, revision.max(reference_model.revision), "{how}");
                     assert!(events.is_sorted_by_key(Record::mod_revision), "{how}");
                     let mut events: Vec<Row> = events.iter().map(row).collect();
-                    // Those of one revision are in the order of the operations.
+                    // The events of one revision are in operation order, so sort them by key for
+                    // the comparison.
                     events.sort_by_key(|row| (row.3, row.0.clone()));
                     Ok(events)
                 }
@@ -126,8 +127,8 @@ fn full_transactions() {
     }
 }
 
-/// The history shares its changes with snapshots in chunks, which are limited in number of changes
-/// and in bytes.
+/// The history is stored in chunks, which it shares with snapshots. Each chunk is limited both in
+/// its number of changes and in bytes.
 #[test]
 fn a_history_of_several_chunks() {
     for seed in seeds(3) {
@@ -169,7 +170,7 @@ fn grow_and_shrink_a_tree(seed: u64) {
     let mut chance = Chance::new(seed, 12_000);
     let mut store = keeping(kept);
     let mut reference_model = ReferenceModel::new(kept);
-    // The map grows at both ends and in the middle, and then shrinks until it is empty.
+    // The tree grows at both ends and in the middle, and then shrinks until it is empty.
     for step in 0..260 {
         let ops = |chance: &mut Chance| match step {
             0..180 => Op::Put(chance.key(), chance.value()),
@@ -192,11 +193,12 @@ fn grow_and_shrink_a_tree(seed: u64) {
     }
 }
 
-/// A put has a decoder of its own. It must accept and refuse the same input as the general decoder.
+/// Puts have a specialized decoder, which must accept and reject the same inputs as the general
+/// decoder.
 #[test]
 fn a_damaged_put_is_refused_or_applied_as_encoded() {
     let bytes = Command::from(Txn::put("key", "value")).encode();
-    // The first byte is the format.
+    // The first byte is the format version.
     let flip = |at: usize| {
         let mut changed = bytes.to_vec();
         changed[at / 8] ^= 1 << (at % 8);
@@ -243,8 +245,8 @@ fn get(store: &Store, key: &'static str) -> Option<(Bytes, [u64; 3])> {
     found.records.first().map(row).map(|row| (row.1, [row.2, row.3, row.4]))
 }
 
-/// The initial revision is 1, each change makes a new revision, and each record has the right
-/// numbers.
+/// The initial revision is 1, and each change creates a new revision. Each record must have the
+/// right `create_revision`, `mod_revision` and version.
 #[test]
 fn revisions_of_a_key() {
     let mut store = Store::default();
@@ -255,7 +257,7 @@ fn revisions_of_a_key() {
     assert_eq!(put(&mut store, "a", "y"), 4);
     assert_eq!(outcome(run(&mut store, Txn::delete(one("a")))), (5, true, vec![(1, vec![])]));
     assert_eq!(get(&store, "a"), None);
-    // Deleting nothing is not a change. A key that is created again has version 1.
+    // Deleting a missing key is not a change. A recreated key starts at version 1 again.
     assert_eq!(outcome(run(&mut store, Txn::delete(one("a")))), (5, true, vec![(0, vec![])]));
     assert_eq!(put(&mut store, "a", "z"), 6);
     assert_eq!(get(&store, "a"), Some(("z".into(), [6, 6, 1])));
@@ -292,11 +294,11 @@ fn a_missing_key_has_zero_revisions_and_no_value() {
     let mut store = Store::default();
     let cases = [
         (Test::Exists(false), true),
-        (Test::Version(Is::Equal, 0), true),
-        (Test::Created(Is::Less, 1), true),
-        (Test::Modified(Is::Greater, 0), false),
-        (Test::Value(Is::Equal, Bytes::new()), false),
-        (Test::Value(Is::NotEqual, "x".into()), false),
+        (Test::Version(CompareOp::Equal, 0), true),
+        (Test::Created(CompareOp::Less, 1), true),
+        (Test::Modified(CompareOp::Greater, 0), false),
+        (Test::Value(CompareOp::Equal, Bytes::new()), false),
+        (Test::Value(CompareOp::NotEqual, "x".into()), false),
     ];
     for (test, holds) in cases {
         let compares = vec![Compare { key: "a".into(), test }];
@@ -366,7 +368,7 @@ fn the_changes_of_a_transaction_are_limited() {
 #[test]
 fn a_transaction_deletes_any_number_of_keys() {
     let mut store = Store::default();
-    // The events of the deletion take three answers.
+    // The deletion events are large enough to need three responses.
     let keys: Vec<Bytes> = (0..=10_000).map(|n| format!("{n:04000}").into()).collect();
     for key in &keys {
         run(&mut store, Txn::put(key.clone(), ""));
@@ -381,7 +383,7 @@ fn a_transaction_deletes_any_number_of_keys() {
         watch.handle_answer(Answer::decode(&answer).expect("an answer"), 0).expect("events")
     };
     assert_eq!(next(&store), []);
-    // A server that is behind has none of the events.
+    // A lagging server has none of the events.
     assert_eq!(next(&Store::default()), []);
     assert_eq!([next(&store), next(&store)], [[], []]);
     let deletions = next(&store);
@@ -412,7 +414,7 @@ fn large_answers_are_shortened() {
         other => panic!("{other:?}"),
     };
     assert_eq!((events(1), events(3), events(9)), ((2, 3, 4), (1, 4, 4), (0, 9, 4)));
-    // The answer of a transaction has the same limit, for all its operations together.
+    // The same limit applies to the response of a transaction, summed over all its operations.
     let gets = ["a", "b", "c"].map(|key| Op::Get(Range::of(one(key))));
     let txn = Txn { success: gets.into(), ..Txn::default() };
     let Answer::Txn { done, .. } = run(&mut store, txn) else { panic!("refused") };
@@ -440,7 +442,7 @@ fn events_end_with_a_whole_revision() {
     assert_eq!((events(1), events(2)), ((1, 2), (2, 3)));
 }
 
-/// An answer contains whole revisions. After the largest possible revision there is no space for
+/// A response contains whole revisions. After a revision of the maximum size, there is no room for
 /// another one.
 #[test]
 fn events_of_a_full_revision_have_their_own_answer() {
@@ -479,8 +481,8 @@ fn commands_as_text() {
     assert_eq!(text, r#"if "beer" = "warm": put "beer" = "cold"; else: get "beer""#);
 }
 
-/// Reads a range in several answers, each continuing where the previous one ended. Returns all keys
-/// and the number of answers.
+/// Reads a range page by page, and calls `between` between the pages. Returns all keys and the
+/// number of pages.
 fn all_of(
     store: &mut Store,
     range: Range,
@@ -493,7 +495,7 @@ fn all_of(
             Answer::Refused(refusal) => return Err(refusal),
             other => panic!("{other:?}"),
         };
-        // A server must accept the query.
+        // The query for each page must be one that a server accepts.
         assert_eq!(
             Query::decode(&Query::Range(range.clone()).encode()),
             Ok(Query::Range(range.clone()))
@@ -510,7 +512,7 @@ fn all_of(
 fn a_long_range_is_continued_at_the_same_revision() {
     let mut store = keeping(9);
     let value = Bytes::from(vec![7; 6 << 20]);
-    // One key has the maximum length, and no other key can come after the last one.
+    // Include two edge cases: a key of the maximum length, and the greatest possible key.
     let longest = [vec![b'a'; KEY_BYTES_MAX], vec![0xff; KEY_BYTES_MAX]].map(Bytes::from);
     let mut keys: Vec<Bytes> = ["a", "a\0", "b", "b1", "b2", "c"].map(Bytes::from).into();
     keys.extend(longest);
@@ -519,7 +521,7 @@ fn a_long_range_is_continued_at_the_same_revision() {
         run(&mut store, Txn::put(key.clone(), value.slice(key.len()..)));
     }
     let everything = Range::of(Keys::prefix(""));
-    // Other clients write between the answers.
+    // Other clients write between the pages.
     let mut number = 0;
     let mut write = |store: &mut Store| {
         number += 1;
@@ -540,7 +542,7 @@ fn a_long_range_is_continued_at_the_same_revision() {
             all_of(&mut store, range.clone(), &mut |_| ()).expect("the complete range");
         assert_eq!(found.len(), expected, "{range:?}");
     }
-    // Other clients write so much that the revision is compacted.
+    // Other clients write so much that the revision being read is compacted.
     let mut write =
         |store: &mut Store| (0..20).for_each(|_| drop(run(store, Txn::put("d", "new"))));
     let refused =

@@ -1,4 +1,5 @@
-//! Tests of the message log in state files: each message is written and sent about once, and damage is noticed.
+//! Tests storing the message log in state files. Each message must be written and transferred about
+//! once, and corruption must be detected.
 #![allow(missing_docs)]
 
 mod support;
@@ -11,7 +12,7 @@ use raftwright_store::{Store, message};
 
 use support::member::{Member, TINY, empty_store};
 
-/// Bytes of a message in a file. With [`TINY`], six of them are enough for a new file.
+/// The size of a message in a file. With [`TINY`], six messages are enough to trigger a new file.
 const STORED_BYTES: usize = 100;
 
 fn member(seed: u64) -> Member {
@@ -24,7 +25,8 @@ fn text(number: usize) -> Vec<u8> {
     format!("{number:96}").into_bytes()
 }
 
-/// Appends the messages with these numbers, and takes a checkpoint after every few of them.
+/// Appends the messages with the given numbers, and takes a checkpoint after every
+/// `checkpoint_every` messages.
 fn append(member: &mut Member, numbers: Range<usize>, checkpoint_every: usize) {
     for number in numbers {
         member.apply(&message(&text(number)));
@@ -71,7 +73,7 @@ fn frequent_checkpoints_do_not_write_the_older_messages_again() {
 
 #[test]
 fn a_member_that_catches_up_fetches_only_the_messages_that_it_lacks() {
-    // The two cut their files at different messages.
+    // The two members split their files at different messages.
     let (mut leader, mut follower) = (member(1), member(2));
     append(&mut leader, 0..1000, 30);
     append(&mut follower, 0..920, 70);
@@ -80,14 +82,16 @@ fn a_member_that_catches_up_fetches_only_the_messages_that_it_lacks() {
     assert_has_messages(&follower.store, 1000);
     assert!(hash(&follower.store) == hash(&leader.store));
 
-    // The follower's list now has a file with messages beyond its span, which a third member gets as it is.
+    // The follower now lists a file that contains messages outside its span. A third member
+    // receives that file unchanged.
     append(&mut follower, 1000..1100, 70);
     let mut third = member(3);
     third.catch_up(&mut follower);
     assert_has_messages(&third.store, 1100);
 }
 
-/// The continuous backup may replace one of its files, and keep the later half of the next one.
+/// This situation arises in the continuous backup, which may replace one file and keep only the
+/// second half of the next one.
 #[test]
 fn messages_before_the_span_of_a_file_are_skipped() {
     let (mut one, mut other) = (member(1), member(2));
@@ -156,7 +160,7 @@ fn a_file_that_is_known_to_be_corrupt_is_written_again_from_memory() {
     let mut member = member(1);
     append(&mut member, 0..6, 6);
     member.disk.damage(&member.file_names()[0], |bytes| bytes[50] ^= 1);
-    // The scrub finds the corruption in the same way.
+    // Detect the corruption by reading the whole file, as the background scrub does.
     let file = newest_checkpoint(&member).1.remove(0).file;
     std::io::copy(&mut file.reader(), &mut std::io::sink()).unwrap_err();
     assert!(member.store.file_needs().wants_checkpoint);
@@ -167,7 +171,7 @@ fn a_file_that_is_known_to_be_corrupt_is_written_again_from_memory() {
     assert_has_messages(&member.store, 7);
 }
 
-/// The checksum covers the whole file, so the messages beyond the span must be read, too.
+/// The checksum covers the whole file, so the messages outside the span must be read too.
 #[test]
 fn damage_is_found_in_a_large_file_whose_span_was_cut() {
     let (mut long, mut short) = (member(1), member(2));

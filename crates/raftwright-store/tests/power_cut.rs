@@ -1,5 +1,6 @@
-//! Cuts the power at each operation of flushes, merges, cleanings and checkpoints. The newest checkpoint must then have
-//! the state of its entry, and the store must go on from it.
+//! Simulates a power failure at every disk operation of flushes, LSM compactions, value-log GC and
+//! checkpoints. The newest checkpoint must then contain the state as of its log index, and the
+//! store must be able to continue from it.
 #![allow(missing_docs)]
 
 mod support;
@@ -14,7 +15,8 @@ use raftwright_testkit::log::{Crash, MemDisk, Random};
 use support::member::{Member, TINY, apply_at, empty_store};
 use support::saved;
 
-/// Returns commands that overwrite, lease, delete and compact, and the saved state after each number of them.
+/// Returns commands that overwrite, lease, delete and compact keys, and the expected snapshot after
+/// each prefix of these commands.
 fn script() -> (Vec<Bytes>, Vec<Vec<u8>>) {
     let mut oracle = empty_store();
     let (mut commands, mut states) = (Vec::new(), vec![saved(&oracle)]);
@@ -37,7 +39,8 @@ fn script() -> (Vec<Bytes>, Vec<Vec<u8>>) {
     (commands, states)
 }
 
-/// Applies the rest of the commands, and does all that the store asks for. `durable` follows the checkpoints.
+/// Applies the remaining commands, and performs all checkpoints and background work that the store
+/// requests. Sets `durable` to the number of commands in the last completed checkpoint.
 fn run(member: &mut Member, commands: &[Bytes], durable: &mut usize) -> Result<(), Box<dyn Error>> {
     loop {
         member.store.reclaim();

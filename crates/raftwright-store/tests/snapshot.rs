@@ -1,4 +1,4 @@
-//! Tests of snapshots of the store: they contain the state at the time when they were taken, and
+//! Tests that a snapshot of the store contains the state at the time when it was taken, and that it
 //! can be restored.
 #![allow(missing_docs)]
 
@@ -27,7 +27,8 @@ fn command(chance: &mut Chance, revision: u64) -> Bytes {
     }
 }
 
-/// The answers to all possible queries.
+/// Returns everything that can be read from the store: all keys and events at every revision, and
+/// the messages.
 fn everything(store: &Store) -> Vec<Bytes> {
     let ask = |query: Query| store.query(&query.encode());
     let at = |revision| ask(Query::Range(Range { revision, ..Range::of(Keys::prefix("")) }));
@@ -71,7 +72,8 @@ fn equal_commands_lead_to_equal_snapshots_also_after_a_restore() {
     }
 }
 
-/// Some changes of the first chunk of the history were removed, and the last chunk is not full.
+/// Covers snapshots in which the first chunk of the history is partly compacted, and the last chunk
+/// is not full.
 #[test]
 fn later_commands_do_not_change_a_snapshot() {
     let new = || keeping(700);
@@ -93,7 +95,7 @@ fn later_commands_do_not_change_a_snapshot() {
     }
 }
 
-/// A small store. The test below contains its expected bytes.
+/// Returns a small store. The next test contains the expected bytes of its snapshot.
 fn small() -> Store {
     let mut store = store();
     apply(&mut store, &message(b"beer"));
@@ -165,8 +167,8 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
     assert!(saved(&store) == before);
 }
 
-/// All numbers must be consistent with each other. Only former leases, values and the mark of a
-/// compaction may have any content.
+/// Restoring must detect any change that makes the numbers in a snapshot inconsistent. Only lease
+/// IDs of old versions, values and the compaction marker may have arbitrary contents.
 #[test]
 fn inconsistent_histories_are_refused() {
     let bytes = saved(&small());
@@ -252,7 +254,7 @@ fn commands_in_progress_count_until_they_are_applied() {
     };
     assert_eq!(store.admits(&message(b"0123456789"), 7), soon("message log", 20));
     assert_eq!(store.admits(&message(b"0123456789"), u64::MAX), soon("message log", 20));
-    // A transaction may need four times its size in records.
+    // The records of a transaction may take up to four times the size of its command.
     assert_eq!(store.admits(&put, 240), Ok(()));
     assert_eq!(store.admits(&put, 241), soon("key-value store", 1000));
     let delete = Command::from(Txn::delete(Keys::prefix(""))).encode();
@@ -342,7 +344,7 @@ fn a_message_needs_little_more_memory_than_its_text() {
         let used = allocation_counter::measure(|| {
             (0..count).for_each(|_| drop(apply(&mut store, &message(&text))));
         });
-        // The lists of chunks grow by doubling.
+        // The slack allows for the chunk lists, which grow by doubling.
         let most = count * (bytes as i64 + 32) + 16 * 1024;
         assert!(used.bytes_current <= most, "{count} of {bytes}: {}", used.bytes_current);
     }

@@ -1,4 +1,5 @@
-//! Tests of the map as a list of records, which is how it moves to and from etcd.
+//! Tests exporting and importing the key-value store as a list of records, which is how data is
+//! migrated to and from etcd.
 
 mod support;
 
@@ -10,7 +11,7 @@ use raftwright_store::{Command, Keys, MapImport, RecordMeta, Store, Txn};
 
 use support::{apply, run, saved};
 
-/// Imports changes of the key `k`: its revision, and the revision that created it and its version.
+/// Imports changes of the key `k`. Each change is `[mod_revision, create_revision, version]`.
 fn import(compacted: u64, changes: &[[u64; 3]]) -> io::Result<Store> {
     let mut map = MapImport::new(compacted, true, u64::MAX)?;
     for &[mod_revision, create_revision, version] in changes {

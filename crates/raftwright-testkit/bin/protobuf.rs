@@ -1,7 +1,8 @@
-//! Generates the Rust code for the `.proto` files of the workspace: `make protobuf`.
+//! Generates the Rust code for the workspace's `.proto` files. Run it with `make protobuf`.
 //!
-//! The generated files are checked in, so that neither a build nor the tests need to compile a protobuf compiler. With
-//! `--check`, nothing is written, and an outdated file is an error. CI runs that check.
+//! The generated files are checked in, so that builds and tests do not have to compile a protobuf
+//! compiler. With `--check`, the generator writes nothing and fails if a file is out of date. CI
+//! runs this check.
 
 use std::error::Error;
 use std::fs;
@@ -40,7 +41,8 @@ fn generate() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let files = ["etcd.proto", "admin.proto", "auth.proto", "console.proto", "database.proto"];
     let etcd = rust_code(prost_build::Config::new(), &etcd_dir, &files, "etcdserverpb.rs")?;
 
-    // The JSON gateway converts messages by their descriptors. It does not need the comments.
+    // The JSON gateway uses the descriptors to convert messages. It does not need the comments in
+    // them.
     let mut descriptors = protox::compile(files, [&etcd_dir])?;
     for file in &mut descriptors.file {
         file.source_code_info = None;
@@ -53,7 +55,8 @@ fn generate() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     ])
 }
 
-/// Compiles `files` in `dir`. prost names its `output` after the protobuf package.
+/// Compiles `files` in `dir` and returns the generated code. `output` is the name of the file that
+/// prost writes, which it derives from the protobuf package.
 fn rust_code(
     mut config: prost_build::Config,
     dir: &Path,

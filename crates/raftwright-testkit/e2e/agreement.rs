@@ -1,11 +1,12 @@
-//! The final check of many tests: all servers have the same messages in the same order, and each
-//! acknowledged message exactly once.
+//! The final check of many tests: all servers have the same messages in the same order, and every
+//! acknowledged message appears exactly once.
 
 use std::collections::BTreeMap;
 
 use super::{Cluster, Report, append};
 
-/// Makes every server print all messages, and compares them.
+/// Checks that all running servers have the same messages, and that these match the outcomes in
+/// `report`.
 pub fn agree(cluster: &Cluster, report: &Report) {
     let messages = messages_at_the_end(cluster);
     let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
@@ -30,7 +31,8 @@ pub fn agree(cluster: &Cluster, report: &Report) {
     assert!(order.is_sorted(), "the order of the messages differs from the order of their indexes");
 }
 
-/// All messages, as printed by every running server. The servers must agree.
+/// Makes every running server print its message log, checks that all logs are equal, and returns
+/// the messages.
 pub fn messages_at_the_end(cluster: &Cluster) -> Vec<String> {
     let port = cluster.running()[0];
     let mark = format!("end-{}", append(&cluster.test_dir, "so-far", port).index());

@@ -1,14 +1,14 @@
-//! The program under the name `etcd`.
+//! Runs the binary through a symlink named `etcd`, so that it accepts etcd's command line.
 
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use super::{Process, TestDir, binary, clean};
 
-/// The line for which programs that start etcd wait.
+/// The log line that tools wait for when they start etcd.
 pub const READY: &str = "ready to serve client requests";
 
-/// A command that runs in the folder of the test.
+/// Returns an `etcd` command with these flags that runs in the test directory.
 pub fn command(test_dir: &TestDir, flags: &str) -> Command {
     let link = test_dir.join("etcd");
     if !link.exists() {

@@ -1,4 +1,4 @@
-//! The continuous backup of a cluster, as `raft status` shows it.
+//! Reads the state of a cluster's continuous backup from `raft status`.
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ pub fn status(cluster: &Cluster) -> Value {
     serde_json::from_str::<Value>(&ended.out).unwrap_or_default()["backup"].take()
 }
 
-/// Waits until a restore would have the entry with this index. Returns the id of the backup.
+/// Waits until the entry with this index can be restored from the backup. Returns the backup ID.
 pub fn wait_for_index(cluster: &Cluster, index: u64) -> String {
     let mut backup = Value::Null;
     wait_until(&format!("the backup has entry {index}"), || {
@@ -22,7 +22,7 @@ pub fn wait_for_index(cluster: &Cluster, index: u64) -> String {
     backup["id"].as_str().expect("an id").into()
 }
 
-/// Waits until the leader reports an error of the backup with this text.
+/// Waits until the leader reports a backup error that contains `text`.
 pub fn wait_for_error(cluster: &Cluster, text: &str) {
     wait_until(&format!("the backup fails with `{text}`"), || {
         status(cluster)["error"].as_str().is_some_and(|error| error.contains(text))

@@ -28,7 +28,8 @@ impl<'a> Ca<'a> {
         assert!(made.status.success(), "{args}: {}", String::from_utf8_lossy(&made.stderr));
     }
 
-    /// Creates `NAME.pem` and `NAME.key`, and returns the path of a file with both and the issuer.
+    /// Issues a certificate as `NAME.pem` and `NAME.key`. Returns the path of a combined file that
+    /// contains the certificate, the CA certificate and the key.
     pub fn issue(&self, name: &str, alternative_name: &str, days: u32) -> PathBuf {
         let extensions = format!("subjectAltName={alternative_name}\n");
         fs::write(self.test_dir.join("extensions"), extensions).expect("written");
@@ -40,7 +41,7 @@ impl<'a> Ca<'a> {
         let read = |file: String| fs::read(self.test_dir.join(file)).expect("it exists");
         let all = [read(format!("{name}.pem")), read("ca.pem".into()), read(format!("{name}.key"))];
         let login = self.test_dir.join(format!("{name}.login"));
-        // The key was created readable for its owner only; this file is made like it.
+        // Copy the key file first, so that the combined file gets its owner-only permissions.
         fs::copy(self.test_dir.join(format!("{name}.key")), &login).expect("copied");
         fs::write(&login, all.concat()).expect("written");
         login

@@ -6,7 +6,7 @@ use std::process::Command;
 use super::process::{Process, Seen, clean};
 use super::{TIMEOUT, TestDir, appended_at, binary};
 
-/// The result of a command.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct Ended {
     #[expect(dead_code, reason = "shown in the message of a failed test")]
@@ -16,22 +16,22 @@ pub struct Ended {
     pub err: String,
 }
 
-/// The program with a clean environment. The timeout of requests is nearly as long as that of the
-/// tests.
+/// Returns a `raft` command with a clean environment. Its request timeout is 40 s, a little below
+/// the tests' own timeout.
 pub fn raft<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
     let mut command = clean(binary());
     command.args(args).env("RAFT_TIMEOUT", "40s");
     command
 }
 
-/// A shell command, in which `$RAFT` is the program.
+/// Returns a shell command in which `$RAFT` is the path of the binary under test.
 pub fn shell(line: &str) -> Command {
     let mut command = clean("sh");
     command.args(["-c", line]).env("RAFT", binary()).env("RAFT_TIMEOUT", "40s");
     command
 }
 
-/// Runs a command to its end.
+/// Runs a command and waits for it to exit.
 pub fn run(test_dir: &TestDir, command: Command) -> Ended {
     let shown = format!("{command:?}");
     let process = Process::spawn(command, "the command", &test_dir.record("client"));
@@ -60,7 +60,7 @@ pub fn remove(test_dir: &TestDir, server: u16, port: u16) -> Ended {
     run(test_dir, change("removeserver", server, &[port]))
 }
 
-/// A command that adds or removes a server, with several endpoints.
+/// Returns a command that adds or removes `server`, with the ports in `asked` as its endpoints.
 fn change(verb: &str, server: u16, asked: &[u16]) -> Command {
     let asked: Vec<_> = asked.iter().map(|port| format!(":{port}")).collect();
     raft(["-C", verb, "-m", &format!(":{server}"), "-S", &asked.join(",")])
@@ -101,7 +101,7 @@ impl Ended {
         self
     }
 
-    /// The index in the output, such as `appended at index 7, term 2`.
+    /// Returns the index from output such as `appended at index 7 of the Raft log, term 2`.
     #[track_caller]
     pub fn index(&self) -> u64 {
         let place = appended_at(self.out.trim_end());

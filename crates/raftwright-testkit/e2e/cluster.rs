@@ -7,14 +7,14 @@ use serde_json::Value;
 use super::ports::free_port;
 use super::{Server, TIMEOUT, TestDir, raft, run};
 
-/// The servers of a test. Most of them are members of one cluster.
+/// The servers of a test. Usually, they are members of the same cluster.
 pub struct Cluster {
     pub servers: Vec<Server>,
     pub list: String,
-    /// The disks of the servers, if each has its own.
+    /// The disk image of each server. Empty unless the servers have separate disks.
     #[cfg(target_os = "linux")]
     pub images: Vec<super::Image>,
-    // This is the last field, so that the servers end before their folder is removed.
+    // This field is last, so that the servers are killed before their directory is removed.
     pub test_dir: TestDir,
 }
 
@@ -38,7 +38,8 @@ impl Cluster {
         }
     }
 
-    /// Creates servers with separate disks whose power can be cut, without starting them.
+    /// Creates servers without starting them. Each has its own disk, which can simulate a power
+    /// failure.
     #[cfg(target_os = "linux")]
     pub fn on_images(test_dir: TestDir, size: usize) -> Self {
         Self::on_images_of(test_dir, size, 512)
@@ -66,7 +67,8 @@ impl Cluster {
         cluster
     }
 
-    /// Gives each server an HTTP address on this machine, before it starts. Returns the ports.
+    /// Gives each server a loopback HTTP address, and returns the ports. Call this before starting
+    /// the servers.
     pub fn add_http_addresses(&mut self) -> Vec<u16> {
         let add = |server: &mut Server| {
             let port = free_port();
@@ -76,7 +78,7 @@ impl Cluster {
         self.servers.iter_mut().map(add).collect()
     }
 
-    /// Starts a server that has an HTTP address, and waits until it listens there.
+    /// Starts a server that has an HTTP address, and waits until it serves the console.
     pub fn start_with_console(&mut self, position: usize) {
         self.servers[position].start(&self.test_dir).wait_err("the console is ");
     }
@@ -84,7 +86,7 @@ impl Cluster {
     /// Waits until each server has learned of a leader.
     pub fn wait_until_all_know_a_leader(&self) {
         for server in &self.servers {
-            server.process().wait_err(" leads in term ");
+            server.process().wait_err(" is the leader in term ");
         }
     }
 
@@ -99,7 +101,8 @@ impl Cluster {
         }
     }
 
-    /// Kills all servers. They are paused first, so that none of them reacts to the end of another.
+    /// Kills all servers. They are paused first, so that no server can react to the death of
+    /// another.
     pub fn kill_all(&mut self) {
         let running = || self.servers.iter().filter(|server| server.is_running());
         running().for_each(|server| server.process().signal(super::Signal::STOP));
@@ -110,17 +113,17 @@ impl Cluster {
         self.servers[position].port
     }
 
-    /// The ports of the running servers.
+    /// Returns the ports of the running servers.
     pub fn running(&self) -> Vec<u16> {
         self.servers.iter().filter(|server| server.is_running()).map(|server| server.port).collect()
     }
 
-    /// The position of the leader. Waits until the running servers agree on one.
+    /// Waits until one of the running servers is the leader, and returns its position in `servers`.
     pub fn leader(&self) -> usize {
         self.leader_among(&self.running())
     }
 
-    /// The position of the leader, according to the servers at these ports.
+    /// Like [`Self::leader`], but considers only the servers at these ports.
     pub fn leader_among(&self, ports: &[u16]) -> usize {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -137,14 +140,14 @@ impl Cluster {
         }
     }
 
-    /// The position of a running server that is not the leader.
+    /// Returns the position of a running server that is not the leader.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
         let follower = |&at: &usize| at != leader && self.servers[at].is_running();
         (0..self.servers.len()).find(follower).expect("a running follower")
     }
 
-    /// The output of `raft member list -o json`.
+    /// Returns the output of `raft member list -o json`, with these ports as endpoints.
     pub fn members(&self, ports: &[u16]) -> Value {
         let list = address_list(ports);
         let listed =
@@ -153,8 +156,8 @@ impl Cluster {
         serde_json::from_str(&listed.out).unwrap_or_else(|error| panic!("{error}: {listed:?}"))
     }
 
-    /// The id of the member with this address, if there is one. The leader is asked, because other
-    /// members may be behind.
+    /// Returns the ID of the member at this port, if there is one. Queries the leader, because
+    /// other members may be behind.
     pub fn id_of(&self, port: u16) -> Option<u64> {
         let members = self.members(&[self.port(self.leader())]);
         let rows = members["members"].as_array().expect("a list of members");
@@ -162,7 +165,7 @@ impl Cluster {
         row.map(|row| row["id"].as_u64().expect("an id"))
     }
 
-    /// Creates another server that is not in the list of initial members. Returns its position.
+    /// Creates a server that is not an initial member, without starting it. Returns its position.
     pub fn newcomer(&mut self) -> usize {
         let port = free_port();
         self.servers.push(Server::new(&self.test_dir, &self.list, port));
@@ -170,7 +173,7 @@ impl Cluster {
     }
 }
 
-/// A list of addresses, such as `:9990,:9991,:9992`.
+/// Formats ports as an address list, such as `:9990,:9991,:9992`.
 pub fn address_list(ports: &[u16]) -> String {
     ports.iter().map(|port| format!(":{port}")).collect::<Vec<_>>().join(",")
 }

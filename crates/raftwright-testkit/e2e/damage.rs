@@ -1,4 +1,5 @@
-//! Changes the log of a server as a bad disk or a power cut does. A text selects the block.
+//! Corrupts a server's write-ahead log (WAL) as a faulty disk or a power failure would. A test
+//! selects the block to corrupt by a string that the block contains.
 
 use std::fs;
 use std::ops::Range;
@@ -7,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use crate::log::format::{blocks, u64_at};
 
-/// The first block that contains a text, in the newest segment that has one.
+/// A WAL block that contains a given string. It is the first match in the newest segment that has a
+/// match.
 pub struct Block {
     pub file: PathBuf,
     bytes: Range<usize>,
@@ -21,7 +23,8 @@ impl Block {
         let files = fs::read_dir(raftwright_log::member_dir(dir).join("wal")).expect("a log");
         let read = |file: PathBuf| Some((fs::read(&file).ok()?, file));
         let mut segments = Vec::from_iter(files.filter_map(|file| read(file.ok()?.path())));
-        // A start leaves an unused copy of the blocks that it moves to the next segment.
+        // Search the newest segment first. At startup, the server may copy blocks to a new segment,
+        // and the originals in the old segment are then unused.
         segments.sort_by_key(|(bytes, _)| bytes.get(64..72).map(|number| u64_at(number, 0)));
         let found = segments.into_iter().rev().find_map(|(segment, file)| {
             let ranges =
@@ -35,7 +38,7 @@ impl Block {
         found.unwrap_or_else(|| panic!("{text} is not in the log"))
     }
 
-    /// Flips a bit of the text.
+    /// Flips one bit in the string that selected this block.
     pub fn flip(&self) {
         let mut byte = [0];
         self.open().read_exact_at(&mut byte, self.text_at as u64).expect("read");
@@ -48,7 +51,7 @@ impl Block {
         self
     }
 
-    /// Erases the second sector.
+    /// Erases the block's second sector, which simulates a torn write.
     pub fn tear(&self) {
         self.erase(self.bytes.start + 512..self.bytes.start + 1024);
     }

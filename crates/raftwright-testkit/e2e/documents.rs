@@ -1,4 +1,5 @@
-//! Runs the commands of a document, and compares their output with what it shows.
+//! Runs the commands in a document, and compares their output with the output that the document
+//! shows.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +38,8 @@ fn blocks(document: &str) -> Vec<Block> {
     blocks
 }
 
-/// The commands of a block with their expected output. They use the program that is already built.
+/// Returns the commands in a block with their expected output. `cargo run` is replaced with the
+/// binary that is already built.
 fn commands(block: &Block) -> Vec<(String, String)> {
     let mut commands: Vec<(String, String)> = Vec::new();
     for line in block.text.lines() {
@@ -58,12 +60,12 @@ fn commands(block: &Block) -> Vec<(String, String)> {
     commands
 }
 
-/// Replaces all indexes, terms and member ids with the same text, and with `any_port` also all
-/// ports.
+/// Replaces numbers that vary between runs, such as indexes, terms and member IDs, with `N`. Ports
+/// are replaced only if `any_port` is set.
 fn normalized(out: &str, any_port: bool) -> String {
     let mut text = String::new();
     let (mut in_number, mut is_kept) = (false, false);
-    // The id of a restored cluster is random.
+    // Stop before the ID of a restored cluster, because the ID is random.
     for char in out.split(" of the new cluster ").next().unwrap_or_default().chars() {
         let is_digit = char.is_ascii_digit();
         if is_digit && !in_number {
@@ -77,22 +79,23 @@ fn normalized(out: &str, any_port: bool) -> String {
         }
         in_number = is_digit;
     }
-    // The unit of a size depends on its number.
+    // A size may be printed in B or in KiB, depending on its value.
     text.replace("N KiB", "N B")
 }
 
-/// The servers that the document has started, by port, and its exported variables.
+/// The state of a reader's terminals: the servers that the document has started, keyed by port, and
+/// the variables that it has exported.
 struct Terminals {
     servers: BTreeMap<u16, Process>,
     dev: Option<Process>,
-    /// The programs in the background, by the variable that has their process id.
+    /// Background jobs, keyed by the shell variable that holds their process ID.
     jobs: BTreeMap<String, Process>,
-    /// Address of the server that `raft dev kill leader` has killed.
+    /// Address of the server that `raft dev kill leader` killed.
     killed: String,
-    /// For each port in the document, the port that is used instead.
+    /// Maps each port in the document to the free port that the test uses instead.
     ports: BTreeMap<u16, u16>,
     exported: Vec<(String, String)>,
-    // This is the last field, so that the programs end before their folder is removed.
+    // This field is last, so that the processes are killed before their directory is removed.
     test_dir: TestDir,
 }
 
@@ -109,7 +112,7 @@ impl Terminals {
         }
     }
 
-    /// Replaces the ports in a text.
+    /// Replaces the document's ports in `text` with the ports that the test uses.
     fn here(&self, text: &str) -> String {
         let mut replaced = String::new();
         for piece in text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
@@ -130,24 +133,25 @@ impl Terminals {
         let here = self.test_dir.path();
         command.env("PATH", format!("{program}:{path}")).env("HOME", here).current_dir(here);
         command.env("TMPDIR", here).env("XDG_RUNTIME_DIR", here);
-        // `etcdctl` waits this long for a server that has just been started.
+        // Give `etcdctl` enough time to reach a server that is still starting.
         command.env("ETCDCTL_DIAL_TIMEOUT", "40s").env("ETCDCTL_COMMAND_TIMEOUT", "40s");
         command.envs(self.jobs.iter().map(|(name, job)| (name, job.pid().to_string())));
         command.envs(self.exported.iter().map(|(name, value)| (name, self.here(value))));
         command
     }
 
-    /// Starts a server, or runs a command to its end.
+    /// Executes one command from the document. A server is left running, and other commands run
+    /// until they exit.
     fn enter(&mut self, place: &str, shown: &str, expected: &str) {
         if shown.starts_with("raft -c ")
             && let Some(dev) = self.dev.take()
         {
-            // The text says to stop `raft dev` with Ctrl-C.
+            // At this point, the document tells the reader to stop `raft dev` with Ctrl-C.
             stopped("raft dev", &dev);
             self.ports = PORTS.into_iter().zip(free_ports::<6>()).collect();
         }
         let line = match shown.starts_with("raft dev restart ") {
-            // The text says to restart the server that was the leader.
+            // The document tells the reader to restart the former leader.
             true => format!("raft dev restart {}", self.killed),
             false => self.here(shown),
         };
@@ -174,7 +178,8 @@ impl Terminals {
         } else if shown == "raft etcd" {
             self.start_etcd();
         } else if shown == "raft learn" {
-            // The tests of the page open it. It ends when it is dropped.
+            // Only check the printed address, because the browser tests cover the page. The process
+            // is killed when it is dropped.
             let process =
                 Process::spawn(self.command(&line), &line, &self.test_dir.record("learn"));
             let first = process.wait("the address", |seen| seen.out.first().cloned());
@@ -194,9 +199,11 @@ impl Terminals {
     fn run(&mut self, place: &str, shown: &str, line: &str, expected: &str) {
         let ended: Ended = run(&self.test_dir, self.command(line));
         let is_status = shown.starts_with("raft status");
-        // The ports, and with them the widths of the columns, are different.
+        // Compare only the column headers, because the ports and therefore the column widths
+        // differ.
         if is_status || shown == "raft member list" || shown.ends_with(" --dry-run") {
-            // A slow disk is reported with its own exit code, and depends on the machine.
+            // `raft status` exits with code 3 if it reports a slow disk, which depends on the
+            // machine.
             let well = ended.code == Some(0) || (is_status && ended.code == Some(3));
             assert!(well, "{place}: {line}: {ended:?}");
             let columns = |text: &str| -> Vec<String> {
@@ -205,7 +212,7 @@ impl Terminals {
             assert_eq!(columns(&ended.out), columns(expected), "{place}: {line}: {ended:?}");
             return;
         }
-        // Its rows depend on the moment.
+        // The rows of `raft top` depend on timing.
         if shown.starts_with("raft top") {
             return assert!(
                 ended.code == Some(0) || ended.err.contains("no server responds"),
@@ -226,7 +233,8 @@ impl Terminals {
         }
     }
 
-    /// etcd serves clients before its snapshots have a storage version, which `etcdctl snapshot save` prints.
+    /// Waits until etcd's snapshots contain a storage version. `etcdctl snapshot save` prints this
+    /// version, but etcd starts serving clients before it is set.
     fn wait_for_etcd(&self) {
         let probe = self.here("ETCDCTL_ENDPOINTS=127.0.0.1:2379 etcdctl snapshot save probe.db");
         wait_until("etcd has a storage version", || {
@@ -234,7 +242,8 @@ impl Terminals {
         });
     }
 
-    /// Starts `raft etcd`. Variables move it and `etcdctl` from their default ports to free ones.
+    /// Starts `raft etcd`. Environment variables make the server and `etcdctl` use free ports
+    /// instead of the default ones.
     fn start_etcd(&mut self) {
         let (client_url, peer_url) = ("http://127.0.0.1:2379", "http://127.0.0.1:2380");
         let mut command = self.command("raft etcd");
@@ -278,8 +287,8 @@ impl Terminals {
         self.servers.insert(port, process);
     }
 
-    /// Waits until every server has printed the line. A server that is being removed may not print
-    /// it.
+    /// Waits until every server has printed `text`. A server does not have to print the line about
+    /// its own removal.
     fn wait_everywhere(&self, place: &str, text: &str) {
         let is = |line: &Vec<u8>| {
             let line = String::from_utf8_lossy(line);
@@ -300,24 +309,25 @@ impl Terminals {
     }
 }
 
-/// Sends the signal of Ctrl-C and waits for the end.
+/// Sends SIGINT, as Ctrl-C does, and checks that the process exits with code 0.
 fn stopped(what: &str, process: &Process) {
     process.signal(super::Signal::INT);
     let seen = process.ends_within(TIMEOUT).expect("the process ends after Ctrl-C");
     assert_eq!(seen.code(), Some(0), "{what}: {}", seen.story());
 }
 
-/// Runs all commands of a document. Returns their number.
+/// Runs all commands in a document, and returns how many it ran.
 pub fn follow(name: &str) -> usize {
     follow_in_order(&[name])
 }
 
-/// Like [`follow`], for documents that continue with the servers of the ones before them.
+/// Like [`follow`], for a sequence of documents in which each one uses the servers that the earlier
+/// ones started.
 pub fn follow_in_order(names: &[&str]) -> usize {
     follow_selected(names, |_| true)
 }
 
-/// Like [`follow`], but leaves out the commands that run `program`.
+/// Like [`follow`], but skips the commands that run `program`.
 pub fn follow_without(name: &str, program: &str) -> usize {
     follow_selected(&[name], |command| command.split(' ').next() != Some(program))
 }

@@ -1,4 +1,4 @@
-//! Requests to etcd's API: as JSON, and with `etcdctl`.
+//! Sends requests to etcd's API, either as JSON or with `etcdctl`.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
@@ -10,10 +10,11 @@ use serde_json::Value;
 
 use super::{Server, TIMEOUT, TestDir, clean, free_ports};
 
-/// Fields that contain bytes, which are base64 in JSON. The name is one only in locks and elections.
+/// The fields of type `bytes`, which are base64-encoded in JSON. `name` has this type only in lock
+/// and election requests.
 pub const BYTES: [&str; 4] = ["name", "key", "range_end", "value"];
 
-/// Encodes these fields of a request in base64.
+/// Base64-encodes the fields with these names, at any depth in the request.
 pub fn encode_bytes(value: &mut Value, names: &[&str]) {
     match value {
         Value::Object(fields) => {
@@ -33,7 +34,7 @@ pub fn encode_bytes(value: &mut Value, names: &[&str]) {
     }
 }
 
-/// Removes what differs between two servers: ids, terms, and the form of errors.
+/// Removes the fields that differ between two servers: IDs, terms and error details.
 pub fn normalize(value: &mut Value) {
     if let Value::Object(fields) = value {
         for name in ["cluster_id", "member_id", "raft_term", "message", "details", "grpc_code"] {
@@ -60,7 +61,7 @@ pub fn open(port: u16, path: &str, request: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-/// Returns the response to a call.
+/// Sends a JSON request, and returns the normalized response.
 pub fn ask(port: u16, path: &str, request: &str) -> Value {
     let mut answer = String::new();
     open(port, path, request).read_to_string(&mut answer).expect("an answer");
@@ -71,7 +72,7 @@ pub fn ask(port: u16, path: &str, request: &str) -> Value {
     value
 }
 
-/// A command of `etcdctl` for the servers with these HTTP ports.
+/// Returns an `etcdctl` command for the servers with these HTTP ports.
 pub fn etcdctl(ports: &[u16], args: &str) -> Command {
     let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut command = clean("etcdctl");
@@ -80,11 +81,11 @@ pub fn etcdctl(ports: &[u16], args: &str) -> Command {
     command
 }
 
-/// A server with etcd's API, and its HTTP port.
+/// Starts a single-member cluster that serves etcd's API. Returns the server and its HTTP port.
 pub fn start_raft(test_dir: &TestDir) -> (Server, u16) {
     let [port, http] = free_ports();
     let mut server = Server::new(test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}")]);
-    server.start(test_dir).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server is the leader");
     (server, http)
 }

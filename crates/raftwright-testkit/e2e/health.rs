@@ -1,4 +1,4 @@
-//! The problems of a member, as `raft status`, `raft why`, `/readyz` and `/metrics` report them.
+//! Reads a member's problems from `raft status`, `raft why`, `/readyz` and `/metrics`.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{Cluster, TIMEOUT, free_ports, raft, run};
 
-/// A cluster whose first member serves HTTP.
+/// A cluster whose first member serves HTTP. The methods report on that member.
 pub struct Watched {
     pub cluster: Cluster,
     pub http: u16,
@@ -27,8 +27,8 @@ impl Watched {
         Self { cluster, http }
     }
 
-    /// Runs `raft status` or `raft why` for this member. Returns the exit code and the JSON
-    /// document.
+    /// Runs `raft status` or `raft why` against the first member. Returns the exit code and the
+    /// JSON output.
     pub fn ask(&self, verb: &str) -> (Option<i32>, Value) {
         let address = self.cluster.servers[0].address();
         let asked = raft([verb, "-o", "json", "--endpoints", &address]);
@@ -37,7 +37,7 @@ impl Watched {
         (ended.code, document.unwrap_or_else(|error| panic!("{error}: {ended:?}")))
     }
 
-    /// The problems that `raft status` reports.
+    /// Returns the exit code of `raft status` and the problems that it reports.
     pub fn status(&self) -> (Option<i32>, BTreeSet<String>) {
         let (code, document) = self.ask("status");
         let address = self.cluster.servers[0].address();
@@ -47,7 +47,7 @@ impl Watched {
         (code, problems.map(|text| name(text.as_str().expect("a text"))).collect())
     }
 
-    /// The problems that `raft why` reports.
+    /// Returns the exit code of `raft why` and the problems that it reports.
     pub fn why(&self) -> (Option<i32>, BTreeSet<String>) {
         let (code, document) = self.ask("why");
         let prefix = format!("{}: ", self.cluster.servers[0].address());
@@ -61,8 +61,8 @@ impl Watched {
         (code, says.filter_map(own).collect())
     }
 
-    /// The problems of this member, which all four reports must contain, and the status code of
-    /// `/readyz`.
+    /// Checks that all four reports agree on the member's problems. Returns the problems and the
+    /// status code of `/readyz`.
     pub fn problems(&self) -> (BTreeSet<String>, u16) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -95,7 +95,7 @@ impl Watched {
     }
 }
 
-/// The status code and the text of an HTTP answer.
+/// Sends a GET request. Returns the status code and the whole response, including its headers.
 pub fn get(port: u16, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
@@ -106,7 +106,7 @@ pub fn get(port: u16, path: &str) -> (u16, String) {
     (code.unwrap_or_else(|| panic!("no status code: {answer}")), answer)
 }
 
-/// The name of a problem: its text without the details.
+/// Returns the name of a problem, which is its message without the details.
 pub fn name(text: &str) -> String {
     text.split(": ").next().unwrap_or_default().to_owned()
 }
@@ -123,7 +123,7 @@ pub fn metric(port: u16, name: &str) -> u64 {
     value.unwrap_or_else(|| panic!("no {name}: {page}"))
 }
 
-/// Waits until the value of a metric is as wanted.
+/// Waits until the value of a metric satisfies `is_wanted`.
 pub fn wait_for_metric(port: u16, name: &str, is_wanted: impl Fn(u64) -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while let value = metric(port, name)

@@ -1,4 +1,4 @@
-//! A minimal HTTP client with one request for each connection.
+//! A minimal HTTP client that opens a new connection for each request.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::TIMEOUT;
 
-/// An HTTP answer.
+/// An HTTP response.
 pub struct Answer {
     pub status: u16,
     /// The headers, in lower case.
@@ -31,7 +31,7 @@ pub fn append(port: u16, message: &str) -> Answer {
     send(port, head, message)
 }
 
-/// Sends a request that begins with these lines.
+/// Sends a request, and returns the response. `head` contains the request line and the headers.
 pub fn send(port: u16, head: &str, body: &str) -> Answer {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a time above zero");
@@ -45,7 +45,7 @@ pub fn send(port: u16, head: &str, body: &str) -> Answer {
         assert!(read > 0, "the answer ends within its head: {head}");
     }
     let head = head.to_ascii_lowercase();
-    // Some servers keep the connection open.
+    // Read only `Content-Length` bytes, because some servers keep the connection open.
     let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
     let length = length.and_then(|length| length.trim().parse().ok()).expect("a length");
     from.take(length).read_to_end(&mut body).expect("the whole body");
@@ -53,7 +53,7 @@ pub fn send(port: u16, head: &str, body: &str) -> Answer {
     Answer { status, head, body: String::from_utf8(body).expect("text") }
 }
 
-/// Sends a request and waits for the beginning of the answer, if there is one.
+/// Sends a request and waits for the first byte of the response. Ignores all errors.
 pub fn try_send(port: u16, head: &str) {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return };
     let text = format!("{head}Host: localhost\r\nConnection: close\r\n\r\n");

@@ -1,4 +1,4 @@
-//! A gRPC client that writes its frames by hand, so that it can misbehave.
+//! A gRPC client that writes raw HTTP/2 frames, so that tests can make it misbehave.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read, Write};
@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use super::TIMEOUT;
 
-/// Kinds of frames.
+/// HTTP/2 frame types.
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
 pub const RST_STREAM: u8 = 3;
@@ -15,7 +15,8 @@ pub const PING: u8 = 6;
 pub const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 
-/// A connection. It ignores the server's windows, and sends nothing before [`Self::flush`].
+/// An HTTP/2 connection. It ignores the server's flow-control windows, and buffers all output until
+/// [`Self::flush`].
 pub struct Http2 {
     input: BufReader<TcpStream>,
     output: Vec<u8>,
@@ -30,7 +31,7 @@ pub struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// Encodes a protobuf field with bytes.
+/// Encodes a length-delimited protobuf field.
 pub fn field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let (mut encoded, mut length) = (vec![number << 3 | 2], bytes.as_ref().len());
     while length >= 0x80 {
@@ -41,7 +42,8 @@ pub fn field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 impl Http2 {
-    /// Connects, and lets the server send this many bytes in each call.
+    /// Connects with this flow-control window, which is the number of bytes that the server may
+    /// send on each stream.
     pub fn open(port: u16, window: u32) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
         stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_nodelay(true)).expect("options");
@@ -57,7 +59,7 @@ impl Http2 {
         self.output.extend([kind, flags].iter().chain(&stream.to_be_bytes()).chain(payload));
     }
 
-    /// Begins a call such as `KV/Put`, and returns its stream.
+    /// Begins a call such as `KV/Put`, and returns its stream ID.
     pub fn begin(&mut self, call: &str) -> u32 {
         let mut headers = vec![0x83, 0x86];
         let path = format!("/etcdserverpb.{call}");
@@ -74,7 +76,7 @@ impl Http2 {
         self.next_stream - 2
     }
 
-    /// Adds a message to a call.
+    /// Queues a message on a stream.
     pub fn send(&mut self, stream: u32, message: &[u8], is_last: bool) {
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let mut pieces = framed.chunks(16_384).peekable();
@@ -83,19 +85,20 @@ impl Http2 {
         }
     }
 
-    /// Adds a whole call.
+    /// Queues a complete call with one message, and returns its stream ID.
     pub fn call(&mut self, call: &str, message: &[u8]) -> u32 {
         let stream = self.begin(call);
         self.send(stream, message, true);
         stream
     }
 
-    /// Sends everything in one write. The server may have closed the connection.
+    /// Sends all queued frames in one write. Errors are ignored, because the server may have closed
+    /// the connection.
     pub fn flush(&mut self) {
         drop(self.input.get_mut().write_all(&std::mem::take(&mut self.output)));
     }
 
-    /// Returns the next frame, or `None` at the end of the connection.
+    /// Returns the next frame, or `None` if the connection is closed.
     pub fn read(&mut self) -> Option<Frame> {
         self.flush();
         let mut head = [0; 9];
@@ -112,12 +115,13 @@ impl Http2 {
         Some(Frame { kind, flags, stream: u32::from_be_bytes(stream), payload })
     }
 
-    /// Returns the next frame of a kind.
+    /// Returns the next frame of this type, and discards the frames before it.
     pub fn wait_for(&mut self, kind: u8) -> Frame {
         std::iter::from_fn(|| self.read()).find(|frame| frame.kind == kind).expect("such a frame")
     }
 
-    /// Waits for the end of some calls, and returns their responses. That of a call which failed is empty.
+    /// Waits until `count` calls have finished, and returns their responses. The response of a
+    /// failed call is empty.
     pub fn finish(&mut self, count: usize) -> Vec<Vec<u8>> {
         let (mut open, mut ended) = (BTreeMap::<u32, Vec<u8>>::new(), Vec::new());
         while ended.len() < count {

@@ -1,8 +1,10 @@
-//! Disks whose power can be cut: an ext4 file system in a file, mounted through a loop device.
+//! Disks that can simulate a power failure. Each is an ext4 file system in a file, mounted through
+//! a loop device.
 //!
-//! This file is on a second ext4 file system, whose page cache acts as the cache of the device: the
-//! loop device writes to it, and passes on a flush as a sync. A power cut discards this cache. So
-//! data that a server wrote past its own page cache, but did not sync, is lost as on a real disk.
+//! The file is itself stored on a second, outer ext4 file system, whose page cache plays the role
+//! of the disk's write cache. The loop device writes into this cache, and turns each flush into an
+//! fsync. A simulated power failure discards the cache. As on a real disk, data is therefore lost
+//! if a server wrote it with direct I/O but did not sync it.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -22,23 +24,23 @@ const RAMFS: i64 = 0x8584_58f6;
 
 const PROGRAMS: [&str; 4] = ["mkfs.ext4", "mount", "umount", "python3"];
 
-/// The script that cuts the power. Its first lines describe it.
+/// The script that simulates the power failure. Its docstring explains how.
 const POWER_CUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/power_cut.py");
 
-/// Both file systems write by themselves only after this number of seconds, when every test has
-/// ended.
+/// Mount options. The journal commit interval is an hour, so that neither file system commits on
+/// its own during a test.
 const OPTIONS: &str = "loop,errors=remount-ro,commit=3600";
 
 /// A mounted file system. It is unmounted when this value is dropped.
 pub struct Image {
-    /// The contents of the disk after a power cut: a file system with one file.
+    /// The image file of the outer file system. It holds the data that survives a power failure.
     device: PathBuf,
     device_mount: PathBuf,
     mount: PathBuf,
 }
 
 impl Image {
-    /// Creates a disk of this size. Only written data uses space.
+    /// Creates a disk of this size. The image is sparse, so only written data uses space.
     pub fn new(test_dir: &TestDir, name: &str, mebibytes: u64) -> Self {
         require_root();
         require(&PROGRAMS);
@@ -60,7 +62,7 @@ impl Image {
         for mount in [&image.device_mount, &image.mount] {
             fs::create_dir(mount).map_err(|error| error.to_string())?;
         }
-        // Space for the file and for the data of the outer file system.
+        // Leave room for the inner image and for the outer file system's metadata.
         format(&image.device, mebibytes + mebibytes / 16 + 16)?;
         mount(&image.device, &image.device_mount)?;
         format(&image.disk(), mebibytes)?;
@@ -70,18 +72,18 @@ impl Image {
         Ok(image)
     }
 
-    /// The file that contains the mounted file system.
+    /// Returns the image file of the inner file system.
     fn disk(&self) -> PathBuf {
         self.device_mount.join("disk")
     }
 
-    /// The mount point.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Cuts the power of these disks at the same moment, after a delay in microseconds. Unflushed
-    /// data is lost. The disks do not work until they are mounted again.
+    /// Simulates a simultaneous power failure of these disks, after a delay of `after`
+    /// microseconds. Unflushed data is lost. The disks are unusable until they are mounted again.
     pub fn cut<'a>(images: impl IntoIterator<Item = &'a Self>, after: u64) {
         let images: Vec<&Self> = images.into_iter().collect();
         let devices = images.iter().map(|image| &image.device_mount);
@@ -90,10 +92,11 @@ impl Image {
             .expect("a power cut");
     }
 
-    /// Mounts the disk again after a power cut. No process may have open files on it.
+    /// Mounts the disk again after a power failure. No process may have files open on it.
     pub fn mount_anew(&self) {
-        // Others may use a file system for a moment: programs that inspect new devices, such as udev, and a
-        // process that another test starts, which has all open files of this one until it runs its program.
+        // Retry the unmount, because other processes may use the file system briefly. For example,
+        // udev inspects new devices, and a child of another test inherits our open files until it
+        // calls exec.
         let deadline = Instant::now() + TIMEOUT;
         for mount in [&self.mount, &self.device_mount] {
             while let Err(error) = run(Command::new("umount").arg(mount)) {
@@ -128,7 +131,7 @@ impl Image {
             .expect("no open files for writing");
     }
 
-    /// Simulates an error of the file system, which makes the disk read-only.
+    /// Simulates an ext4 error, which makes the file system read-only.
     pub fn find_an_error(&self) {
         let mounts = fs::read_to_string("/proc/thread-self/mounts").expect("a list");
         let ours =
@@ -143,18 +146,19 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // After a failed test, a server may still use the disk. It is unmounted when the server has
-        // ended.
+        // Unmount lazily, because a server may still be using the disk after a failed test.
         for mount in [&self.mount, &self.device_mount] {
             let _left = run(Command::new("umount").arg("--lazy").arg(mount));
         }
     }
 }
 
-/// Gives this test, with the threads and processes that it starts from now on, a mount namespace of its own.
+/// Moves this test into its own mount namespace. Threads and processes that it starts later inherit
+/// the namespace.
 ///
-/// Other tests create such namespaces too, and each would get a copy of our mounts. That copy would keep a file
-/// system alive after its power cut, and the next mount would return it instead of reading the disk again.
+/// Other tests also create mount namespaces, and each of them would otherwise get a copy of our
+/// mounts. Such a copy would keep a file system alive after its power failure, and the next mount
+/// would reuse it instead of reading the disk again.
 fn hide_mounts() {
     thread_local!(static IS_HIDDEN: Cell<bool> = const { Cell::new(false) });
     if !IS_HIDDEN.replace(true) {
@@ -170,10 +174,11 @@ fn format(file: &Path, mebibytes: u64) -> Result<(), String> {
     run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(file)).map(drop)
 }
 
-/// Mounts a file. In a container, the new loop device may have no node in `/dev`. Then the node is
-/// created, and the next attempt succeeds.
+/// Mounts an image file. In a container, the new loop device may have no node in `/dev`. In that
+/// case, creates the node and retries.
 fn mount(file: &Path, at: &Path) -> Result<(), String> {
-    // Otherwise another test may create the missing node, and this one finds no reason for its failure.
+    // Without this lock, another test could create the missing node first. This test would then
+    // find no missing node, and would not retry.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
@@ -184,7 +189,7 @@ fn mount(file: &Path, at: &Path) -> Result<(), String> {
     }
 }
 
-/// Creates missing nodes of loop devices. Returns true if there were any.
+/// Creates the missing nodes of loop devices. Returns `true` if it created any.
 fn make_loop_nodes() -> bool {
     let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
     let names = devices.filter_map(|device| device.file_name().into_string().ok());

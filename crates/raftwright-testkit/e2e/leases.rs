@@ -1,4 +1,4 @@
-//! Holders of leases, and the alarm for lack of space.
+//! Helpers for tests of leases and of the `NOSPACE` alarm.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::etcd::ask;
 use super::{Cluster, TIMEOUT};
 
-/// Time of the leases. A busy machine must be able to renew them.
+/// The TTL of the leases. It is long enough for renewals to arrive in time on a busy machine.
 pub const TTL: Duration = Duration::from_secs(5);
 
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -31,7 +31,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Returns the error of a put; `null` if it succeeds.
+/// Puts a value of this size. Returns the error, or `null` if the put succeeds.
 pub fn put(port: u16, bytes: usize) -> Value {
     let request = json!({ "key": "beer", "value": "x".repeat(bytes) });
     ask(port, "kv/put", &request.to_string())["error"].clone()
@@ -42,8 +42,8 @@ pub fn lease_count(port: u16) -> Option<usize> {
     list["error"].is_null().then(|| list["leases"].as_array().map_or(0, Vec::len))
 }
 
-/// Holds a lease at each member during an outage, which ends with the function. Afterwards all leases must
-/// exist, and must end once nobody renews them.
+/// Keeps renewing one lease at each member while `outage` runs. Checks that all leases survive the
+/// outage, and that they expire once the renewals stop.
 pub fn hold_leases_through(ports: &[u16], outage: impl FnOnce()) {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -56,7 +56,7 @@ pub fn hold_leases_through(ports: &[u16], outage: impl FnOnce()) {
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
                     ask(port, "lease/keepalive", &lease);
-                    // The pace of a client.
+                    // Renew at intervals, as a real client does.
                     thread::sleep(TTL / 10);
                 }
             });
@@ -70,7 +70,7 @@ pub fn hold_leases_through(ports: &[u16], outage: impl FnOnce()) {
     wait_until("the leases of dead holders end", || lease_count(ports[0]) == Some(0));
 }
 
-/// Returns the status code and the reason of `/health`.
+/// Returns the status code and the `reason` field of `/health`.
 pub fn health(port: u16, query: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
@@ -84,7 +84,8 @@ pub fn health(port: u16, query: &str) -> (u16, String) {
     (code, body["reason"].as_str().expect("a reason").to_owned())
 }
 
-/// Waits until a member reports the alarm in all three places, or in none.
+/// Waits until the alarm list, the status and `/health` of a member all report the `NOSPACE` alarm.
+/// If `is_on` is `false`, waits until none of them does.
 pub fn expect_alarm(port: u16, is_on: bool) {
     let healthy = (200, String::new());
     let expected = if is_on { (503, "ALARM NOSPACE".into()) } else { healthy.clone() };

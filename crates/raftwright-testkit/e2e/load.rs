@@ -1,4 +1,4 @@
-//! A load of clients that write continuously.
+//! A load generator whose clients continuously append messages.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,8 @@ use raftwright_protocol::{Address, Outcome, fill};
 
 use super::TIMEOUT;
 
-/// Several clients. Each sends its next message when the previous one is answered.
+/// A set of running clients. Each sends its next message when it has the response to the previous
+/// one.
 pub struct Load {
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
@@ -21,13 +22,13 @@ pub struct Load {
 /// The outcomes of all messages. Each message is unique and contains no spaces.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Successful messages by index.
+    /// Acknowledged messages, keyed by log index.
     pub acknowledged: BTreeMap<u64, String>,
     /// Messages that may have been applied.
     pub unknown: Vec<String>,
     /// Messages that were certainly not applied.
     pub refused: Vec<String>,
-    /// The longest time until a message was acknowledged.
+    /// The highest latency of an acknowledged message.
     pub longest: Duration,
 }
 
@@ -39,13 +40,13 @@ pub struct Progress {
 }
 
 impl Load {
-    /// Starts this number of clients. Each knows all ports, and begins with a different one.
+    /// Starts `clients` clients. Each knows all ports, but they begin at different ones.
     pub fn start(ports: &[u16], clients: usize) -> Self {
         Self::of(ports, clients, |client, count| format!("m{client}-{count}"))
     }
 
-    /// Starts clients with other messages. `message` gets the number of the client and that of the
-    /// message.
+    /// Like [`Self::start`], with custom messages. `message` receives the client number and the
+    /// message number.
     pub fn of(ports: &[u16], clients: usize, message: fn(usize, u64) -> String) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let progress = Arc::new(Progress::default());
@@ -61,17 +62,17 @@ impl Load {
         Self { stop, progress, clients }
     }
 
-    /// Waits until this number of further messages are acknowledged.
+    /// Waits until `more` additional messages have been acknowledged.
     pub fn wait_for_more(&self, more: u64) {
         self.progress.wait_for_more(more);
     }
 
-    /// Number of acknowledged messages.
+    /// Returns the number of acknowledged messages.
     pub fn acknowledged(&self) -> u64 {
         self.progress.count()
     }
 
-    /// Ends the load and returns the outcomes.
+    /// Stops the clients, and returns the outcomes of their messages.
     pub fn finish(mut self) -> Report {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Report::default();
@@ -103,7 +104,7 @@ impl Drop for Load {
 }
 
 impl Progress {
-    /// The current count.
+    /// Returns the current count.
     pub fn count(&self) -> u64 {
         *self.lock()
     }
@@ -114,7 +115,7 @@ impl Progress {
         self.changed.notify_all();
     }
 
-    /// Waits until the count has increased by this number.
+    /// Waits until the count has increased by `more`.
     pub fn wait_for_more(&self, more: u64) {
         let done = self.lock();
         let enough = *done + more;

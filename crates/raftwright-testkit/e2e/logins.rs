@@ -1,4 +1,4 @@
-//! JSON requests to etcd's API with the token of a user.
+//! Sends JSON requests to etcd's API with a user's auth token.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
@@ -33,15 +33,17 @@ pub fn ask(port: u16, token: &str, path: &str, request: &str) -> Value {
     value
 }
 
-/// Returns a new token of a user with the password `pw`.
+/// Authenticates with the password `pw`, and returns the new token.
 pub fn log_in(port: u16, name: &str) -> String {
     let request = json!({ "name": name, "password": "pw" }).to_string();
     let answer = ask(port, "", "auth/authenticate", &request);
     answer["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")).to_owned()
 }
 
-/// Creates root, and alice with the role `app`, which may read a prefix that ends with a slash. Then requires logins,
-/// and returns a token of root.
+/// Creates the users root and alice, enables authentication, and returns a token for root.
+///
+/// alice has the role `app`, which may read the keys under `prefix`. The prefix must end with a
+/// slash.
 pub fn require_logins(port: u16, prefix: &str) -> String {
     let end = format!("{}0", prefix.trim_end_matches('/'));
     let permission = json!({ "permType": "READ", "key": prefix, "range_end": end });

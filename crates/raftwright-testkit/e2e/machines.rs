@@ -1,4 +1,5 @@
-//! Machines with network addresses of their own, connected by a switch: network namespaces.
+//! Simulates several machines with Linux network namespaces. Each has its own IP address, and a
+//! bridge connects them.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -47,14 +48,15 @@ impl Machines {
         format!("{}-{machine}", self.prefix)
     }
 
-    /// Returns a program in the network of this machine, with a clean environment.
+    /// Returns a command that runs `program` in this machine's network namespace, with a clean
+    /// environment.
     pub fn command(&self, machine: usize, program: impl AsRef<OsStr>) -> Command {
         let mut command = clean("ip");
         command.args(["netns", "exec", &self.name(machine)]).arg(program);
         command
     }
 
-    /// Like [`Self::command`], with this file in the place of the machine's file `hosts`.
+    /// Like [`Self::command`], with the file `hosts` mounted over `/etc/hosts`.
     pub fn command_with_hosts(&self, machine: usize, hosts: &Path, program: &str) -> Command {
         let mut command = self.command(machine, "unshare");
         command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]);
@@ -62,7 +64,7 @@ impl Machines {
         command
     }
 
-    /// Returns the text of a file `hosts` that gives these names to the machines, in their order.
+    /// Returns the contents of a hosts file that assigns these names to the machines, in order.
     pub fn hosts(names: &[&str]) -> String {
         let line = |(machine, name)| format!("{} {name}\n", Self::address(machine));
         (1..).zip(names).map(line).collect()

@@ -1,5 +1,5 @@
-//! Common code of the end-to-end tests: processes, ports, servers, clusters, load, and final
-//! checks.
+//! Shared helpers for the end-to-end tests: processes, ports, servers, clusters, load generation
+//! and final checks.
 
 mod agreement;
 pub mod as_etcd;
@@ -59,12 +59,12 @@ pub fn binary() -> &'static str {
     PATH.to_str().expect("a path that is text")
 }
 
-/// A script that runs a command as on a system that does not tell which user connects.
+/// A script that runs a command as if the OS could not identify the user of a local connection.
 pub const WITHOUT_NETLINK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/without_netlink.py");
 
-/// Limit for every wait. It is much longer than necessary, even on a busy machine.
+/// The timeout for every wait. It is much longer than necessary, even on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The default election timeout. It is short, so that tests need not wait for elections, but long
-/// enough for two busy cores.
+/// The default election timeout. It is short so that elections finish quickly, but still long
+/// enough for a busy machine with two cores.
 pub const ELECTION_TIMEOUT: &str = "400ms";

@@ -1,4 +1,5 @@
-//! Servers that are started as etcd's are: with a cluster state, and without a secret.
+//! Servers that are started the way etcd members are: with an initial cluster state, and without a
+//! cluster secret.
 
 use std::time::Instant;
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use super::etcd::ask;
 use super::{ELECTION_TIMEOUT, Process, TIMEOUT, TestDir, free_ports, raft};
 
-/// The ports of such a server on 127.0.0.1.
+/// The peer port and the HTTP port of one server on 127.0.0.1.
 #[derive(Clone, Copy)]
 pub struct Peer {
     pub port: u16,
@@ -24,7 +25,8 @@ impl Peer {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Starts a server in the folder of the directory. Its name is also that of its data directory.
+    /// Starts a server in the test directory. `name` is used for both the member and its data
+    /// directory.
     pub fn start(self, test_dir: &TestDir, name: &str, list: &[Self], options: &str) -> Process {
         let list = list.iter().map(|peer| peer.address()).collect::<Vec<_>>().join(",");
         let (own, http) = (self.address(), self.http);
@@ -41,7 +43,8 @@ impl Peer {
         ask(self.http, path, &request.to_string())
     }
 
-    /// Waits until this server lists the member with this id, and `is` holds for it.
+    /// Waits until this server lists a member that has this ID and satisfies `is`. Returns the
+    /// member.
     pub fn wait_listed(self, id: &Value, is: impl Fn(&Value) -> bool) -> Value {
         let until = Instant::now() + TIMEOUT;
         loop {

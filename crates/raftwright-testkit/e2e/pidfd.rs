@@ -1,4 +1,4 @@
-//! A handle of a process. It is all that differs between operating systems here.
+//! A process handle. Its implementation is specific to the operating system.
 
 use std::time::Duration;
 
@@ -6,21 +6,22 @@ use rustix::process::{Pid, Signal};
 
 use super::readable;
 
-/// A file descriptor that becomes readable when a process ends. Unlike a process id, it is never reused.
+/// A file descriptor that becomes readable when a process exits. Unlike a process ID, it never
+/// refers to a later process.
 pub struct Pidfd(system::Handle);
 
 impl Pidfd {
-    /// Opens the process with this id. Returns `None` if it does not exist.
+    /// Opens the process with this ID. Returns `None` if it does not exist.
     pub fn of(pid: u32) -> Option<Self> {
         system::Handle::open(Pid::from_raw(i32::try_from(pid).ok()?)?).map(Self)
     }
 
-    /// Sends a signal. Does nothing if the process has ended.
+    /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: Signal) {
         self.0.signal(signal);
     }
 
-    /// Waits for the end of the process. Returns false after this time.
+    /// Waits for the process to exit. Returns `false` if it is still running after `limit`.
     pub fn ended(&self, limit: Duration) -> bool {
         readable(&self.0.file, limit)
     }
@@ -56,7 +57,8 @@ mod system {
 
     use super::*;
 
-    /// The event of the exit is never taken from the queue, which therefore stays readable.
+    /// A kqueue that watches the process. The exit event is never consumed, so the queue stays
+    /// readable.
     pub(super) struct Handle {
         pub(super) file: Kqueue,
         pid: Pid,

@@ -1,4 +1,4 @@
-//! Free ports for the tests.
+//! Allocates free ports for tests.
 
 use std::env;
 use std::fs::File;
@@ -9,8 +9,8 @@ use std::sync::{Mutex, PoisonError};
 
 use socket2::{Domain, Socket, Type};
 
-/// The first port. All ports are below the range from which the system assigns ports to outgoing
-/// connections. Otherwise such a connection could use the port of a stopped server.
+/// The lowest port. All our ports are below the ephemeral port range, because an outgoing
+/// connection could otherwise take the port of a stopped server.
 const FIRST: u16 = 10_100;
 const BLOCKS: u16 = 400;
 const BLOCK_PORTS: u16 = 50;
@@ -19,23 +19,25 @@ static TAKEN: Mutex<Taken> = Mutex::new(Taken { blocks: Vec::new(), next: 0, end
 
 /// The ports that this process has reserved.
 struct Taken {
-    /// A locked file stands for each block of ports. It is held until the process ends, so
-    /// that two test runs use different ports.
+    /// One lock file for each reserved block of ports. The locks are held until the process exits,
+    /// so that concurrent test runs use different ports.
     blocks: Vec<File>,
     /// The remaining ports of the last block.
     next: u16,
     end: u16,
 }
 
-/// Lets a test start `raft dev`, which takes free ports from 9990 on, until the file is dropped.
+/// Takes a shared lock on the ports that `raft dev` uses (free ports from 9990 up). A test must
+/// hold the returned file while it runs `raft dev`.
 pub fn share_dev_ports() -> File {
     let file = dev_ports_file();
     file.lock_shared().expect("the lock");
     file
 }
 
-/// Keeps `raft dev` of all other tests from running, until the file is dropped. A test needs this if it occupies
-/// some of these ports, or wants them back after a restart.
+/// Takes an exclusive lock that keeps other tests from running `raft dev` until the file is
+/// dropped. A test needs this lock if it occupies some of the ports, or needs the same ports after
+/// a restart.
 pub fn own_dev_ports() -> File {
     let file = dev_ports_file();
     file.lock().expect("the lock");
@@ -71,7 +73,7 @@ impl Taken {
         let start = process::id() % u32::from(BLOCKS);
         let start = u16::try_from(start).expect("less than BLOCKS");
         for number in (start..BLOCKS).chain(0..start) {
-            // Reading is enough for the lock, if another user has created the file.
+            // If another user created the file, opening it read-only is enough to lock it.
             let path = env::temp_dir().join(format!("raft-e2e-ports-{number}"));
             if let Ok(held) = File::create_new(&path).or_else(|_| File::open(&path))
                 && held.try_lock().is_ok()
@@ -87,7 +89,8 @@ impl Taken {
 }
 
 fn is_free(port: u16) -> bool {
-    // The socket does not listen: a child of a parallel test may hold it until its exec, and would block the port.
+    // Bind without listening. A child of a parallel test may inherit the socket until it calls
+    // exec, and a listening socket would block the port during that time.
     let bind = |family, ip: IpAddr| {
         let socket = Socket::new(family, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
@@ -95,6 +98,6 @@ fn is_free(port: u16) -> bool {
     };
     let v4 = bind(Domain::IPV4, Ipv4Addr::LOCALHOST.into());
     let v6 = bind(Domain::IPV6, Ipv6Addr::LOCALHOST.into());
-    // Without IPv6, the error is not `EADDRINUSE`.
+    // On a machine without IPv6, the second bind fails with a different error.
     v4.is_ok() && !v6.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }

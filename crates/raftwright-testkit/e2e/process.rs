@@ -1,4 +1,4 @@
-//! A child process with its output.
+//! Runs a child process and captures its output.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -21,7 +21,7 @@ pub use rustix::process::Signal;
 pub struct Process {
     name: String,
     pid: u32,
-    /// `None` if the process had ended before it was opened.
+    /// `None` if the process exited before the handle could be opened.
     pidfd: Option<Pidfd>,
     shared: Arc<Shared>,
 }
@@ -38,9 +38,9 @@ pub struct Seen {
     pub out: Vec<Vec<u8>>,
     /// Lines of standard error.
     pub err: Vec<String>,
-    /// Number of output streams that have ended.
+    /// Number of output streams that have been closed.
     ended_streams: u8,
-    /// The exit status, if the process has ended.
+    /// The exit status, if the process has exited.
     pub exit: Option<ExitStatus>,
 }
 
@@ -72,7 +72,7 @@ impl Process {
         self.shared.lock().clone()
     }
 
-    /// Waits until `find` returns a value. `what` describes it for the error message.
+    /// Waits until `find` returns a value. `what` describes the awaited event in the panic message.
     pub fn wait<T>(&self, what: &str, mut find: impl FnMut(&Seen) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let mut seen = self.shared.lock();
@@ -81,7 +81,7 @@ impl Process {
                 return found;
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            // If the process has ended and its output is complete, nothing more can happen.
+            // Fail early if the process has exited and its output is complete.
             assert!(
                 !left.is_zero() && !seen.is_over(),
                 "{} did not show {what}; {}",
@@ -99,12 +99,12 @@ impl Process {
         self.wait(&format!("`{text}` on standard error"), find)
     }
 
-    /// Waits until the process has ended and its output is complete.
+    /// Waits until the process has exited and its output is complete.
     pub fn wait_end(&self) -> Seen {
         self.wait("its end", |seen| seen.is_over().then(|| seen.clone()))
     }
 
-    /// Waits for the end of the process. Returns `None` after this time.
+    /// Waits for the process to exit. Returns `None` if it is still running after `limit`.
     pub fn ends_within(&self, limit: Duration) -> Option<Seen> {
         let until = |seen: &mut Seen| !seen.is_over();
         let waited = self.shared.changed.wait_timeout_while(self.shared.lock(), limit, until);
@@ -126,14 +126,15 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
-        // The next server may need its directory and ports. A process whose disk hangs cannot end.
+        // Wait for the exit, because the next server may need the same directory and ports. The
+        // wait is bounded, because a process that is stuck in disk I/O cannot exit.
         if let Some(pidfd) = &self.pidfd {
             pidfd.ended(Duration::from_secs(5));
         }
     }
 }
 
-/// Waits until the file is readable. Returns false after this time.
+/// Waits until the file is readable. Returns `false` if `limit` passes first.
 pub fn readable(file: &impl AsFd, limit: Duration) -> bool {
     let limit = Timespec {
         tv_sec: i64::try_from(limit.as_secs()).expect("a short time"),
@@ -144,7 +145,7 @@ pub fn readable(file: &impl AsFd, limit: Duration) -> bool {
 }
 
 impl Shared {
-    /// A panic while the lock is held leaves the data consistent.
+    /// Takes the lock. Poisoning is ignored, because a panic cannot leave the data inconsistent.
     fn lock(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -156,7 +157,7 @@ impl Shared {
 }
 
 impl Seen {
-    /// The exit code, or `None` if a signal ended the process.
+    /// Returns the exit code, or `None` if the process is still running or was killed by a signal.
     pub fn code(&self) -> Option<i32> {
         self.exit.and_then(|exit| exit.code())
     }
@@ -165,7 +166,7 @@ impl Seen {
         self.exit.is_some() && self.ended_streams == 2
     }
 
-    /// The exit status and the last lines of output, for error messages.
+    /// Formats the exit status and the last lines of output, for use in failure messages.
     pub fn story(&self) -> String {
         let mut story = match self.exit {
             Some(exit) => format!("the process ended with {exit}"),
@@ -187,7 +188,7 @@ impl Seen {
     }
 }
 
-/// Reads a stream line by line until it ends.
+/// Spawns a thread that reads a stream line by line until it is closed.
 fn follow(
     stream: impl Read + Send + 'static,
     record: impl AsRef<Path>,
@@ -220,11 +221,12 @@ fn wait_for(mut child: Child, shared: &Shared) {
     shared.change(|seen| seen.exit = Some(exit));
 }
 
-/// A command with an empty environment, except for `PATH`.
+/// Returns a command with an empty environment, except for `PATH`.
 pub fn clean(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", super::search_path());
-    // A test has no other way to a server's HTTP address there.
+    // If the OS cannot identify local users, a test can only use a server's HTTP address when all
+    // of them are allowed.
     if !raftwright::LocalUsers::are_identified() {
         command.env("RAFT_LOCAL_USERS", "all");
     }

@@ -1,4 +1,4 @@
-//! Random choices that a seed repeats.
+//! A seeded random number generator, so that a test's random choices can be reproduced.
 
 use std::env;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The environment variable with the seed.
 const SEED: &str = "RAFT_E2E_SEED";
 
-/// A random generator.
+/// A pseudorandom number generator.
 pub struct Rng(u64);
 
 impl Rng {
@@ -20,12 +20,12 @@ impl Rng {
         Self(seed)
     }
 
-    /// Returns another generator that depends on this one.
+    /// Returns a new generator that is seeded from this one.
     pub fn fork(&mut self) -> Self {
         Self(self.below(u64::MAX))
     }
 
-    /// A number below `bound`. The algorithm is SplitMix64.
+    /// Returns a number below `bound`. The algorithm is SplitMix64.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

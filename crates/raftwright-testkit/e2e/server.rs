@@ -1,5 +1,5 @@
-//! A server that can be stopped and restarted, with its port, its directory, and the lines that it
-//! showed.
+//! A server that a test can stop and restart. It keeps its port, its data directory and its printed
+//! output across restarts.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -8,19 +8,19 @@ use std::process::Command;
 use super::process::{Process, Seen, Signal};
 use super::{ELECTION_TIMEOUT, TestDir, raft, unstamped};
 
-/// A server. It is stopped when this value is dropped, and its directory remains.
+/// A server. Dropping this value kills the process, but keeps the data directory.
 pub struct Server {
     pub port: u16,
     args: Vec<OsString>,
     dir: PathBuf,
     process: Option<Process>,
-    /// The lines from before the last restart.
+    /// The lines that were printed before the last restart.
     shown_before: Vec<String>,
 }
 
 impl Server {
-    /// Creates a server for the cluster `list`, with its own directory in `directory`, without starting
-    /// it.
+    /// Creates a server without starting it. `list` contains the addresses of the initial members.
+    /// The data directory is inside `test_dir`.
     pub fn new(test_dir: &TestDir, list: &str, port: u16) -> Self {
         let dir = test_dir.join(format!("data-{port}"));
         Self::with_dir(list, port, &dir)
@@ -34,13 +34,13 @@ impl Server {
         Self { port, args, dir: dir.to_owned(), process: None, shown_before: Vec::new() }
     }
 
-    /// Replaces the default, [`ELECTION_TIMEOUT`].
+    /// Overrides the default election timeout, [`ELECTION_TIMEOUT`].
     pub fn set_election_timeout(&mut self, timeout: &str) {
         let place = self.args.iter().position(|arg| arg == "--election-timeout");
         self.args[place.expect("the option is set") + 1] = timeout.into();
     }
 
-    /// Adds arguments for all later starts.
+    /// Adds command-line arguments, which take effect from the next startup.
     pub fn add_arguments(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(Into::into));
     }
@@ -53,17 +53,18 @@ impl Server {
         &self.dir
     }
 
-    /// The address, such as `:9990`.
+    /// Returns the address, such as `:9990`.
     pub fn address(&self) -> String {
         format!(":{}", self.port)
     }
 
-    /// Starts the server. It may end with an error, or not be ready yet.
+    /// Starts the server. Does not wait until it is ready, and does not check that it keeps
+    /// running.
     pub fn start(&mut self, test_dir: &TestDir) -> &Process {
         self.start_as(self.command(), test_dir)
     }
 
-    /// Starts the server with a command that executes it.
+    /// Starts the server with a custom command, such as a wrapper that execs it.
     pub fn start_as(&mut self, command: Command, test_dir: &TestDir) -> &Process {
         assert!(self.process.is_none(), "{} is already running", self.address());
         let name = format!("server-{}", self.port);
@@ -74,18 +75,18 @@ impl Server {
         self.process.is_some()
     }
 
-    /// The running process.
+    /// Returns the running process.
     pub fn process(&self) -> &Process {
         self.process.as_ref().expect("a running server")
     }
 
-    /// Kills the server and waits for its end.
+    /// Kills the server and waits for it to exit.
     pub fn kill(&mut self) {
         let seen = self.process().kill();
         self.ended(seen);
     }
 
-    /// Sends SIGTERM, as a service manager does, and waits for the end.
+    /// Sends SIGTERM, as a service manager does, and waits for the server to exit.
     pub fn terminate(&mut self) -> Seen {
         self.process().signal(Signal::TERM);
         let seen = self.process().wait_end();
@@ -93,13 +94,13 @@ impl Server {
         seen
     }
 
-    /// Records the end of the process.
+    /// Records that the process has exited, and saves its output.
     pub fn ended(&mut self, seen: Seen) {
         self.shown_before.extend(shown(&seen));
         self.process = None;
     }
 
-    /// All lines that the state machine has shown, without time stamps.
+    /// Returns all lines that the state machine has printed, without timestamps.
     pub fn shown(&self) -> Vec<String> {
         let mut lines = self.shown_before.clone();
         if let Some(process) = &self.process {
@@ -108,18 +109,19 @@ impl Server {
         lines
     }
 
-    /// Waits until the server has shown this line since its last start.
+    /// Waits until the current process has printed this line.
     pub fn wait_shown(&self, text: &str) -> String {
         self.wait_shown_where(&format!("`{text}` on standard output"), |line| line == text)
     }
 
-    /// Waits for a line that fulfils a condition.
+    /// Waits for a printed line that satisfies `is`, and returns it.
     pub fn wait_shown_where(&self, what: &str, is: impl Fn(&str) -> bool) -> String {
         self.process().wait(what, |seen| shown(seen).find(|line| is(line)))
     }
 }
 
-/// The lines of the state machine. No other output is allowed on standard output.
+/// Returns the lines that the state machine printed. Panics if standard output contains anything
+/// else.
 fn shown(seen: &Seen) -> impl Iterator<Item = String> {
     seen.out.iter().map(|line| {
         let line = String::from_utf8_lossy(line);
@@ -130,7 +132,7 @@ fn shown(seen: &Seen) -> impl Iterator<Item = String> {
     })
 }
 
-/// Starts a server that must end with an error.
+/// Starts a server that is expected to fail, and waits for it to exit.
 pub fn refused(test_dir: &TestDir, server: &mut Server) -> super::Ended {
     let command = format!("{:?}", server.command());
     let seen = server.start(test_dir).ends_within(super::TIMEOUT);

@@ -1,4 +1,4 @@
-//! The folder of a test.
+//! The temporary directory of a test.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,21 +7,21 @@ use std::thread;
 
 use tempfile::TempDir;
 
-/// Maximum number of clusters at the same time. More would slow each other down.
+/// Maximum number of clusters that run at the same time. More clusters would slow each other down.
 const CLUSTERS_MAX: u32 = 4;
 
 static CLUSTERS: Mutex<u32> = Mutex::new(0);
 static CLUSTER_ENDED: Condvar = Condvar::new();
 
-/// A folder on the same disk as the build, and a permit to run a cluster. The folder is removed at
-/// the end, unless the test failed.
+/// A temporary directory on the same disk as the build, and a permit to run a cluster. The
+/// directory is removed on drop, unless the test failed.
 pub struct TestDir {
     dir: TempDir,
     records: AtomicU64,
 }
 
 impl TestDir {
-    /// Waits for a permit.
+    /// Waits for a permit, and creates the directory.
     #[expect(clippy::new_without_default, reason = "it may wait for minutes")]
     pub fn new() -> Self {
         raftwright::budget::raise_open_files_limit();
@@ -37,12 +37,12 @@ impl TestDir {
         self.dir.path()
     }
 
-    /// A path in the folder.
+    /// Returns a path inside the directory.
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path().join(name)
     }
 
-    /// The path for the output of the next process named `name`.
+    /// Returns a unique path for the output files of a process named `name`.
     pub fn record(&self, name: &str) -> PathBuf {
         let number = self.records.fetch_add(1, Ordering::Relaxed);
         self.join(format!("{number:02}-{name}"))

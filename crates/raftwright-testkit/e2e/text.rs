@@ -1,6 +1,6 @@
-//! Parsers for lines that the program prints.
+//! Parsers for the lines that the binary prints.
 
-/// Returns true if this is a time stamp in the layout of Go's `log` package, such as
+/// Returns `true` if `text` is a timestamp in the format of Go's `log` package, such as
 /// `2024/02/23 18:42:30`.
 pub fn is_stamp(text: &str) -> bool {
     let pattern = "dddd/dd/dd dd:dd:dd";
@@ -11,16 +11,18 @@ pub fn is_stamp(text: &str) -> bool {
         })
 }
 
-/// A line of a state machine without its time stamp, or `None` if it has no time stamp.
+/// Strips the timestamp from a line of state machine output. Returns `None` if the line has no
+/// timestamp.
 pub fn unstamped(line: &str) -> Option<&str> {
     let (stamp, rest) = line.split_at_checked(19)?;
     is_stamp(stamp).then_some(())?;
     rest.strip_prefix(' ')
 }
 
-/// The index and the term of a line such as `appended at index 7, term 2`.
+/// Parses the index and the term from a line such as `appended at index 7 of the Raft log, term 2`.
 pub fn appended_at(line: &str) -> Option<(u64, u64)> {
-    let (index, term) = line.strip_prefix("appended at index ")?.split_once(", term ")?;
+    let (index, term) =
+        line.strip_prefix("appended at index ")?.split_once(" of the Raft log, term ")?;
     Some((index.parse().ok()?, term.parse().ok()?))
 }
 
@@ -37,8 +39,10 @@ fn time_stamps_are_recognised() {
 
 #[test]
 fn indexes_and_terms_are_parsed() {
-    assert_eq!(appended_at("appended at index 7, term 2"), Some((7, 2)));
-    for other in ["appended at index 7", "appended at index 7, term 2.", "index 7, term 2"] {
+    assert_eq!(appended_at("appended at index 7 of the Raft log, term 2"), Some((7, 2)));
+    for other in
+        ["appended at index 7", "appended at index 7 of the Raft log, term 2.", "index 7, term 2"]
+    {
         assert_eq!(appended_at(other), None, "{other}");
     }
 }

@@ -10,7 +10,8 @@ use super::{Server, TestDir};
 pub struct Tracer(Process);
 
 impl Tracer {
-    /// Injects `fault` from now on, in the syntax of `strace --inject`.
+    /// Attaches to the server and starts injecting `fault`, which uses the syntax of
+    /// `strace --inject`.
     pub fn attach(test_dir: &TestDir, server: &Server, fault: &str) -> Self {
         let mut command = clean("strace");
         command.args(["-f", "-e", &traced(fault), "-e", &format!("inject={fault}")]);
@@ -21,12 +22,13 @@ impl Tracer {
         Self(process)
     }
 
-    /// A command that starts the server with the fault. The calls are written to `record`.
+    /// Returns a command that starts the server with the fault already active. The traced calls are
+    /// written to `record`.
     pub fn command(server: &Server, fault: &str, record: &Path) -> Command {
         let inner = server.command();
         let mut command = clean("strace");
-        // With `-D`, `strace` runs as a grandchild, and the process that the test knows is the
-        // server.
+        // With `-D`, `strace` runs as a grandchild, so the test's direct child is the server
+        // itself.
         command.args(["-D", "-f", "-qq", "-e", &traced(fault), "-e", &format!("inject={fault}")]);
         command.arg("-o").arg(record).arg("--").arg(inner.get_program()).args(inner.get_args());
         for (name, value) in inner.get_envs() {
@@ -37,14 +39,16 @@ impl Tracer {
         command
     }
 
-    /// Ends the faults. A delayed call still ends after its delay.
+    /// Stops injecting faults. A call that is already being delayed still completes after its
+    /// delay.
     pub fn detach(self) {
         self.0.signal(Signal::TERM);
         self.0.wait_end();
     }
 }
 
-/// Traces only the calls of the fault, so that others are not slowed down.
+/// Returns an `strace` filter for only the calls named in the fault, so that other calls are not
+/// slowed down.
 fn traced(fault: &str) -> String {
     let calls = fault.split_once(':').map_or(fault, |(calls, _)| calls);
     format!("trace={calls}")

@@ -1,4 +1,4 @@
-//! A simple client that can send any frames with any identity.
+//! A minimal client for the native protocol that can send arbitrary frames and claim any identity.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -21,7 +21,8 @@ impl Wire {
         Self::dial_as(port, Role::Client, PeerIdentity::default()).map(|(wire, _)| wire)
     }
 
-    /// Connects with this role and identity. Returns the welcome of the server too.
+    /// Connects with this role and identity. Returns the connection and the server's `Welcome`
+    /// frame.
     pub fn dial_as(port: u16, role: Role, from: PeerIdentity) -> Option<(Self, Welcome)> {
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_nodelay(true).ok()?;
@@ -51,7 +52,7 @@ impl Wire {
         self.stream.write_all(&bytes)
     }
 
-    /// Returns the next frame, or `None` at the deadline or at the end of the connection.
+    /// Returns the next frame, or `None` if the deadline passes or the connection is closed.
     pub fn hear(&mut self, until: Instant) -> Option<Frame> {
         loop {
             if let Some(raw) = self.decoder.next_frame().expect("frames") {

@@ -15,7 +15,8 @@ CALL_NUMBER, FIRST_ARGUMENT = 0, 16
 ALLOW, FAIL = 0x7FFF0000, 0x00050000
 SET_NO_NEW_PRIVS, SET_SECCOMP, MODE_FILTER = 38, 22, 2
 
-# The operation, the steps to skip if equal and if not, and the operand.
+# A seccomp BPF program that makes socket(AF_NETLINK, ...) fail. Each instruction has an opcode, the number of
+# instructions to skip if the comparison is true and if it is false, and an operand.
 STEPS = [
     (LOAD, 0, 0, CALL_NUMBER),
     (JUMP_IF_EQUAL, 0, 3, SOCKET),

@@ -1,16 +1,22 @@
-//! A compact encoding of a data directory, as an input for fuzz targets. The first byte selects the
-//! checksums to correct. Then each file has its name, its size, and its parts that are not zero.
+//! A compact encoding of a data directory, used as the input of fuzz targets.
 //!
-//! The checksums are corrected at the offsets of `docs/reference/disk-format.md`, so that a wrong checksum
-//! does not hide other errors.
+//! The first byte selects which checksums to recompute. It is followed by the name, the size and
+//! the nonzero parts of each file.
+//!
+//! Without recomputed checksums, most mutations would be rejected early and would hide other bugs.
+//! The offsets of the checksums come from `docs/reference/disk-format.md`.
 
 use std::collections::BTreeMap;
 
-/// Files by name.
+/// File contents, keyed by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// Bits of the first byte, which select the checksums to correct: the files NODE and SHOWN;
-/// headers; bodies and their entries; the chain of blocks and the totals at the end of a snapshot.
+/// The bits of the first byte. Each selects checksums to recompute:
+///
+/// - `SEAL_SMALL`: the `NODE` and `SHOWN` files.
+/// - `SEAL_HEADERS`: headers.
+/// - `SEAL_BODIES`: bodies and the entries in them.
+/// - `SEAL_CHAIN`: the chain of blocks, and the totals at the end of a snapshot.
 pub const SEAL_SMALL: u8 = 1;
 pub const SEAL_HEADERS: u8 = 2;
 pub const SEAL_BODIES: u8 = 4;
@@ -41,7 +47,7 @@ pub fn pack(seal: u8, files: &Files) -> Vec<u8> {
     image
 }
 
-/// Decodes any bytes to a directory.
+/// Decodes arbitrary bytes into a directory. Never fails.
 pub fn unpack(image: &[u8]) -> Files {
     let mut files = Files::new();
     let (seal, mut rest) = image.split_first().unwrap_or((&0, &[]));
@@ -68,7 +74,7 @@ fn file(rest: &mut &[u8]) -> Option<(String, Vec<u8>)> {
         let place = bytes.get_mut(at..).unwrap_or_default();
         place.iter_mut().zip(part.unwrap_or_default()).for_each(|(to, from)| *to = *from);
     }
-    // A name in the directory, or in a directory inside it.
+    // Accept only names inside the directory, at most one subdirectory deep.
     let plain = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
     let few = name.split('/').count() <= 2;
     (few && name.split('/').all(plain)).then_some((name, bytes))
@@ -80,7 +86,7 @@ fn take<'a>(rest: &mut &'a [u8], count: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// The sequences of bytes that are not zero, with their offsets.
+/// Returns the runs of nonzero bytes with their offsets. A run may include short gaps of zeros.
 fn parts(bytes: &[u8]) -> Vec<(usize, &[u8])> {
     const GAP: usize = 24;
     let (mut parts, mut at) = (Vec::new(), 0);
@@ -100,7 +106,7 @@ fn parts(bytes: &[u8]) -> Vec<(usize, &[u8])> {
     parts
 }
 
-/// Corrects the checksums of all data with a known format.
+/// Recomputes the checksums selected by `seal` in all files that have a known format.
 pub fn reseal(seal: u8, files: &mut Files) {
     for (name, bytes) in files {
         match name.as_str() {
@@ -165,7 +171,7 @@ fn seal_segment(seal: u8, segment: &mut [u8]) {
     }
 }
 
-/// Corrects the checksums of entries, as far as their lengths are valid.
+/// Recomputes the checksums of entries, stopping at the first entry with an invalid length.
 pub fn seal_entries(mut entries: &mut [u8]) {
     while entries.len() >= 32 {
         let length = u32_of(&entries[..4]) as usize;
@@ -179,7 +185,8 @@ pub fn seal_entries(mut entries: &mut [u8]) {
     }
 }
 
-/// Corrects a snapshot file: the headers, the sections, and the totals at the end.
+/// Recomputes the checksums of a snapshot file: the headers, the sections, and the totals at the
+/// end.
 pub fn seal_sections(seal: u8, file: &mut [u8]) {
     const HEADER: usize = 128;
     const SECTION: usize = 32;
@@ -223,7 +230,7 @@ fn crc_without(bytes: &[u8], at: usize) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..at]), &bytes[at + 4..])
 }
 
-/// Corrects a checksum over all other bytes and the offset.
+/// Recomputes a header's checksum, which covers the header's other bytes and its offset.
 fn seal_header(bytes: &mut [u8], crc_at: usize, place: u64) {
     let crc = crc32c::crc32c(&bytes[..crc_at]);
     let crc = crc32c::crc32c_append(crc, &bytes[crc_at + 4..]);

@@ -1,5 +1,5 @@
-//! Random changes of fuzz inputs: flipped bits, difficult numbers, and pieces that are removed,
-//! repeated, moved, or taken from other inputs.
+//! Mutates fuzz inputs. A mutation flips bits, writes boundary values, removes, repeats or moves a
+//! piece of the input, or copies a piece from another input.
 
 use super::{Random, Target};
 
@@ -27,7 +27,7 @@ const NUMBERS: [u64; 20] = [
     u64::MAX,
 ];
 
-/// Changes an input of the corpus one to eight times.
+/// Picks an input from the corpus, and applies one to eight mutations to it.
 pub fn mutate(target: &Target, inputs: &[&[u8]], random: &mut Random) -> Vec<u8> {
     let mut bytes = one_of(inputs, random).unwrap_or_default().to_vec();
     let most = 1 << random.below(4);
@@ -62,7 +62,7 @@ fn change(bytes: &mut Vec<u8>, target: &Target, inputs: &[&[u8]], random: &mut R
             insert(bytes, to, &piece);
         }
         10 => {
-            // Repeats a short piece, which makes long lists and deep nesting.
+            // Repeat a short piece, to produce long lists and deep nesting.
             let end = at + below((bytes.len() - at).min(12) + 1, random);
             let times = 1 << random.below(13);
             let room = target.bytes_max.saturating_sub(bytes.len());
@@ -88,7 +88,7 @@ fn change(bytes: &mut Vec<u8>, target: &Target, inputs: &[&[u8]], random: &mut R
     }
 }
 
-/// One of the numbers, or a neighbour of it, in one, two, four or eight bytes.
+/// Returns a value from [`NUMBERS`], possibly off by one, encoded in one, two, four or eight bytes.
 fn number(random: &mut Random) -> Vec<u8> {
     let near = random.below(3).wrapping_sub(1);
     let value = one_of(&NUMBERS, random).unwrap_or_default().wrapping_add(near);
@@ -119,7 +119,7 @@ fn insert(bytes: &mut Vec<u8>, at: usize, piece: &[u8]) {
     drop(bytes.splice(at..at, piece.iter().copied()));
 }
 
-/// A piece that begins at `at`. Most pieces are short.
+/// Returns a random range that begins at `at`. Most ranges are short.
 fn piece(bytes: &[u8], at: usize, random: &mut Random) -> std::ops::Range<usize> {
     let rest = bytes.len() - at;
     let longest = if random.below(4) == 0 { rest } else { rest.min(16) };

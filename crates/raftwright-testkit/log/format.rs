@@ -1,11 +1,11 @@
-//! Reads the disk format at the offsets of `docs/reference/disk-format.md`, independently of the code under
-//! test.
+//! Parses the disk format independently of the code under test, using the offsets in
+//! `docs/reference/disk-format.md`.
 
 use super::MemDisk;
 
 pub const PAGE: usize = 4096;
 pub const DATA: usize = 8192;
-/// Bytes of a block in each of its sectors. The trailer follows.
+/// Number of data bytes in each sector of a block. The sector trailer follows them.
 pub const SECTOR_DATA: usize = 504;
 pub const SECTOR: usize = 512;
 
@@ -84,7 +84,7 @@ pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
 }
 
-/// The segment files in use, oldest first.
+/// Returns the segment files that are in use, oldest first.
 pub fn segments(disk: &MemDisk) -> Vec<String> {
     let mut found: Vec<(u64, String)> = disk
         .names()
@@ -97,7 +97,7 @@ pub fn segments(disk: &MemDisk) -> Vec<String> {
     found.into_iter().map(|(_, name)| name).collect()
 }
 
-/// The blocks in the current use of a segment.
+/// Returns the blocks written since the segment was last reused.
 pub fn blocks(segment: &[u8]) -> Vec<BlockPlace> {
     let mut found = Vec::new();
     let mut at = DATA;
@@ -122,7 +122,8 @@ pub fn blocks(segment: &[u8]) -> Vec<BlockPlace> {
     found
 }
 
-/// The offset from the start of a block at which this byte of the block is stored, between the trailers.
+/// Converts a byte position in a block's data into an offset from the start of the block on disk,
+/// accounting for the sector trailers.
 pub const fn stored_at(byte: usize) -> usize {
     byte / SECTOR_DATA * SECTOR + byte % SECTOR_DATA
 }

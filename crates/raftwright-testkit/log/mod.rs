@@ -1,4 +1,4 @@
-//! A disk in memory for the tests, which can lose or damage data, and functions around it.
+//! An in-memory disk that can lose or corrupt data, and helpers for tests that run the log on it.
 
 pub mod damage;
 pub mod format;
@@ -21,15 +21,16 @@ const SECTOR: usize = 512;
 /// The kind of a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// The process ends. The page cache remains, but its data is not on disk yet.
+    /// The process crashes. Unsynced data remains in the page cache, but is not yet on disk.
     Process,
-    /// The power is cut. No unsynced data is on disk.
+    /// The power fails, and all unsynced data is lost.
     PowerNothing,
-    /// The power is cut. Random pieces of the unsynced data are on disk. Each has this many bytes.
+    /// The power fails, and random pieces of the unsynced data reach the disk. The value is the
+    /// size of each piece, in bytes.
     PowerTorn(usize),
 }
 
-/// A small random generator. A test can repeat a run with the same seed.
+/// A small pseudorandom number generator. The same seed reproduces the same run.
 #[derive(Clone, Debug)]
 pub struct Random(pub u64);
 
@@ -52,7 +53,7 @@ impl Random {
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    /// Forks share the contents until they change them.
+    /// The contents in the page cache. Forks of the disk share them copy-on-write.
     cached: Arc<Vec<u8>>,
     durable: Arc<Vec<u8>>,
     pending: Vec<(usize, Vec<u8>)>,
@@ -75,16 +76,17 @@ struct Inner {
     durable_names: BTreeMap<String, usize>,
     pending_names: Vec<NameChange>,
     operations: u64,
-    /// The operation at which the machine stops.
+    /// The number of the write operation at which the machine stops.
     cut_at: Option<u64>,
-    /// The sync that fails. The kernel considers its pages clean afterwards.
+    /// The number of the sync that fails. Afterwards, the kernel considers the affected pages
+    /// clean.
     fail_sync_at: Option<u64>,
     syncs: u64,
     free: Option<u64>,
     dead: bool,
 }
 
-/// The disk. Clones share it, and `fork` copies it.
+/// An in-memory disk. Clones refer to the same disk, and `fork` makes an independent copy.
 #[derive(Clone, Debug, Default)]
 pub struct MemDisk(Arc<Mutex<Inner>>);
 
@@ -113,7 +115,8 @@ fn write_into(bytes: &mut Arc<Vec<u8>>, offset: usize, part: &[u8]) {
 }
 
 impl Inner {
-    /// Counts a write operation. Returns an error if the machine has stopped, or stops now.
+    /// Counts a write operation. Returns `true` if the machine stops during this operation, and an
+    /// error if it has already stopped.
     fn step(&mut self) -> io::Result<bool> {
         if self.dead {
             return Err(died());
@@ -154,13 +157,14 @@ impl MemDisk {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Stops the machine after this number of further operations.
+    /// Stops the machine after `operations` more write operations.
     pub fn cut_after(&self, operations: u64) {
         let mut inner = self.inner();
         inner.cut_at = Some(inner.operations + operations + 1);
     }
 
-    /// Makes a later sync fail, after this number of successful ones. Its data is lost.
+    /// Lets `syncs` more syncs succeed, and makes the next one fail. The data of the failed sync is
+    /// lost.
     pub fn fail_sync_after(&self, syncs: u64) {
         let mut inner = self.inner();
         inner.fail_sync_at = Some(inner.syncs + syncs + 1);
@@ -174,7 +178,7 @@ impl MemDisk {
         self.inner().free = free;
     }
 
-    /// The disk after a crash.
+    /// Returns a copy of the disk as it would be after a crash.
     pub fn crash(&self, crash: Crash, random: &mut Random) -> Self {
         let mut inner = self.inner().clone();
         inner.dead = false;
@@ -216,19 +220,19 @@ impl MemDisk {
         self.contents(name).expect("a file").to_vec()
     }
 
-    /// The contents of a file without a copy, or `None` if it does not exist.
+    /// Returns the contents of a file without copying them, or `None` if it does not exist.
     pub fn contents(&self, name: &str) -> Option<Arc<Vec<u8>>> {
         let inner = self.inner();
         Some(Arc::clone(&inner.inodes[*inner.names.get(name)?].cached))
     }
 
-    /// The names of all files that differ.
+    /// Returns the names of all files that differ between the two disks.
     pub fn differing(&self, other: &Self) -> Vec<String> {
         let names: BTreeSet<String> = self.names().into_iter().chain(other.names()).collect();
         names.into_iter().filter(|name| self.contents(name) != other.contents(name)).collect()
     }
 
-    /// Replaces the contents of a file, to simulate damage.
+    /// Replaces the contents of a file, to simulate corruption.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         let mut inner = self.inner();
         let at = if let Some(at) = inner.names.get(name).copied() {
@@ -377,7 +381,8 @@ impl DiskFile for MemFile {
     }
 
     fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, _: bool) -> io::Result<()> {
-        // A real disk would otherwise copy the bytes into the page cache.
+        // Require alignment, because an unaligned write would go through the page cache on a real
+        // disk.
         let places = [bytes.as_ptr().addr(), bytes.len(), usize::try_from(offset).unwrap()];
         assert!(places.iter().all(|place| place.is_multiple_of(4096)), "not aligned: {places:?}");
         self.write_at(&[bytes], offset)
@@ -443,7 +448,7 @@ pub fn identity(incarnation: u128) -> MemberIdentity {
     }
 }
 
-/// Options for small segments: 64 KiB, of which 48 KiB are for blocks.
+/// Returns options for small segments of 64 KiB, of which 48 KiB are available for blocks.
 pub fn small(seed: u64) -> Options {
     Options {
         segment_bytes_start: 64 << 10,
@@ -453,7 +458,7 @@ pub fn small(seed: u64) -> Options {
     }
 }
 
-/// Opens the directory and its log. A new directory becomes that of a member.
+/// Opens the data directory and its log. A new directory is first given a member identity.
 pub fn open_with(disk: &dyn CloneDisk, options: Options) -> Result<(DataDir, Log), OpenError> {
     let mut dir = DataDir::open_seeded(disk.shared(), holder(), Some(5))?;
     if let NodeState::New { incarnation } = *dir.identity() {

@@ -1,4 +1,4 @@
-//! The expected contents of a log, in plain vectors, and random writes for the tests.
+//! A reference model of the log, built on plain vectors, and a generator of random writes.
 
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{HardState, Index, LogId, NodeId, Term};
@@ -8,13 +8,14 @@ use super::Random;
 
 pub type Entries = Vec<(Term, Kind, Vec<u8>)>;
 
-/// The log as a vector.
+/// The expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model {
-    /// The last entry before the log. `entries` are those after it.
+    /// The last entry before the beginning of the log. `entries` holds the entries after it.
     pub start: LogId,
     pub entries: Entries,
-    /// Entries that were compacted since the start, with the former beginnings of the log.
+    /// The entries that were compacted since startup, each batch with the value that `start` had
+    /// before the compaction.
     pub compacted: Vec<(LogId, Entries)>,
     pub hard_state: HardState,
     pub commit: u64,
@@ -26,7 +27,7 @@ impl Model {
         self.start.index.0 + self.entries.len() as u64
     }
 
-    /// The term of an entry.
+    /// Returns the term of an entry.
     pub fn term_at(&self, index: u64) -> Term {
         match index.checked_sub(self.start.index.0 + 1) {
             Some(at) => self.entries[usize::try_from(at).unwrap()].0,
@@ -44,7 +45,8 @@ impl Model {
         }
     }
 
-    /// Compaction writes nothing, so a start may find compacted entries again.
+    /// Restores the compacted entries that recovery found again. This can happen because log
+    /// compaction writes nothing to disk.
     pub fn follow(&mut self, recovered: &RecoveredLog) {
         let again = self.compacted.iter().position(|(id, _)| *id == recovered.start);
         if let Some(at) = again {
@@ -62,7 +64,7 @@ impl Model {
         (self.start, self.commit) = (at, at.index.0);
     }
 
-    /// Makes a random valid write and applies it to the model.
+    /// Generates a random valid write, and applies it to the model.
     pub fn random_write(&mut self, random: &mut Random, size_max: u64) -> Write {
         let mut write = Write::default();
         if random.chance(4) {
@@ -115,8 +117,8 @@ impl Model {
         bytes
     }
 
-    /// Applies writes in the same way as the log. Returns all states in between, because a crash
-    /// may leave any of them.
+    /// Applies writes in the same way as the log. Returns all intermediate states, because a crash
+    /// may leave the log in any of them.
     pub fn steps(&self, writes: &[Write]) -> Vec<Vec<(Term, Kind, Vec<u8>)>> {
         let mut entries = self.entries.clone();
         let mut states = vec![entries.clone()];
@@ -136,7 +138,7 @@ impl Model {
         states
     }
 
-    /// Checks the result of the recovery.
+    /// Checks that the recovered log matches the model.
     pub fn check_recovered(&self, recovered: &RecoveredLog) {
         assert_eq!(recovered.last_index.0, self.last());
         assert_eq!(recovered.start, self.start);
@@ -174,7 +176,7 @@ impl Model {
     }
 }
 
-/// A write of `count` entries of `size` bytes.
+/// Returns a write of `count` entries with `size` bytes each.
 pub fn entries(first: u64, count: u64, term: u64, size: usize) -> Write {
     let payload = |index: u64| vec![u8::try_from(index % 251).unwrap(); size];
     let bytes = (first..first + count)
@@ -182,7 +184,7 @@ pub fn entries(first: u64, count: u64, term: u64, size: usize) -> Write {
     Write { first: Index(first), entries: bytes.collect(), count, ..Write::default() }
 }
 
-/// A write of a term and a vote.
+/// Returns a write of a term and a vote.
 pub fn vote(term: u64, voted_for: Option<u64>) -> Write {
     let hard_state = HardState { term: Term(term), voted_for: voted_for.map(NodeId) };
     Write { hard_state: Some(hard_state), ..Write::default() }

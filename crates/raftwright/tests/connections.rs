@@ -1,4 +1,4 @@
-//! Tests of the connections of a node, on real sockets.
+//! Tests how a node handles its connections, using real sockets.
 #![allow(missing_docs)]
 
 mod support;
@@ -22,8 +22,9 @@ fn two_processes_with_one_identity_are_both_refused() {
     let place = &running.place;
     let mut old = place.dial_as(1);
     assert!(matches!(old.hear(), Some(Frame::Welcome(_))));
-    // Another process has the same identity. It uses a copy of the directory with more starts. The
-    // first process shows that it is still running.
+    // A second process connects with the same identity, as if it ran on a copy of the data
+    // directory that has been started more often. The first process answers the node's ping, which
+    // proves that it is still running.
     let mut new = place.dial_as(2);
     let nonce = old.hear_until(|frame| match frame {
         Frame::Ping { nonce } => Some(*nonce),
@@ -42,7 +43,8 @@ fn two_processes_with_one_identity_are_both_refused() {
 
 #[test]
 fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
-    // So it proves no secret, and begins with its hello.
+    // A node that trusts everybody skips the proof of the cluster secret, so its first frame is the
+    // hello.
     let running = Place::new(2).start_trusting(PeerTrust::Everybody, Duration::from_secs(2));
     let place = &running.place;
     let begun = Instant::now();
@@ -58,7 +60,7 @@ fn a_peer_that_closes_connections_is_dialled_with_growing_pauses() {
             has_start: None,
         }));
     }
-    // Pauses of 50, 100, 200, 400 and 800 ms, each up to a quarter shorter.
+    // The backoff delays are 50, 100, 200, 400 and 800 ms. Jitter shortens each by up to 25%.
     assert!(begun.elapsed() > Duration::from_secs(1), "{:?}", begun.elapsed());
 }
 
@@ -74,7 +76,7 @@ fn connections_without_a_handshake_are_closed() {
     assert!(matches!(initial_member.hear(), Some(Frame::Bootstrap(_))));
     initial_member.hear_the_end();
     silent.hear_the_end();
-    // After the handshake, a client may be silent for any time.
+    // After the handshake, a client may stay idle indefinitely.
     let mut client = place.dial_as_client();
     let mut unknown_peer = place.dial();
     unknown_peer.hear_the_end();
@@ -87,14 +89,14 @@ fn a_member_continues_when_its_table_of_starts_is_full() {
     let running = Place::new(6).start(Duration::from_secs(2));
     let place = &running.place;
     for id in 1000..1120 {
-        // Connections with unknown ids are accepted, because their votes may be needed.
+        // The node accepts peers with unknown IDs, because it may need their votes.
         let from =
             PeerIdentity { id: Some(NodeId(id)), incarnation: u128::from(id), ..place.other(1) };
         let mut wire = place.dial();
         wire.say(&place.hello(Role::Peer, from));
         assert!(matches!(wire.hear(), Some(Frame::Welcome(_))), "{id}");
     }
-    // The disk still works: a vote is sent only after it is durable.
+    // Check that the node can still write to its log. A vote is sent only after it is durable.
     let mut wire = place.dial_as(1);
     let last_log_id = LogId::new(7, 7);
     let vote = Message::RequestVote(RequestVote { term: Term(8), last_log_id, transfer: true });
@@ -122,7 +124,7 @@ fn a_removed_server_ignores_an_admission_from_before_its_removal() {
         assert!(matches!(wire.hear(), Some(Frame::Welcome(_))));
         wire
     };
-    // A leader that lost its connection when the member was removed, and does not know about the
+    // A stale leader lost its connection when the member was removed, and does not know about the
     // removal.
     let mut stale = dial();
     stale.say(&place.admit(40, ":1"));
@@ -130,7 +132,7 @@ fn a_removed_server_ignores_an_admission_from_before_its_removal() {
     assert_eq!(stale.hear(), Some(Frame::Pong { nonce: 1 }));
     let status = running.node.status().wait().expect("a status");
     assert_eq!(status.membership_state, MembershipState::Removed { at: Index(50) });
-    // The server is added again, with another address of the same machine.
+    // The server is added again, under another address of the same machine.
     let mut leader = dial();
     leader.say(&place.admit(60, "another.name:1"));
     leader.hear_the_end();
@@ -157,8 +159,8 @@ fn errors_of_unknown_connections_are_reported_once() {
     );
 }
 
-/// A member stores a term before it stores entries of that term. If the term is missing, so is the
-/// vote.
+/// A member stores a term before it stores any entry of that term. If the stored term is missing,
+/// the member has also lost its vote, so the log is corrupt.
 #[test]
 fn entries_of_an_unknown_term_are_reported_as_damage() {
     let place = Place::new(14);

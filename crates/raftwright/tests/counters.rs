@@ -1,9 +1,10 @@
-//! Counts the costs of a write with three servers: syncs, writes to the log, socket calls,
-//! wake-ups, and memory allocations of servers and client.
+//! Measures the cost of a write in a three-member cluster: fsyncs, log writes, socket calls, thread
+//! wake-ups, and the memory allocations of the servers and the client.
 //!
-//! With more requests in flight, each costs less, because they share syncs and calls. The limit for
-//! a single write is its necessary cost. The other limits are three times the counts on an idle
-//! machine, and one and a half times its allocations, because the size of batches varies.
+//! The cost per write falls as more requests are in flight, because they share fsyncs and socket
+//! calls. With one request in flight, the limit is the unavoidable cost. With more, batch sizes
+//! vary, so the limits leave a margin: they are 3 times the counts and 1.5 times the allocations
+//! measured on an idle machine.
 
 mod support;
 
@@ -24,7 +25,8 @@ use support::{Echo, TIMEOUT};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Counts for each write: for the leader, and for the follower with the higher count.
+/// Average counts per write. Each array holds the leader's count, followed by the higher of the two
+/// followers' counts.
 #[derive(Debug)]
 struct Costs {
     syncs: [f64; 2],
@@ -36,7 +38,7 @@ struct Costs {
 }
 
 struct Cluster {
-    /// The leader is the first.
+    /// The members, with the leader first.
     nodes: Vec<Node<Echo>>,
     client: Client,
     _running: testing::Cluster<Echo>,
@@ -102,7 +104,7 @@ impl Cluster {
 }
 
 impl Costs {
-    /// The names of the counts that exceed the limit.
+    /// Returns the names of the counts that exceed `bound`.
     fn beyond(&self, bound: &Self) -> Vec<&'static str> {
         let most = |[leader, follower]: [f64; 2], [for_leader, for_follower]: [f64; 2]| {
             leader > for_leader || follower > for_follower

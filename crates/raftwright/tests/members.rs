@@ -1,5 +1,6 @@
-//! What a program needs around its members: joining, the file of the secret, changes of members, their data, health
-//! checks and metrics. Nothing here has a tokio runtime, unless it says so.
+//! Tests the APIs with which an application manages its members: joining, the cluster secret file,
+//! membership changes, member data, health checks and metrics. The tests run without a tokio
+//! runtime unless they say otherwise.
 #![allow(missing_docs)]
 
 mod support;
@@ -18,14 +19,15 @@ use raftwright::{
 use support::{Echo, TIMEOUT, with_messages};
 use tempfile::TempDir;
 
-/// So long that no member counts as silent on a loaded machine. No test waits for an election.
+/// Long enough that no member appears unresponsive on a loaded machine. This does not slow down the
+/// tests, because none of them waits for an election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The address and the files of one node.
 struct Machine {
     address: Address,
     home: TempDir,
-    /// Keeps other runs of these tests from the port while the node is down.
+    /// Prevents concurrent runs of these tests from taking the port while the node is down.
     _reserved: UdpSocket,
 }
 
@@ -36,7 +38,7 @@ impl Machine {
             let reserved = UdpSocket::bind(("127.0.0.1", port)).ok()?;
             TcpListener::bind(("127.0.0.1", port)).ok().map(|_| (port, reserved))
         };
-        // Above the ports of other tests, and below those of outgoing connections.
+        // This range is above the ports of other tests and below the ephemeral ports.
         let (port, _reserved) = (32_000..32_700).find_map(reserve).expect("a free port");
         let home = tempfile::tempdir().expect("a directory");
         Self { address: Address::local(port), home, _reserved }
@@ -57,14 +59,14 @@ impl Machine {
             .secret_file(self.secret_file())
     }
 
-    /// Starts the node as a cluster of one.
+    /// Starts the node as a single-member cluster.
     fn start_first(&self) -> Node<Echo> {
         let node = start(self.builder().cluster([self.address.clone()]));
         block_on(node.ready()).expect("a leader");
         node
     }
 
-    /// Returns the builder of a node that has the secret of another one, and waits to be added.
+    /// Returns a builder for a node that has the cluster secret of `other` and waits to be added.
     fn with_secret_of(&self, other: &Self) -> Builder {
         other.secret().save(self.secret_file()).expect("a new file");
         self.builder()
@@ -85,7 +87,7 @@ fn failure_of(builder: Builder) -> FailureClass {
 
 fn token_of(member: &Node<Echo>) -> JoinToken {
     let token = member.create_join_token(1, Duration::from_secs(3600)).expect("a secret");
-    // A token travels as text.
+    // Convert the token to text and back, because that is how users pass it on.
     token.to_string().parse().expect("a join token")
 }
 
@@ -111,7 +113,8 @@ fn wait_for_vote(node: &Node<Echo>, of: &Machine) {
     wait_for(&mut node.membership(), |now| of.find(now).is_some_and(|member| member.voter));
 }
 
-/// Returns the first result that `is_wanted` accepts. A check gives up after a second, which a loaded machine may need.
+/// Repeats `check` until `is_wanted` accepts its result. A single check times out after one second,
+/// which may be too short on a loaded machine.
 fn check_until<T: std::fmt::Debug>(
     check: impl AsyncFn() -> T,
     is_wanted: impl Fn(&T) -> bool,
@@ -131,7 +134,7 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
     let [a, b] = [Machine::new(), Machine::new()];
     let first = a.start_first();
     let token = token_of(&first);
-    // A start with a wrong setting does not use the token up.
+    // A startup that fails because of an invalid setting does not consume the token.
     let other = Machine::new();
     let hasty = other.builder().election_timeout(Duration::ZERO).join(token.clone());
     assert_eq!(failure_of(hasty), FailureClass::Usage);
@@ -152,7 +155,7 @@ fn a_node_joins_with_a_token_that_does_no_harm_later() {
     block_on(second.shutdown()).expect("a clean end");
     assert_eq!(block_on(changes.next()), None);
 
-    // The start does not even need the member that created the token.
+    // The restart succeeds even though the member that created the token is down.
     block_on(first.shutdown()).expect("a clean end");
     let (second, notices) = with_messages(|| start(b.builder().join(token)));
     assert!(notices.try_iter().any(|line| line.starts_with("the join token is ignored")));
@@ -174,7 +177,8 @@ fn a_token_never_replaces_the_secret_of_a_cluster() {
 fn a_token_replaces_the_secret_of_a_node_that_only_waited() {
     let [a, b] = [Machine::new(), Machine::new()];
     let first = a.start_first();
-    // With an address for other machines, it waits for `init`. Nobody dials that address.
+    // A node whose address is reachable from other machines waits for `init`. Nothing connects to
+    // this address.
     let outside: Address = "192.0.2.1:9990".parse().expect("an address");
     let waiting = b.builder().listen(outside.clone()).bind(b.address.clone()).cluster([outside]);
     block_on(start(waiting).shutdown()).expect("a clean end");
@@ -190,7 +194,7 @@ fn a_start_names_what_is_wrong_with_its_settings() {
     let no_file = || node(machine.home.path().join("data")).listen(machine.address.clone());
     assert_eq!(failure_of(no_file().join(token)), FailureClass::Usage);
     assert_eq!(failure_of(no_file().member_data("long", "x".repeat(2045))), FailureClass::Usage);
-    // Only the first node of a cluster may invent a secret.
+    // Only the first node of a cluster may generate the cluster secret.
     assert_eq!(failure_of(machine.builder()), FailureClass::SecretFile);
     assert!("7c0d@a:9990".parse::<JoinToken>().is_err());
 

@@ -1,5 +1,5 @@
-//! Tests that sockets of dead connections are closed. The test counts all sockets of its process,
-//! so it has a file of its own.
+//! Tests that the sockets of dead connections are closed. The test counts all sockets of its
+//! process, so it needs its own test binary.
 #![cfg(target_os = "linux")]
 
 mod support;
@@ -22,7 +22,7 @@ fn open_sockets() -> usize {
     kinds.filter(|file| file.file_type().is_socket()).count()
 }
 
-/// Sends requests without reading the answers until the server stops reading. Then it closes the
+/// Sends requests without reading the responses until the server stops reading, and then closes the
 /// socket.
 fn ask_without_listening(place: &Place) {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
@@ -46,8 +46,8 @@ fn sockets_of_dead_clients_are_closed() {
     let running = Place::new(0).start(Duration::from_secs(1));
     let place = &running.place;
     let _first = place.dial_as_client();
-    // The other member never answers. The server dials it from time to time, which needs one
-    // socket.
+    // The other member never responds. The server periodically reconnects to it, which takes one
+    // extra socket.
     let before = open_sockets() + 1;
     for _ in 0..3 {
         ask_without_listening(place);

@@ -1,7 +1,8 @@
-//! Runs the commands of docs/embed/ on machines with a network between them.
+//! Runs the commands in `docs/embed/` on machines that are connected by a network.
 //!
-//! A prompt names its machine. The lines below a command must be among those that it prints, and `…` stands for any
-//! text. The test does the job control of the shell, and fills in `TOKEN` and `ID` as a reader would.
+//! The prompt of each command shows which machine runs it. The lines below a command must appear in
+//! its output, where `…` matches any text. The test emulates the shell's job control, and fills in
+//! `TOKEN` and `ID` as a reader would.
 
 use std::fs;
 use std::process::Command;
@@ -10,7 +11,7 @@ use std::time::Instant;
 use raftwright_testkit::e2e::{Ended, Machines, Process, Signal, TIMEOUT, TestDir, require, run};
 use raftwright_testkit::{in_project, profile_dir};
 
-/// Names of the machines. The last one is that of the plain prompt.
+/// The names of the machines. A prompt without a name refers to the last one.
 const NAMES: [&str; 4] = ["a", "b", "c", "laptop"];
 
 #[derive(Default)]
@@ -18,7 +19,7 @@ struct Shell {
     /// The `export` commands so far.
     exports: String,
     job: Option<Process>,
-    /// Address of a job that is not yet known to have a vote.
+    /// The address of a background server that has not yet been seen to become a voter.
     starting: Option<String>,
 }
 
@@ -63,7 +64,7 @@ impl Guide {
         let line = line.replace("TOKEN", &self.join_token);
         let line = line.replace(" ID", &format!(" {}", self.cluster_id));
         match line.split(' ').collect::<Vec<_>>()[..] {
-            // The programs are built already.
+            // Skip the installation, because the binaries are already built.
             ["cargo", "install", "--locked", "--path", path] => {
                 assert!(in_project(path).join("Cargo.toml").exists(), "{line}");
             }
@@ -76,7 +77,8 @@ impl Guide {
                 self.shells[place].starting = Some(address.to_owned());
             }
             ["kill", .., "%sqlite-service;", "wait"] => self.kill(place, line.contains("-9")),
-            // A job waits for these.
+            // Do not wait for voters first, because a background server is waiting for these
+            // commands.
             ["raft", "member", "init" | "replace", ..] => {
                 self.expect(place, &line, shown);
             }
@@ -95,7 +97,7 @@ impl Guide {
         assert_eq!(end.code(), (!is_crash).then_some(0), "{}", end.story());
     }
 
-    /// Runs a command, compares its output, and sqlite-service what later commands need.
+    /// Runs a command and checks its output. Saves any join token or cluster ID for later commands.
     fn expect(&mut self, place: usize, line: &str, shown: &[&str]) {
         let fails = shown.iter().any(|line| line.starts_with("Error:"));
         let ended = self.execute(place, line).exits(fails.into());
@@ -114,7 +116,8 @@ impl Guide {
         }
     }
 
-    /// Waits until all jobs have a vote. That takes less time than a reader needs for the next command.
+    /// Waits until all background servers are voters. A reader does not have to wait, because this
+    /// takes less time than typing the next command.
     fn wait_for_votes(&mut self) {
         let deadline = Instant::now() + TIMEOUT;
         for place in 0..NAMES.len() {
@@ -146,7 +149,7 @@ impl Guide {
     }
 }
 
-/// Returns the machine and the command of a line with a prompt.
+/// Parses a line with a prompt into the machine and the command.
 fn parse_prompt(line: &str) -> Option<(usize, &str)> {
     let (name, command) = line.split_once("$ ")?;
     let name = if name.is_empty() { "laptop" } else { name };

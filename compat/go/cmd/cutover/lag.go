@@ -1,3 +1,5 @@
+// This file measures the replication lag of a standby while clients write to etcd at full speed.
+
 package main
 
 import (
@@ -23,7 +25,7 @@ const (
 	loadConnections = 8
 	loadKeys        = 10_000
 	loadValueBytes  = 256
-	// aloneTime is the time for which etcd has the load before the standby starts, or starts again.
+	// aloneTime is how long etcd runs under load before the standby starts or restarts.
 	aloneTime = 5 * time.Second
 
 	revisionInterval = 10 * time.Millisecond
@@ -32,24 +34,24 @@ const (
 )
 
 const lagLegend = `
-%d callers put values of %d bytes as fast as etcd takes them. The standby starts before them; or
-starts, or starts again, after they have run for %v without it, at the rate "alone/s". "catch-up"
-ends when it is less than %v behind. From then on, the lag of each revision is the time from etcd's
-acknowledgement until the last member of the standby shows it in a read. "metric" is the highest
-%s.
+%d callers put values of %d bytes as fast as etcd accepts them. In lag/idle-start, the standby starts
+before the load. Otherwise it starts or restarts after the load has run for %v, at the rate "alone/s".
+"catch-up" is the time until the standby is less than %v behind. After that, the lag of each revision is
+measured from etcd's acknowledgment until every standby member returns that revision in a read.
+"metric" is the highest value of %s.
 
 `
 
 const lagColumns = "%-16s%9v%10v%8v%9v%9v%9v%9v\n"
 
 type lag struct {
-	alone, rate int // puts in a second
+	alone, rate int // puts/s, without and with the standby
 	catchUp     time.Duration
 	sorted      []time.Duration // the lags of all revisions
 	metric      time.Duration
 }
 
-// sighting says that a revision existed at a time.
+// sighting records the time at which a revision was observed.
 type sighting struct {
 	revision int64
 	at       time.Time
@@ -115,7 +117,7 @@ func (l *lag) measure(etcd *cluster.Cluster, s settings, name string) error {
 	})
 }
 
-// catchUp waits until the standby needs less than lagMax for what etcd has.
+// catchUp waits until the standby can reach etcd's current revision in less than lagMax.
 func catchUp(standby cluster.Standby) error {
 	for begin := time.Now(); time.Since(begin) < cluster.Timeout; {
 		start := time.Now()
@@ -126,7 +128,7 @@ func catchUp(standby cluster.Standby) error {
 	return fmt.Errorf("the standby does not catch up in %v", cluster.Timeout)
 }
 
-// observe measures the lag for a time, and then stops the load.
+// observe measures the lag for the given duration, and then stops the load.
 func (l *lag) observe(standby cluster.Standby, writes *load, duration time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), duration+cluster.Timeout)
 	defer cancel()
@@ -158,7 +160,8 @@ func (l *lag) observe(standby cluster.Standby, writes *load, duration time.Durat
 	return nil
 }
 
-// pollRevision notes the revisions of a member, until the load has stopped and it has the last one.
+// pollRevision repeatedly records a member's revision, until the load has stopped and the member
+// has reached the last acknowledged revision.
 func pollRevision(ctx context.Context, m *cluster.Member, writes *load) (seen []sighting, err error) {
 	for ; ; time.Sleep(revisionInterval) {
 		revision, err := m.Revision(ctx)
@@ -171,7 +174,7 @@ func pollRevision(ctx context.Context, m *cluster.Member, writes *load) (seen []
 	}
 }
 
-// lags returns, in ascending order, how long each write took to reach the last member.
+// lags returns how long each write took to reach the slowest member, in ascending order.
 func lags(acknowledged []sighting, members [][]sighting) (all []time.Duration) {
 	for _, write := range acknowledged {
 		var lag time.Duration
@@ -189,7 +192,7 @@ func rate(writes []sighting, duration time.Duration) int {
 	return int(float64(len(writes)) / duration.Seconds())
 }
 
-// load is callers that put as fast as etcd answers.
+// load is a group of callers that send puts as fast as etcd responds.
 type load struct {
 	running context.Context
 	cancel  context.CancelFunc
@@ -207,7 +210,7 @@ func newLoad() *load {
 	return l
 }
 
-// start calls the leader, which gives the highest rate.
+// start starts the callers. They send to the leader, which gives the highest throughput.
 func (l *load) start(etcd *cluster.Cluster, callers int) error {
 	leader, err := etcd.Leader()
 	if err != nil {
@@ -227,7 +230,7 @@ func (l *load) start(etcd *cluster.Cluster, callers int) error {
 		l.callers.Go(func() {
 			client := clients[caller%loadConnections]
 			for number := caller; l.running.Err() == nil; number += callers {
-				// An overloaded etcd refuses some.
+				// Ignore errors, because an overloaded etcd rejects some puts.
 				if response, err := client.Put(l.running, fmt.Sprint("load/", number%loadKeys), value); err == nil {
 					l.note(sighting{response.Header.Revision, time.Now()})
 				}
@@ -251,14 +254,15 @@ func (l *load) stop() {
 	l.hasStopped = true
 }
 
-// since returns the writes that were acknowledged after a time.
+// since returns the writes that were acknowledged at or after start.
 func (l *load) since(start time.Time) []sighting {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	return slices.DeleteFunc(slices.Clone(l.acknowledged), func(write sighting) bool { return write.at.Before(start) })
 }
 
-// endsBy reports whether the load has stopped, and no acknowledged write has a higher revision.
+// endsBy reports whether the load has stopped and no acknowledged write has a higher revision than
+// the given one.
 func (l *load) endsBy(revision int64) bool {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()

@@ -1,5 +1,8 @@
-// Cutover measures how long writes pause when raft takes over from etcd, and how far a standby
-// lags. compat/run cutover builds and runs it; compat/README.md describes it.
+// Cutover measures how long writes pause during a cutover from etcd to Raftwright, and how far a
+// standby lags behind etcd. A standby is a Raftwright cluster that replicates etcd until the
+// cutover.
+//
+// Run it with `compat/run cutover`. See compat/README.md for details.
 package main
 
 import (
@@ -18,15 +21,16 @@ import (
 
 const usage = `usage: compat/run cutover [BINARY] [OPTIONS]
 
-Measures the pause of writes in a cutover from etcd, and the lag of a standby. BINARY is the raft binary
-to check (default target/debug/raft); the limits are meant for a release build on an idle machine.
+Measures the write pause during a cutover from etcd, and the replication lag of a standby. BINARY is the
+raft binary to check (default target/debug/raft). The limits assume a release build on an idle machine.
 
 `
 
-// The figures that the servers must reach.
+// The limits that the servers must meet.
 const (
 	pauseMax = 5 * time.Second
-	// growthMax is how much longer the fence and the pause may be with data than without.
+	// growthMax is how much longer the fenced period and the write pause may be with a full store
+	// than with an empty one.
 	growthMax = 500 * time.Millisecond
 	lagMax    = time.Second
 )
@@ -55,7 +59,7 @@ func run() error {
 	if err := cluster.Isolate(); err != nil {
 		return fmt.Errorf("cannot create namespaces: %w", err)
 	}
-	// Go listens with Multipath TCP, whose sockets pause/frozen could not destroy.
+	// Go listens with Multipath TCP by default, and pause/frozen cannot destroy such sockets.
 	if err := os.Setenv("GODEBUG", "multipathtcp=0"); err != nil {
 		return err
 	}
@@ -73,12 +77,12 @@ func parse() (s settings, err error) {
 		return s, err
 	}
 	flags := flag.NewFlagSet("cutover", flag.ExitOnError)
-	only := flags.String("only", "", "regular expression for the names of the measurements, such as pause")
-	source := flags.String("source", reference, "the program etcd")
-	password := flags.Bool("password", false, "clients and the standby log in with a password, not with a certificate")
-	flags.IntVar(&s.megabytes, "megabytes", 1000, "size of the values in etcd for pause/full")
-	flags.DurationVar(&s.duration, "duration", 20*time.Second, "time for which each lag is measured")
-	flags.IntVar(&s.callers, "callers", 512, "number of puts in parallel while a lag is measured")
+	only := flags.String("only", "", "run only the measurements that match this regular expression, such as pause")
+	source := flags.String("source", reference, "path of the etcd binary to migrate from")
+	password := flags.Bool("password", false, "clients and the standby authenticate with a password instead of a certificate")
+	flags.IntVar(&s.megabytes, "megabytes", 1000, "total size of the values in etcd, in MB, for pause/full")
+	flags.DurationVar(&s.duration, "duration", 20*time.Second, "duration of each lag measurement")
+	flags.IntVar(&s.callers, "callers", 512, "number of concurrent puts during a lag measurement")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return s, err
@@ -97,7 +101,7 @@ func parse() (s settings, err error) {
 		return s, fmt.Errorf("no measurement matches %q; there are %v", *only, names)
 	}
 	s.raft = options.Program
-	// Under load, etcd would spend much of its time on logging slow requests.
+	// Lower the log level, because etcd under load spends much of its time logging slow requests.
 	tuning := []string{"--quota-backend-bytes", fmt.Sprint(8 << 30), "--log-level", "error"}
 	s.etcd = cluster.Options{IsEtcd: true, Dir: options.Dir, Flags: tuning}
 	if *password {
@@ -107,7 +111,7 @@ func parse() (s settings, err error) {
 	return s, err
 }
 
-// selected returns those of the names that --only matches.
+// selected returns the names that match --only.
 func (s settings) selected(names ...string) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return !s.only.MatchString(name) })
 }

@@ -1,3 +1,5 @@
+// This file measures the longest gap between acknowledged writes during a cutover.
+
 package main
 
 import (
@@ -17,24 +19,26 @@ import (
 const (
 	pauseEmpty = "pause/empty"
 	pauseFull  = "pause/full"
-	// pauseFrozen shows which part of pauseFull is not caused by the end of etcd's processes.
+	// pauseFrozen repeats pauseFull, but freezes etcd instead of killing it. This shows how much of
+	// the pause remains without the time that etcd's processes take to exit.
 	pauseFrozen = "pause/frozen"
 
 	valueBytes      = 4000
 	keysPerMegabyte = 250
 
 	writeInterval = 5 * time.Millisecond
-	// margin is the time for which the writer runs before the command, and after its first write since.
+	// margin is how long the writer runs before the cutover command starts, and again after its
+	// first successful write once the command has finished.
 	margin = time.Second
-	// reconnectMax is the longest that gRPC waits after its first failed attempt to connect.
+	// reconnectMax is the longest that gRPC backs off after its first failed connection attempt.
 	reconnectMax = 1200 * time.Millisecond
 )
 
 const pauseLegend = `
-Times are in seconds. "import" ends when each member of the standby has the data. "command" is the
-whole of raft standby cutover, and "fenced" the part of it from the fence to the promotion. Of that, "exit"
-is the time in which the kernel ends the killed etcd. "pause" is the longest time between two
-acknowledged writes of etcd's Go client, with its default settings.
+Times are in seconds. "import" is the time until every standby member has the data. "command" is the
+duration of raft standby cutover, and "fenced" is the part from fencing etcd to promoting the standby.
+"exit" is the part of "fenced" in which the kernel tears down the killed etcd. "pause" is the longest gap
+between two acknowledged writes of etcd's Go client, with its default settings.
 
 `
 
@@ -75,9 +79,9 @@ func measurePauses(s settings) error {
 	return errors.Join(errs...)
 }
 
-// exceeds reports whether a pause is clearly longer than another one. It is chance whether the
-// client's first attempt to connect comes too early, so that wait does not count as growth. Nor does
-// the exit of etcd, which no standby can hasten.
+// exceeds reports whether p is clearly longer than other. Two delays do not count. One is gRPC's
+// reconnect backoff, which occurs at random, if the client's first connection attempt is too early.
+// The other is the time that etcd takes to exit, which the standby cannot shorten.
 func (p pause) exceeds(other pause) bool {
 	allowed := growthMax + p.exit - other.exit
 	return p.fenced > other.fenced+allowed || p.longest > max(other.longest, other.fenced+reconnectMax)+allowed
@@ -88,7 +92,7 @@ func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error
 		return err
 	}
 	config := etcd.Config(etcd.Members...)
-	// The pause includes the time for which gRPC waits before it connects again.
+	// Use gRPC's default settings, so that the pause includes its reconnect backoff.
 	config.DialOptions = nil
 	client, err := clientv3.New(config)
 	if err != nil {
@@ -121,7 +125,7 @@ func (p *pause) measure(etcd *cluster.Cluster, raft string, megabytes int) error
 }
 
 func fill(etcd *cluster.Cluster, megabytes int) error {
-	// etcd takes at most 128 operations in a transaction.
+	// etcd accepts at most 128 operations per transaction.
 	const keysPerWrite, writers = keysPerMegabyte / 2, 4
 	leader, err := etcd.Leader()
 	if err != nil {
@@ -155,7 +159,8 @@ func putData(client *clientv3.Client, first, count int) error {
 	return nil
 }
 
-// cutover runs the command beside a writer. It returns the revision of each acknowledged key.
+// cutover runs the cutover command while a client keeps writing. It returns the revision of each
+// acknowledged key.
 func (p *pause) cutover(ctx context.Context, standby cluster.Standby, client *clientv3.Client) (map[string]int64, error) {
 	ended := make(chan error, 1)
 	go func() {
@@ -192,7 +197,7 @@ func (p *pause) cutover(ctx context.Context, standby cluster.Standby, client *cl
 	return revisions, <-ended
 }
 
-// checkData returns an error if the cutover has lost a key, or changed the revision of one.
+// checkData returns an error if the cutover lost a key or changed a key's revision.
 func checkData(ctx context.Context, client *clientv3.Client, keys int, revisions map[string]int64) error {
 	data, err := client.Get(ctx, "data/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	if err != nil {

@@ -1,3 +1,5 @@
+// This file runs the concurrent callers, and counts the status codes of their calls.
+
 package main
 
 import (
@@ -20,36 +22,37 @@ import (
 
 const (
 	callers = 12
-	// answerTimeout is far above the time after which a server gives up a call by itself.
+	// answerTimeout is much longer than the server's own request timeout.
 	answerTimeout = time.Minute
-	// listenTime is the time for which a call that need not end is left open.
+	// listenTime is how long the fuzzer waits before it cancels a call that may legitimately never
+	// finish, such as a watch.
 	listenTime = 50 * time.Millisecond
 )
 
-// The world is what all callers share.
+// A world is the state that all callers share.
 type world struct {
 	isEtcd    bool
 	methods   []protoreflect.MethodDescriptor
 	members   []uint64
 	endpoints []*endpoint
-	revision  atomic.Int64 // a recent one
+	revision  atomic.Int64 // a recent revision of the store
 
 	lock     sync.Mutex
-	outcomes map[string]map[string]int // by method
+	outcomes map[string]map[string]int // the count of each outcome, by method
 }
 
-// A call is one call for either protocol.
+// A call is a method and its requests. It can be sent as gRPC or as JSON.
 type call struct {
 	method   protoreflect.MethodDescriptor
 	requests []proto.Message
 }
 
-// isEndless tells whether the server keeps the stream open after the last request.
+// isEndless reports whether the server keeps the stream open after the last request.
 func (c call) isEndless() bool {
 	return c.method.Name() == "Watch"
 }
 
-// sendCalls runs all callers until the time is over or one has found a fault.
+// sendCalls runs all callers until the duration has passed or one of them finds an error.
 func sendCalls(c *cluster.Cluster, isEtcd bool, seed uint64, duration time.Duration) (err error) {
 	w := &world{isEtcd: isEtcd, outcomes: map[string]map[string]int{}}
 	defer w.close()
@@ -105,10 +108,11 @@ func (w *world) close() {
 	}
 }
 
-// tend tracks the revision, and ends the alarms that callers set, which would refuse all writes.
+// tend tracks the current revision. It also disarms the alarms that callers raise, which would
+// otherwise block all writes.
 func (w *world) tend(running context.Context, client *clientv3.Client) {
 	for ; running.Err() == nil; time.Sleep(100 * time.Millisecond) {
-		// If these fail, the callers only have less effect until the next turn.
+		// Errors are harmless: the fuzzing is only less effective until the next iteration.
 		_, _ = client.AlarmDisarm(running, &clientv3.AlarmMember{})
 		if response, err := client.Get(running, "revision"); err == nil {
 			w.revision.Store(response.Header.Revision)
@@ -116,7 +120,7 @@ func (w *world) tend(running context.Context, client *clientv3.Client) {
 	}
 }
 
-// sendOne makes a random call. It returns an error if the call got no status from the server.
+// sendOne makes a random call. It returns an error if the server did not respond with a status.
 func (w *world) sendOne(g *generator) error {
 	method, endpoint := pick(g, w.methods...), pick(g, w.endpoints...)
 	call := call{method, g.requests(method)}
@@ -133,7 +137,8 @@ func (w *world) sendOne(g *generator) error {
 	if w.isDestructive(call.requests[0]) {
 		return nil
 	}
-	// With a deadline, which gRPC sends along, the server could end a hung call in the last moment.
+	// Cancel with a timer instead of a deadline. gRPC sends a deadline to the server, which could
+	// then hide a hung call by failing it just in time.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	defer time.AfterFunc(patience, cancel).Stop()

@@ -21,8 +21,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// An endpoint sends calls to one member. Its methods return the name of the status code, or an
-// error if the server has sent none.
+// An endpoint sends calls to one member, as gRPC or JSON. Its send methods return the name of the
+// status code, or an error if the server sent no status.
 type endpoint struct {
 	url          string
 	grpc         *clientv3.Client
@@ -55,10 +55,11 @@ func (e *endpoint) sendGRPC(ctx context.Context, call call) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// A server may stop reading until its responses are read.
+	// Send in the background, because a server may stop reading requests until the client reads its
+	// responses.
 	go func() {
 		for _, request := range call.requests {
-			// RecvMsg returns the status of a stream that has failed.
+			// Ignore the error, because RecvMsg returns the status of a failed stream.
 			_ = stream.SendMsg(request)
 		}
 		_ = stream.CloseSend()
@@ -70,7 +71,8 @@ func (e *endpoint) sendGRPC(ctx context.Context, call call) (string, error) {
 	return status.Code(err).String(), nil
 }
 
-// readAll reads responses until the call ends. It cancels an endless one soon after the first.
+// readAll reads responses until the call finishes. It cancels an endless call shortly after the
+// first response.
 func (c call) readAll(ctx context.Context, cancel func(), read func() error) error {
 	err := read()
 	listens := err == nil && c.isEndless()
@@ -86,8 +88,8 @@ func (c call) readAll(ctx context.Context, cancel func(), read func() error) err
 	return err
 }
 
-// statusSpy notes that the status of a call came from the server. gRPC makes up one for a broken
-// stream or connection.
+// statusSpy records whether a call's status came from the server. The gRPC client generates a
+// status itself when a stream or connection breaks.
 type statusSpy struct{}
 
 func (statusSpy) HandleRPC(ctx context.Context, event stats.RPCStats) {
@@ -119,7 +121,8 @@ func (e *endpoint) sendJSON(ctx context.Context, call call) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// In HTTP/1.1, an early refusal of a long request can be lost when the connection closes.
+	// Use HTTP/2 for large requests. With HTTP/1.1, an early rejection can be lost when the server
+	// closes the connection.
 	transport := e.http2
 	if len(body) < 2000 {
 		transport = e.http1
@@ -142,7 +145,8 @@ func (e *endpoint) sendJSON(ctx context.Context, call call) (string, error) {
 	return code.String(), nil
 }
 
-// readCode reads one response. In a stream, the status is the value of the field "error".
+// readCode reads one response and returns its status code. In a stream, the status is nested in the
+// "error" field.
 func readCode(values *json.Decoder) (codes.Code, error) {
 	var response struct {
 		Code  codes.Code

@@ -11,14 +11,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// A generator makes requests from their descriptors. Most values are ordinary, because a request
-// in which all are extreme never gets past the first check.
+// A generator creates random requests from their protobuf descriptors. Most values are ordinary,
+// because a request with only extreme values would never pass the server's first validation.
 type generator struct {
 	*rand.Rand
 	world *world
-	// Of the current call:
+	// These two fields are chosen anew for each call.
 	extremeShare float64
-	room         int // bytes, roughly
+	room         int // approximate remaining size budget, in bytes
 }
 
 // requests returns the messages of one call.
@@ -37,7 +37,8 @@ func (g *generator) requests(method protoreflect.MethodDescriptor) (requests []p
 		requests = append(requests, request)
 	}
 	if method.FullName() == "etcdserverpb.Watch.Watch" {
-		// This one needs a response, whatever the others are.
+		// End with a valid request, so that the server must respond whatever the other requests
+		// are.
 		create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}
 		requests = append(requests, &pb.WatchRequest{RequestUnion: create})
 	}
@@ -54,7 +55,7 @@ func (g *generator) nest(txn *pb.TxnRequest) *pb.TxnRequest {
 
 func (g *generator) fill(message protoreflect.Message, depth int) {
 	fields := message.Descriptor().Fields()
-	// In a random order, each field of a oneof has the same chance.
+	// Visit the fields in random order, so that each field of a oneof is equally likely to be set.
 	for _, at := range g.Perm(fields.Len()) {
 		field := fields.Get(at)
 		g.room -= 100
@@ -127,7 +128,8 @@ func (g *generator) enum(values protoreflect.EnumValueDescriptors) protoreflect.
 func (g *generator) number(name string) int64 {
 	switch {
 	case g.isExtreme():
-		// etcd's longest TTL is 9e9 seconds, and servers multiply seconds by 1e3 or 1e9.
+		// Probe for overflows. etcd's maximum TTL is 9e9 seconds, and servers multiply seconds by
+		// 1e3 or 1e9.
 		limit := pick[int64](g, 0, math.MaxInt64, math.MinInt64, 1<<31, 1<<32, 1<<53, 9e9, math.MaxInt64/1000, math.MaxInt64/1_000_000_000)
 		return limit + pick[int64](g, -1, 0, 0, 1)
 	case strings.Contains(name, "rev"):
@@ -150,7 +152,8 @@ func (g *generator) bytes(name string) string {
 	return pick(g, "a", "b", "c") + pick(g, "", fmt.Sprint("/", g.IntN(10)), fmt.Sprint("/", g.IntN(1000)))
 }
 
-// text never returns the name of the fuzzer's own user, or the address of a member.
+// text returns a value for a string field. It never returns the fuzzer's own user name or a
+// member's address.
 func (g *generator) text(name string) string {
 	switch {
 	case g.isExtreme():
@@ -163,7 +166,7 @@ func (g *generator) text(name string) string {
 	return pick(g, "root", "alice", "bob", "")
 }
 
-// long repeats a byte up to about one of the servers' limits.
+// long repeats a byte until the length is close to one of the servers' size limits.
 func (g *generator) long(one string) string {
 	size := pick(g, 128, 256, 4096, 4096, 64<<10, 1<<20, 3<<19-100, 3<<19, 2<<20, 4<<20) + g.IntN(3) - 1
 	size = max(0, min(size, g.room))

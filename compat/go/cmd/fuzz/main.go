@@ -1,5 +1,7 @@
-// Fuzz sends well-formed calls with extreme values to three servers, which must answer them all and
-// stay equal. compat/run fuzz builds and runs it; compat/README.md describes it.
+// Fuzz sends well-formed requests with extreme values to three servers. The servers must respond to
+// every request, and must end up with identical data.
+//
+// Run it with `compat/run fuzz`. See compat/README.md for details.
 package main
 
 import (
@@ -16,12 +18,13 @@ import (
 
 const usage = `usage: compat/run fuzz [BINARY] [OPTIONS]
 
-Sends gRPC and JSON calls of all services, with extreme values, to three servers. BINARY is the raft binary
-to check (default target/debug/raft).
+Sends gRPC and JSON requests with extreme values to all services of a three-member cluster. BINARY is the
+raft binary to check (default target/debug/raft).
 
 `
 
-// memorySlack is the client memory, in bytes, that a member may keep after all clients have gone.
+// memorySlack is how many bytes of client memory a member may still use, above its idle level,
+// after all clients have disconnected.
 const memorySlack = 1 << 20
 
 func main() {
@@ -33,8 +36,8 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("fuzz", flag.ExitOnError)
-	duration := flags.Duration("duration", time.Minute, "time in which calls are started")
-	seed := flags.Uint64("seed", 0, "seed of the calls (default random)")
+	duration := flags.Duration("duration", time.Minute, "how long to send requests")
+	seed := flags.Uint64("seed", 0, "seed for generating the requests (default random)")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -46,7 +49,8 @@ func run() error {
 		*seed = 1 + rand.Uint64N(1e9)
 	}
 	if !options.IsEtcd {
-		// The store is sometimes full, and the restart at the end reads a snapshot.
+		// With these settings, the store sometimes reaches its quota, and the final restart loads a
+		// snapshot.
 		options.Flags = []string{"--quota-backend-bytes", fmt.Sprint(128 << 20)}
 		options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=1000"}
 	}
@@ -63,7 +67,8 @@ func run() error {
 	})
 }
 
-// check runs the calls, and judges the state in which they leave the cluster.
+// check runs the calls, and then verifies the cluster's memory usage and data, before and after a
+// restart.
 func check(c *cluster.Cluster, calls func() error) error {
 	idle, err := clientMemory(c)
 	if err != nil {
@@ -96,7 +101,8 @@ func check(c *cluster.Cluster, calls func() error) error {
 	return nil
 }
 
-// clientMemory returns what clients hold at each member that has this metric.
+// clientMemory returns the bytes that each member uses for clients, by member name. It omits
+// members that do not have this metric.
 func clientMemory(c *cluster.Cluster) (map[string]float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
 	defer cancel()

@@ -1,3 +1,5 @@
+// This file selects the gRPC methods that the fuzzer calls.
+
 package main
 
 import (
@@ -17,13 +19,13 @@ var services = []protoreflect.FullName{
 	"etcdserverpb.Auth", "v3lockpb.Lock", "v3electionpb.Election", "grpc.health.v1.Health",
 }
 
-// weights says how much more often than the others a method is called.
+// weights is the relative frequency of each method. Unlisted methods have the weight 1.
 var weights = map[protoreflect.FullName]int{
 	"etcdserverpb.KV.Put": 30, "etcdserverpb.KV.Txn": 30, "etcdserverpb.KV.Range": 15, "etcdserverpb.KV.DeleteRange": 4,
 	"etcdserverpb.Watch.Watch": 8, "etcdserverpb.Lease.LeaseGrant": 5,
 }
 
-// listMethods returns the methods of all services, each as often as its weight says.
+// listMethods returns the methods of all services. Each method is repeated according to its weight.
 func listMethods() (methods []protoreflect.MethodDescriptor, err error) {
 	for _, name := range services {
 		service, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
@@ -40,12 +42,13 @@ func listMethods() (methods []protoreflect.MethodDescriptor, err error) {
 	return methods, nil
 }
 
-// waitsForOthers tells whether a correct server may leave a call without any response.
+// waitsForOthers reports whether a correct server may block a call indefinitely without responding.
 func waitsForOthers(method protoreflect.MethodDescriptor) bool {
 	return slices.Contains([]protoreflect.Name{"Lock", "Campaign", "Observe"}, method.Name())
 }
 
-// isDestructive tells whether a correct server would break up the cluster, or lock the fuzzer out.
+// isDestructive reports whether executing the request would break the cluster or lock the fuzzer
+// out, even on a correct server.
 func (w *world) isDestructive(request proto.Message) bool {
 	switch request := request.(type) {
 	case *pb.MemberRemoveRequest:
@@ -55,7 +58,8 @@ func (w *world) isDestructive(request proto.Message) bool {
 	case *pb.AuthRoleDeleteRequest:
 		return request.Role == "root"
 	case *pb.MemberAddRequest, *pb.AuthEnableRequest, *pb.DowngradeRequest:
-		// In etcd, a new member has a vote at once, and the fuzzer has no user.
+		// Skip these only for etcd, where a new member is a voter immediately and the fuzzer has no
+		// user account.
 		return w.isEtcd
 	}
 	return false

@@ -19,18 +19,18 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// childMark is set in the process of the greedy client.
+// childMark is an environment variable that makes this program run as the greedy client.
 const childMark = "RAFT_COMPAT_GREEDY"
 
-// A child is the process of a greedy client. It prints a line when it begins, and its counts when
-// its input ends.
+// A child is the process of a greedy client. It prints one line when it starts, and its counters
+// when its standard input is closed.
 type child struct {
 	command *exec.Cmd
 	input   io.Closer
 	output  io.Reader
 }
 
-// work is what a greedy client has achieved.
+// work counts the operations that a greedy client completed or failed.
 type work struct {
 	done, failed int
 	firstError   string
@@ -76,7 +76,7 @@ func runChild() (err error) {
 	return err
 }
 
-// greedy is a client with one gRPC connection. Its work ends only with its process.
+// greedy is a client with one gRPC connection. It keeps sending requests until its process exits.
 type greedy struct {
 	address      string
 	connection   *grpc.ClientConn
@@ -84,7 +84,7 @@ type greedy struct {
 	firstError   atomic.Value
 }
 
-// repeat does some work over and over, so many times in parallel.
+// repeat starts `parallel` goroutines that each call work in an endless loop.
 func (g *greedy) repeat(parallel int, work func() error) {
 	for range parallel {
 		go func() {
@@ -112,8 +112,8 @@ func (g *greedy) open(ctx context.Context, method string, isStream bool, request
 	return stream, stream.SendMsg(request)
 }
 
-// cheapCodec sends requests that are encoded already, and decodes no response. The little
-// processor time that the client gets then makes much work for the server.
+// cheapCodec sends pre-encoded requests and does not decode responses. This lets the client create
+// a heavy load on the server with the little CPU time that it gets.
 type cheapCodec struct{}
 
 func (cheapCodec) Name() string                         { return "proto" }

@@ -1,5 +1,7 @@
-// Greedy measures what a polite client gets beside each of several greedy ones.
-// compat/run greedy builds and runs it; compat/README.md describes it.
+// Greedy measures the latency of a light ("polite") client while a greedy client overloads the
+// servers. Each scenario uses a different kind of greedy client.
+//
+// Run it with `compat/run greedy`. See compat/README.md for details.
 package main
 
 import (
@@ -15,21 +17,22 @@ import (
 
 const usage = `usage: compat/run greedy [BINARY] [OPTIONS]
 
-Measures a polite client beside each of several greedy clients. BINARY is the raft binary to
-check (default target/debug/raft); the limits are meant for a release build on an idle machine.
+Measures the latency of a light ("polite") client while a greedy client overloads the servers. BINARY is the
+raft binary to check (default target/debug/raft). The limits assume a release build on an idle machine.
 
 `
 
-const legend = `The greedy client is a process of its own with the lowest priority (SCHED_IDLE), because it shares the
-cores with the servers. Both clients call the leader. "done" and "failed" count the greedy client's
-work. "RSS" is the largest growth of a member's resident memory, and "store" that of the stored data.
+const legend = `The greedy client is a separate process with the lowest CPU priority (SCHED_IDLE), because it shares the
+cores with the servers. Both clients send to the leader. "done" and "failed" count the greedy client's
+operations. "RSS" is the largest growth of any member's resident memory, and "store" is the growth of the
+stored data. "budget" is the servers' client memory limit.
 
 `
 
-// The figures that the servers must reach.
+// The limits that the servers must meet.
 const (
-	p99Max    = 100 * time.Millisecond // or half of what etcd gives
-	memoryMax = 1.1                    // times the budget
+	p99Max    = 100 * time.Millisecond // or half of etcd's p99, if that is higher
+	memoryMax = 1.1                    // memory growth, as a multiple of the client memory limit
 )
 
 func main() {
@@ -45,9 +48,9 @@ func main() {
 
 func runAll() error {
 	flags := flag.NewFlagSet("greedy", flag.ExitOnError)
-	only := flags.String("only", "", "regular expression for the greedy clients to run, such as lists")
-	duration := flags.Duration("duration", 3*time.Second, "time of each measurement")
-	memory := flags.String("client-memory", "", "value of this option for the servers, such as 128MiB")
+	only := flags.String("only", "", "run only the scenarios that match this regular expression, such as lists")
+	duration := flags.Duration("duration", 3*time.Second, "duration of each measurement")
+	memory := flags.String("client-memory", "", "the servers' client memory limit, such as 128MiB")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -95,7 +98,8 @@ func runScenario(options cluster.Options, s scenario, duration time.Duration) er
 	if err != nil {
 		return err
 	}
-	// A missed figure keeps no folder: some have gigabytes.
+	// Check the limits after the cluster is gone, so that a missed limit does not leave gigabytes
+	// of data behind.
 	r.print(s.name)
 	if r.beside.p99 >= p99Max && !options.IsEtcd {
 		err = compareWithEtcd(r.beside.p99, options.Dir, s, duration)
@@ -103,7 +107,8 @@ func runScenario(options cluster.Options, s scenario, duration time.Duration) er
 	return errors.Join(r.judge(), err)
 }
 
-// measureNew uses a new cluster, because a server seldom gives memory back to the system.
+// measureNew runs a scenario on a new cluster, because a server rarely returns memory to the
+// operating system.
 func measureNew(options cluster.Options, s scenario, duration time.Duration) (r result, err error) {
 	if options.Access = cluster.Plain; s.isStranger {
 		options.Access = cluster.Password
@@ -115,7 +120,8 @@ func measureNew(options cluster.Options, s scenario, duration time.Duration) (r 
 	return r, err
 }
 
-// compareWithEtcd excuses a high p99 if this load is hard for any server on this machine.
+// compareWithEtcd runs the same scenario on etcd. A high p99 latency is accepted if it is below
+// half of etcd's, because the load is then hard for any server on this machine.
 func compareWithEtcd(p99 time.Duration, dir string, s scenario, duration time.Duration) error {
 	program, err := cluster.Reference()
 	if err != nil {

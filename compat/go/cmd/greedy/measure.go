@@ -1,3 +1,5 @@
+// This file measures latency, health checks, memory and leases while a greedy client runs.
+
 package main
 
 import (
@@ -14,9 +16,10 @@ import (
 )
 
 const (
-	// answerTimeout is the time after which a polite call or a health check counts as unanswered.
+	// answerTimeout is the timeout for the polite client's requests and for health checks.
 	answerTimeout = 10 * time.Second
-	// growthMax protects the machine from a server without limits.
+	// growthMax is the memory growth, in bytes, at which a scenario is aborted. It protects the
+	// machine from a server that does not limit its memory.
 	growthMax = 2 << 30
 	leaseTTL  = 3 * time.Second
 )
@@ -26,12 +29,12 @@ type result struct {
 	work                // of the greedy client
 	livez               time.Duration
 	growth, storeGrowth float64 // bytes
-	budget              float64 // bytes; 0 if the servers name none
+	budget              float64 // the client memory limit in bytes; 0 if the servers report none
 	deadLease           time.Duration
 	faults              []error
 }
 
-// service is what the polite client has got.
+// service is the throughput and latency that the polite client observed.
 type service struct {
 	rate float64
 	p99  time.Duration
@@ -66,7 +69,8 @@ func measure(c *cluster.Cluster, s scenario, duration time.Duration) (r result, 
 	return r, err
 }
 
-// measureBeside runs the greedy client, and all that observes the servers in that time.
+// measureBeside runs the greedy client, and concurrently runs the polite client and all other
+// probes.
 func (r *result) measureBeside(c *cluster.Cluster, leader *cluster.Member, s scenario, duration time.Duration) error {
 	growth, err := trackMemory(c)
 	if err != nil {
@@ -106,7 +110,8 @@ func (r *result) measureBeside(c *cluster.Cluster, leader *cluster.Member, s sce
 	return err
 }
 
-// trackMemory returns a function for the most that a member's resident memory has grown since.
+// trackMemory returns a function that reports the largest growth of any member's resident memory
+// since trackMemory was called.
 func trackMemory(c *cluster.Cluster) (func() (float64, error), error) {
 	var before [cluster.Size]float64
 	for at, m := range c.Members {
@@ -139,7 +144,7 @@ func timed(call func(context.Context) error) (time.Duration, error) {
 	return time.Since(start), err
 }
 
-// bePolite makes one call at a time, puts and gets in turn.
+// bePolite sends one request at a time, alternating between puts and gets.
 func bePolite(running context.Context, client *clientv3.Client) (service, error) {
 	operations := []clientv3.Op{clientv3.OpPut("polite", "please"), clientv3.OpGet("polite")}
 	start, failed := time.Now(), 0
@@ -172,9 +177,10 @@ func askRepeatedly(running context.Context, m *cluster.Member, path string, paus
 	return slowest, err
 }
 
-// checkLeases renews one lease all the time, and another one never. It returns how long that one lasted.
+// checkLeases checks that a lease survives if it is renewed, and expires if it is not. It returns
+// how long the unrenewed lease lasted.
 func checkLeases(running context.Context, client *clientv3.Client) (lasted time.Duration, err error) {
-	// The overload must be steady first.
+	// Wait until the overload has reached a steady state.
 	time.Sleep(leaseTTL / 3)
 	live, err := client.Grant(running, int64(leaseTTL.Seconds()))
 	if err != nil {
@@ -197,7 +203,8 @@ func checkLeases(running context.Context, client *clientv3.Client) (lasted time.
 	return lasted, err
 }
 
-// outlive returns the time from the grant of a lease until a watcher learns that its key is gone.
+// outlive grants a lease and lets it expire. It returns the time from the grant until a watcher
+// sees the deletion of the lease's key.
 func outlive(running context.Context, client *clientv3.Client) (time.Duration, error) {
 	lease, err := client.Grant(running, int64(leaseTTL.Seconds()))
 	if err != nil {

@@ -18,13 +18,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A scenario is a greedy client, with the data that it needs.
+// A scenario describes one kind of greedy client, and the data that it needs.
 type scenario struct {
 	name       string
 	prepare    func(context.Context, *clientv3.Client) error
-	start      func(*greedy) // runs in the process of the greedy client, and does not wait
-	isStranger bool          // the servers require a login, and the greedy client has none
-	hasLeases  bool          // leases are checked, too
+	start      func(*greedy) // runs in the greedy client's process, and must not block
+	isStranger bool          // authentication is enabled, and the greedy client has no credentials
+	hasLeases  bool          // lease renewal and expiry are also checked
 }
 
 const (
@@ -66,7 +66,8 @@ func putOf(size int) *pb.PutRequest {
 	return &pb.PutRequest{Key: []byte("greedy"), Value: make([]byte, size)}
 }
 
-// compares returns a transaction with as many compares as etcd allows, each true for all keys.
+// compares returns a transaction with the maximum number of comparisons that etcd allows. Each
+// comparison covers all keys, and succeeds.
 func compares(puts ...*pb.PutRequest) *pb.TxnRequest {
 	exists := &pb.Compare{Key: first, RangeEnd: end, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Version{}}
 	txn := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{exists}, 128)}
@@ -76,10 +77,12 @@ func compares(puts ...*pb.PutRequest) *pb.TxnRequest {
 	return txn
 }
 
-// fill writes so many revisions, each with new keys.
+// fill returns a function that writes `revisions` transactions, each with `keys` new keys whose
+// values have `size` bytes.
 func fill(revisions, keys, size int) func(context.Context, *clientv3.Client) error {
 	return func(ctx context.Context, client *clientv3.Client) error {
-		// Large writes in parallel would leave free memory in the servers, and hide later growth.
+		// Limit the concurrency of large writes. They would leave freed memory in the servers,
+		// which would hide later growth.
 		errs, value := make([]error, max(1, 32/keys)), strings.Repeat("v", size)
 		var group sync.WaitGroup
 		for writer := range errs {
@@ -120,14 +123,15 @@ func cancelAtOnce(g *greedy) {
 			ctx, cancel := context.WithCancel(context.Background())
 			defer cancel()
 			_, err := g.open(ctx, method, false, request)
-			// Otherwise gRPC would drop the request before it has left this process.
+			// Wait before canceling, or gRPC would drop the request before it is sent.
 			time.Sleep(time.Millisecond)
 			return err
 		})
 	}
 }
 
-// streams keeps streams open that each send a request so many times, and counts their responses.
+// streams keeps `parallel` streams open, sends the request `times` times on each, and counts the
+// responses.
 func (g *greedy) streams(parallel int, method string, request []byte, times int) {
 	g.repeat(parallel, func() error {
 		ctx, cancel := context.WithCancel(context.Background())
@@ -164,12 +168,13 @@ func floodKeepAlives(g *greedy) {
 	g.streams(100, pb.Lease_LeaseKeepAlive_FullMethodName, encode(&pb.LeaseKeepAliveRequest{ID: floodLease}), 1<<30)
 }
 
-// holdConnections keeps connections that never get as far as a request, and replaces those that the
-// server closes.
+// holdConnections keeps connections open without ever completing a request. It replaces any
+// connection that the server closes.
 func holdConnections(g *greedy) {
 	const (
 		http2Start = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-		// A frame HEADERS without END_HEADERS: 8 KiB of a header whose value has 12 KiB.
+		// A HEADERS frame without END_HEADERS. It contains the first 8 KiB of a 12 KiB header
+		// value.
 		http2Headers = "\x00\x20\x06\x01\x00\x00\x00\x00\x01" + "\x00\x01x\x7f\x81\x5f"
 	)
 	padding := strings.Repeat("x", 8<<10)
@@ -178,7 +183,8 @@ func holdConnections(g *greedy) {
 	g.repeat(3000, func() error { return g.hold("", "") })
 }
 
-// hold sends a text over TLS, or nothing at all, and waits until the server closes the connection.
+// hold opens a connection, sends text over TLS, and waits until the server closes the connection.
+// If protocol is empty, it sends nothing, not even a TLS handshake.
 func (g *greedy) hold(protocol, text string) error {
 	defer time.Sleep(100 * time.Millisecond)
 	connection, err := net.Dial("tcp", g.address)

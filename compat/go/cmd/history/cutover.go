@@ -12,22 +12,27 @@ import (
 	"raft/compat/internal/history"
 )
 
-// whileFollowing is what etcd, and then the standby, suffer in each round.
+// whileFollowing lists the faults that each round injects before the cutover, first into etcd and
+// then into the standby.
 var whileFollowing = []fault{
 	{kind: cluster.Kill, victims: leader, length: 2 * time.Second},
 	{kind: cluster.Partition, victims: leader, length: 3 * time.Second},
 	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
-// cutover is a round that begins on etcd. The clients keep their connections and settings.
+// cutover is a round that starts on etcd and migrates to a standby, which is a Raftwright cluster
+// that replicates etcd. The clients are not recreated or reconfigured.
+//
+// The round has three phases: follow injects faults while the standby replicates etcd, promote runs
+// the cutover and interrupts it several times, and serve injects faults into the new cluster.
 type cutover struct {
 	*round
 	standby cluster.Standby
 	holders *holders
-	stopped time.Duration // etcd served at least until then
+	stopped time.Duration // etcd was still running at this time
 }
 
-// cutoverBy returns a round in which this program takes over.
+// cutoverBy returns a round that migrates from etcd to the given raft binary.
 func cutoverBy(program string) func(*round) error {
 	return func(r *round) error {
 		t := cutover{round: r, holders: startHolders(r.workload, r.random.Uint64())}
@@ -77,7 +82,7 @@ func (t *cutover) promote() error {
 	})
 }
 
-// serve treats the former standby like any cluster.
+// serve injects faults into the promoted standby, as an ordinary round does.
 func (t *cutover) serve() error {
 	promoted := side{t.standby.Cluster, t.standby.Members, ""}
 	if err := t.injectFaults(opening[:2], t.length, promoted); err != nil {
@@ -89,7 +94,7 @@ func (t *cutover) serve() error {
 	return t.workload.finish()
 }
 
-// step does something that the history shows among the faults.
+// step runs an action, and records it in the history's list of faults.
 func (t *cutover) step(what string, do func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
 	defer cancel()
@@ -101,7 +106,8 @@ func (t *cutover) step(what string, do func(context.Context) error) error {
 	return err
 }
 
-// compactPastStandby leaves the standby no other way than to import again.
+// compactPastStandby compacts revisions that the standby has not replicated yet, which forces the
+// standby to reimport etcd's data.
 func (t *cutover) compactPastStandby(ctx context.Context) error {
 	if err := t.standby.WhileDown(func() error { return t.compact(ctx) }); err != nil {
 		return err
@@ -112,9 +118,10 @@ func (t *cutover) compactPastStandby(ctx context.Context) error {
 	return t.standby.WaitHealthy()
 }
 
-// compact removes the next revisions from etcd's history, once no client needs them.
+// compact waits for new revisions, and compacts etcd's history up to them once no client needs the
+// older revisions.
 func (t *cutover) compact(ctx context.Context) error {
-	// Two, because a watch can still begin at the revision of a compaction.
+	// Wait for two revisions, because a watch can still start at the compaction revision itself.
 	if err := t.awaitRevisions(ctx, 2); err != nil {
 		return err
 	}
@@ -125,11 +132,12 @@ func (t *cutover) compact(ctx context.Context) error {
 	if _, err := t.cluster.Members[0].Probe().Compact(ctx, revision); err != nil {
 		return fmt.Errorf("compacting etcd: %w", err)
 	}
-	// Each member of etcd must have applied the compaction.
+	// Wait until every etcd member has applied the compaction.
 	return t.cluster.WaitHealthy()
 }
 
-// awaitRevisions waits until etcd has made so many more revisions, and all whole watches are there.
+// awaitRevisions waits until etcd has created `count` more revisions, and all long-lived watches
+// have received them.
 func (t *cutover) awaitRevisions(ctx context.Context, count int64) error {
 	now, err := t.cluster.Members[0].Probe().Get(ctx, prefix)
 	if err != nil {
@@ -170,7 +178,8 @@ func (t *cutover) killAfterFence(ctx context.Context) error {
 	})
 }
 
-// killWhen starts a cutover without a stop command, and kills it when the condition holds.
+// killWhen starts a cutover without a command to stop etcd, and kills the cutover as soon as the
+// condition holds.
 func (t *cutover) killWhen(ctx context.Context, what string, condition func(context.Context) error) error {
 	running, kill := context.WithCancel(ctx)
 	defer kill()
@@ -206,7 +215,7 @@ func (t *cutover) killAfterStop(ctx context.Context) error {
 	return errors.Join(checkKilled(err), ctx.Err())
 }
 
-// checkKilled returns an error unless a cutover has ended by SIGKILL.
+// checkKilled returns an error unless err says that the cutover was killed by SIGKILL.
 func checkKilled(err error) error {
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.Sys().(syscall.WaitStatus).Signal() == syscall.SIGKILL {
 		return nil

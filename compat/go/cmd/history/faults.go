@@ -1,3 +1,5 @@
+// This file chooses the faults of a round, and injects them.
+
 package main
 
 import (
@@ -11,11 +13,11 @@ import (
 	"raft/compat/internal/history"
 )
 
-// longOutage outlasts the 7 s after which a server answers "request timed out", but not the
-// deadline of a client that waits long.
+// longOutage is longer than the 7 s after which a server responds with "request timed out", but
+// shorter than the longest client deadline.
 const longOutage = 10 * time.Second
 
-// Victims are roles: 0 is the leader, 1 and 2 are the followers.
+// Victims are identified by role: 0 is the leader, and 1 and 2 are the followers.
 var (
 	leader    = []int{0}
 	followers = []int{1, 2}
@@ -26,12 +28,13 @@ type fault struct {
 	kind    cluster.Fault
 	victims []int
 	length  time.Duration
-	// endsInKill kills the victims before the fault ends, with whatever they still had to write or send.
+	// endsInKill kills the victims before the fault is healed, so they lose any pending disk writes
+	// and messages.
 	endsInKill bool
 }
 
-// opening is the beginning of each round, so that a short one has all that it needs. In the first
-// fault, the leader has writes in its log that time out, and are committed later.
+// opening lists the faults that start each round, so that even a short round covers the essential
+// cases. During the first fault, the leader appends writes that time out but are committed later.
 var opening = []fault{
 	{kind: cluster.Pause, victims: followers, length: longOutage},
 	{kind: cluster.Kill, victims: leader, length: 2 * time.Second},
@@ -40,7 +43,8 @@ var opening = []fault{
 	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
-// side is a cluster that can suffer faults. A cutover has two.
+// side is a cluster into which faults can be injected. A cutover round has two: etcd and the
+// standby.
 type side struct {
 	servers interface {
 		Leader() (*cluster.Member, error)
@@ -50,8 +54,8 @@ type side struct {
 	label   string
 }
 
-// injectFaults injects the first faults into each side, and then random ones until the clock shows
-// the end. The cluster must recover from each of them.
+// injectFaults injects the faults in `first` into each side, and then injects random faults until
+// the clock reaches `end`. The cluster must recover from each fault.
 func (r *round) injectFaults(first []fault, end time.Duration, sides ...side) error {
 	for _, s := range sides {
 		for _, f := range first {
@@ -104,7 +108,7 @@ func (f fault) run(s side, clock clock) (record history.Fault, err error) {
 		}
 		return err
 	}
-	// The fault should meet calls that are under way.
+	// Inject the fault during a burst, while requests are in flight.
 	time.Sleep(clock.untilBurst() + rand.N(5*time.Millisecond))
 	record = history.Fault{Start: clock.now(), What: s.label + f.describe(byRole)}
 	announce(record)

@@ -1,3 +1,5 @@
+// This file runs the lease workload of a cutover round, and records what happens to each lease.
+
 package main
 
 import (
@@ -19,16 +21,16 @@ import (
 )
 
 const (
-	// The key of a lease is its id after this prefix.
+	// The key attached to a lease is this prefix followed by the lease ID.
 	leasePrefix = "lease/"
 	leaseWatch  = "watch of the leases' keys"
 	leaseTTL    = 5 * time.Second
-	// leaseInterval is the time between two new leases, and between the calls for each.
+	// leaseInterval is the time between two grants, and between two requests for the same lease.
 	leaseInterval = 500 * time.Millisecond
 )
 
-// holders are clients that are granted leases, renew them for a while, and then revoke them or let
-// them expire. The mutex of the workload guards the leases.
+// holders are clients that obtain leases, renew them for a while, and then revoke them or let them
+// expire. The workload's mutex guards the leases.
 type holders struct {
 	*workload
 	route     *clientv3.Client
@@ -57,7 +59,8 @@ func startHolders(w *workload, seed uint64) *holders {
 	return h
 }
 
-// hold is the life of one lease.
+// hold runs the life cycle of one lease: it grants the lease, optionally attaches a key, renews the
+// lease for `length`, optionally revokes it, and waits until it is gone.
 func (h *holders) hold(length time.Duration, hasKey, revokes bool) {
 	l, err := h.grant()
 	if err != nil {
@@ -65,7 +68,7 @@ func (h *holders) hold(length time.Duration, hasKey, revokes bool) {
 	}
 	id := clientv3.LeaseID(l.ID)
 	if hasKey {
-		// The watch tells whether it took effect.
+		// Ignore the result, because the watch reveals whether the put was applied.
 		h.ask(l, func(ctx context.Context) error {
 			_, err := h.route.Put(ctx, fmt.Sprint(leasePrefix, l.ID), "", clientv3.WithLease(id))
 			return err
@@ -103,12 +106,13 @@ func (h *holders) grant() (*lease, error) {
 	return l, nil
 }
 
-// awaitEnd asks for a lease until it is gone, or the round is over.
+// awaitEnd polls a lease until it no longer exists or the round is over.
 func (h *holders) awaitEnd(l *lease) {
 	for ; h.calling.Err() == nil; time.Sleep(leaseInterval) {
 		_, err := h.ask(l, func(ctx context.Context) error {
 			response, err := h.route.TimeToLive(ctx, clientv3.LeaseID(l.ID))
-			// The remaining time is also -1 if a fenced etcd cannot remove the lease.
+			// Check the granted TTL. The remaining TTL is also -1 for an expired lease that etcd
+			// cannot remove, because the cutover has fenced etcd against writes.
 			if err == nil && response.GrantedTTL == 0 {
 				return rpctypes.ErrLeaseNotFound
 			}
@@ -120,7 +124,8 @@ func (h *holders) awaitEnd(l *lease) {
 	}
 }
 
-// ask makes a call that needs the lease, and notes whether it exists. It returns the call's start.
+// ask makes a call that requires the lease, and records whether the lease exists. It returns the
+// call's start time.
 func (h *holders) ask(l *lease, call func(context.Context) error) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(h.watching, 2*leaseInterval)
 	defer cancel()
@@ -136,7 +141,8 @@ func (h *holders) ask(l *lease, call func(context.Context) error) (time.Duration
 	return start, err
 }
 
-// watchKeys records the revisions that the leases make. The checker notices if it misses one.
+// watchKeys records the revisions that are created when the leases' keys are put or deleted. If it
+// misses one, the checker reports an unexplained revision.
 func (h *holders) watchKeys() {
 	var err error
 	for response := range h.route.Watch(h.watching, leasePrefix, clientv3.WithPrefix(), clientv3.WithRev(h.history.First+1)) {
@@ -165,8 +171,9 @@ func (h *holders) noteKey(event *clientv3.Event) {
 	h.reached[leaseWatch] = event.Kv.ModRevision
 }
 
-// checkInherited lists the leases of a cluster that has taken over from one that was stopped at
-// the given time. That shows the checker those that have come back.
+// checkInherited lists the leases of the promoted cluster, and fails if none of them came from
+// etcd, which was stopped at the given time. Recording the listed leases lets the checker detect
+// any that reappeared after they had expired or were revoked.
 func (h *holders) checkInherited(c *cluster.Cluster, stopped time.Duration) error {
 	var list *clientv3.LeaseLeasesResponse
 	start := h.clock.now()
@@ -196,12 +203,12 @@ func (h *holders) checkInherited(c *cluster.Cluster, stopped time.Duration) erro
 	return nil
 }
 
-// finish waits until all leases have ended, and the watch has the deletions of their keys. It adds
-// those to the history that were not known to have ended when etcd was stopped: the others are
-// etcd's business, unless they have come back.
+// finish waits until all leases are gone and the watch has seen the deletions of their keys. Then
+// it adds the leases to the history. It omits leases that were already gone when etcd was stopped,
+// because those only test etcd, unless they reappeared later.
 func (h *holders) finish(stopped time.Duration) error {
 	h.endGrants()
-	// The checker names a lease that does not end.
+	// Stop waiting after a timeout. The checker then reports any lease that never expired.
 	limit := time.AfterFunc(cluster.Timeout, h.endCalls)
 	defer limit.Stop()
 	h.group.Wait()

@@ -1,5 +1,7 @@
-// History drives three real servers through faults with etcd's Go client, and checks what the
-// clients saw. compat/run history builds and runs it; compat/README.md describes it.
+// History records what etcd's Go client observes while faults are injected into three real servers,
+// and checks that the recorded history is correct, including that it is linearizable.
+//
+// Run it with `compat/run history`. See compat/README.md for details.
 package main
 
 import (
@@ -14,13 +16,13 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// roundMax limits the length of one history, and with it the memory of the checker.
+// roundMax limits the length of one history, which bounds the checker's memory usage.
 const roundMax = 2 * time.Minute
 
 const usage = `usage: compat/run history [BINARY] [OPTIONS]
 
-Drives three servers through kills, pauses, partitions and stalled disks, and checks what etcd's Go
-client saw. BINARY is the raft binary to check (default target/debug/raft).
+Injects kills, pauses, partitions and disk stalls into three servers, and checks that what etcd's Go client
+observes is linearizable. BINARY is the raft binary to check (default target/debug/raft).
 
 `
 
@@ -45,9 +47,9 @@ func main() {
 
 func parse() (s settings, err error) {
 	flags := flag.NewFlagSet("history", flag.ExitOnError)
-	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; a round lasts until its opening faults are over")
+	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; each round always completes its fixed initial faults")
 	flags.Uint64Var(&s.seed, "seed", 0, "seed of the first round's faults and requests (default random)")
-	flags.BoolVar(&s.cutover, "cutover", false, "begin each round on the reference etcd, and take over from it")
+	flags.BoolVar(&s.cutover, "cutover", false, "start each round on the reference etcd, and cut over to a standby")
 	s.servers, err = cluster.ParseArguments(flags, usage)
 	switch {
 	case err != nil:
@@ -62,7 +64,7 @@ func parse() (s settings, err error) {
 	return s, nil
 }
 
-// roundOptions returns the options that repeat a round.
+// roundOptions returns the command-line options that repeat a round.
 func (s settings) roundOptions(seed uint64, length time.Duration) string {
 	options := fmt.Sprintf("--seed %d --duration %v", seed, length)
 	if s.cutover {

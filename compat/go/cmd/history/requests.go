@@ -1,3 +1,5 @@
+// This file converts between the types of the history checker and those of etcd's client.
+
 package main
 
 import (
@@ -18,7 +20,7 @@ import (
 
 const prefix = "k"
 
-// send makes the call for a request.
+// send sends a request to the server, and converts the response.
 func send(ctx context.Context, kv clientv3.KV, request history.Request) (history.Response, error) {
 	result, err := kv.Do(ctx, operation(request))
 	if err != nil {
@@ -48,7 +50,9 @@ func send(ctx context.Context, kv clientv3.KV, request history.Request) (history
 	return response(result.Txn().Header.GetRevision(), result.Txn().Succeeded, read...)
 }
 
-// outcome returns what the result of a call promises. raft's reason may promise more than etcd's text.
+// outcome returns what a call's result guarantees about its effect. The reason is Raftwright's
+// "raft-reason" trailer, which can guarantee that a write was not applied even if the etcd error
+// does not.
 func outcome(err error, reason string) history.Outcome {
 	switch {
 	case err == nil:
@@ -56,7 +60,7 @@ func outcome(err error, reason string) history.Outcome {
 	case errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTooManyRequests), errors.Is(err, rpctypes.ErrNoSpace):
 		return history.NotApplied
 	case errors.Is(err, rpctypes.ErrCorrupt):
-		// The answer of a fenced cluster.
+		// A cluster that a cutover has fenced rejects writes with this error.
 		return history.NotApplied
 	case strings.HasPrefix(reason, "not applied:"), strings.HasPrefix(reason, "nothing was sent:"):
 		return history.NotApplied
@@ -64,7 +68,7 @@ func outcome(err error, reason string) history.Outcome {
 	return history.Unknown
 }
 
-// describe returns an error with its gRPC code, if it has one.
+// describe formats an error, including its gRPC code if it has one.
 func describe(err error) string {
 	if etcdError, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return fmt.Sprint(etcdError.Code(), ", ", err)

@@ -20,8 +20,8 @@ import (
 	"raft/compat/internal/history"
 )
 
-// runRound records and checks the history of a new cluster, and returns the number of calls. The
-// folder of the round stays if it fails.
+// runRound records and checks the history of a new cluster, and returns the number of calls. If the
+// round fails, its directory is kept.
 func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	parent := s.servers.Dir
 	if err := os.MkdirAll(parent, 0o755); err != nil {
@@ -38,16 +38,16 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 			return 0, err
 		}
 	}
-	// Frequent snapshots make a member that was away catch up from one.
+	// Take snapshots frequently, so that a member that was down has to catch up from a snapshot.
 	options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
 	if seed%2 == 0 {
-		// Most reads then go to the disk.
+		// With such a small cache, most reads have to access the disk.
 		options.Variables = append(options.Variables, "RAFT_CACHE=64KiB")
 	}
 	options.Dir = dir
 	h, err := record(options, play, seed, length)
-	// A round that broke off may show the cause in its history, too.
+	// Check the history even if the round was aborted, because it may reveal the cause.
 	result := history.Check(h)
 	printSummary(h, result)
 	if err == nil {
@@ -63,7 +63,7 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 		fmt.Errorf("to repeat the faults of this round, use %s", s.roundOptions(seed, length)))
 }
 
-// round is a cluster under load, and the faults that it has suffered.
+// round is a cluster under load, and the faults that were injected into it so far.
 type round struct {
 	cluster  *cluster.Cluster
 	workload *workload
@@ -72,7 +72,7 @@ type round struct {
 	faults   []history.Fault
 }
 
-// playFaults is an ordinary round.
+// playFaults runs a round without a cutover.
 func playFaults(r *round) error {
 	if err := r.injectFaults(opening, r.length, side{r.cluster, r.cluster.Members, ""}); err != nil {
 		return err
@@ -97,7 +97,8 @@ func record(options cluster.Options, play func(*round) error, seed uint64, lengt
 	return h, errors.Join(err, c.Close())
 }
 
-// checkWork returns an error if a history has too little in it to prove anything.
+// checkWork returns an error if the history contains too few calls of some kind to be a meaningful
+// test.
 func checkWork(h *history.History) error {
 	done := func(kind history.Kind, changed bool) func(history.Call) bool {
 		return func(c history.Call) bool {
@@ -133,7 +134,8 @@ func checkWork(h *history.History) error {
 	return errors.Join(errs...)
 }
 
-// socket matches the addresses in an error, which differ for each connection.
+// socket matches the socket addresses in an error message. They are removed so that similar errors
+// are counted together.
 var socket = regexp.MustCompile(` \w+ tcp \S+`)
 
 func printSummary(h *history.History, result history.Result) {

@@ -41,7 +41,7 @@ func TestOnlyARefusalPromisesThatAWriteWasNotApplied(t *testing.T) {
 		{rpctypes.ErrNoSpace, "", history.NotApplied},
 		{rpctypes.ErrCorrupt, "", history.NotApplied},
 		{rpctypes.ErrTimeout, "not applied: no leader", history.NotApplied},
-		{rpctypes.ErrTimeout, "nothing was sent: the node has ended", history.NotApplied},
+		{rpctypes.ErrTimeout, "nothing was sent: the node has stopped", history.NotApplied},
 		{rpctypes.ErrTimeout, "outcome unknown: no answer", history.Unknown},
 		{rpctypes.ErrStopped, "", history.Unknown},
 		{context.DeadlineExceeded, "", history.Unknown},

@@ -1,3 +1,5 @@
+// This file runs the watches of a round, and records their events.
+
 package main
 
 import (
@@ -13,7 +15,8 @@ import (
 	"raft/compat/internal/history"
 )
 
-// startWatchers starts two watches that last to the end of the round, and a series of short ones.
+// startWatchers starts two long-lived watches that stay open until the round finishes, a series of
+// short watches, and periodic progress requests.
 func (w *workload) startWatchers(route *clientv3.Client, member string, random *rand.Rand) {
 	for _, key := range []int{history.AllKeys, random.IntN(history.Keys)} {
 		watch := newWatch(member, key, w.history.First+1)
@@ -30,7 +33,7 @@ func (w *workload) startWatchers(route *clientv3.Client, member string, random *
 	})
 	w.watchers.Go(func() {
 		for w.calling.Err() == nil {
-			// A request that fails during a fault only means one notification less.
+			// Ignore errors. A request that fails during a fault only means one notification fewer.
 			route.RequestProgress(w.watching)
 			select {
 			case <-w.calling.Done():
@@ -40,7 +43,8 @@ func (w *workload) startWatchers(route *clientv3.Client, member string, random *
 	})
 }
 
-// watchBriefly begins up to 100 revisions in the past, or at one that a slow member does not have yet.
+// watchBriefly runs one short watch. The watch starts up to 100 revisions in the past, or at a
+// revision that a lagging member may not have yet.
 func (w *workload) watchBriefly(route *clientv3.Client, member string, random *rand.Rand) {
 	w.brief.RLock()
 	defer w.brief.RUnlock()
@@ -53,7 +57,8 @@ func (w *workload) watchBriefly(route *clientv3.Client, member string, random *r
 	<-ctx.Done()
 }
 
-// releaseHistory returns a recent revision. No short watch needs it any more, or an older one.
+// releaseHistory returns a recent revision that is safe to compact. It waits for the current short
+// watches to finish, and makes all later ones start after that revision.
 func (w *workload) releaseHistory() int64 {
 	w.brief.Lock()
 	defer w.brief.Unlock()
@@ -68,7 +73,7 @@ func newWatch(member string, key int, from int64) history.Watch {
 	return history.Watch{Name: fmt.Sprintf("watch of %s from revision %d at %s", name, from, member), Key: key, From: from}
 }
 
-// watch records a watch until it ends.
+// watch runs a watch and records its responses until it is closed.
 func (w *workload) watch(ctx context.Context, route *clientv3.Client, watch history.Watch) {
 	name, options := keyRange(watch.Key)
 	var err error
@@ -89,7 +94,8 @@ func (w *workload) watch(ctx context.Context, route *clientv3.Client, watch hist
 	}
 }
 
-// note keeps what other clients need from a watch: revisions to compare with, and its progress.
+// note records the newest revision of each key, which the callers use in comparisons, and the
+// progress of each long-lived watch.
 func (w *workload) note(watch history.Watch, events []history.Event) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()

@@ -14,55 +14,58 @@ import (
 	"raft/compat/internal/history"
 )
 
-// All clients call at the same moments, so that their calls overlap although the load is small.
+// All clients send their requests in synchronized bursts, so that requests overlap even though the
+// load is light.
 const (
 	burstInterval = 250 * time.Millisecond
 	burstCalls    = 2
 )
 
-// habit is the way in which a client calls.
+// habit describes how a client behaves: its timeout, and the requests that it sends.
 type habit struct {
 	deadline    time.Duration
-	needsLeader bool // sets etcd's "require leader", which makes a member without a leader refuse calls
+	needsLeader bool // sets etcd's "require leader" option, so a member without a leader rejects the request
 	kinds       []history.Kind
 }
 
-// Each member has one client of each habit, and one more uses all members.
+// There is one client with each habit for each member, and one more that uses all members.
 var habits = []habit{
-	// These two outwait the server. They never read, so an outage always finds them in a write.
+	// These two wait longer than the server's timeout. They never read, so an outage always catches
+	// them during a write.
 	{deadline: 30 * time.Second, kinds: []history.Kind{history.Put}},
 	{deadline: 30 * time.Second, kinds: []history.Kind{history.Swap, history.Move, history.Delete}},
-	// It gives up early, and leaves writes behind that may take effect later.
+	// This client times out early, which leaves pending writes that may be applied later.
 	{deadline: time.Second, kinds: []history.Kind{history.Get, history.Put, history.Swap, history.Move, history.Delete}},
 	{deadline: 10 * time.Second, needsLeader: true, kinds: []history.Kind{history.Get, history.Put, history.Swap, history.Move}},
-	// No write holds it up, so it keeps asking a member that is cut off.
+	// This client never blocks on a write, so it keeps reading from a partitioned member.
 	{deadline: 500 * time.Millisecond, kinds: []history.Kind{history.Get}},
 }
 
-// clock tells the time since the beginning of a history.
+// clock measures the time since the start of a history.
 type clock struct{ start time.Time }
 
 func (c clock) now() time.Duration        { return time.Since(c.start) }
 func (c clock) untilBurst() time.Duration { return burstInterval - c.now()%burstInterval }
 
-// workload is the clients of a round, and the history that they record.
+// workload holds the clients of a round, and the history that they record.
 type workload struct {
 	clock clock
-	// routes has a connection to each member, and last one to all of them.
+	// routes has one etcd client for each member, followed by one that uses all members.
 	routes []*clientv3.Client
 
 	calling, watching context.Context
 	endCalls, endAll  context.CancelFunc
 	callers, watchers sync.WaitGroup
 
-	// brief is held by each short watch, and guards oldest, the revision after which they begin.
+	// Each short watch holds a read lock on brief. The lock guards oldest, the revision after which
+	// short watches must start.
 	brief  sync.RWMutex
 	oldest int64
 
 	mutex   sync.Mutex
 	history history.History
-	newest  map[int]history.Record // of each key, as far as a watch has told
-	reached map[string]int64       // newest revision of each whole watch
+	newest  map[int]history.Record // the newest record of each key that any watch has seen
+	reached map[string]int64       // the newest revision that each long-lived watch has seen
 	errs    []error
 }
 
@@ -106,7 +109,8 @@ func (w *workload) connect(c *cluster.Cluster) error {
 	return err
 }
 
-// finish lets the calls end, makes the last write, and waits until the whole watches have it.
+// finish waits for the calls in flight, makes a final write, and waits until the long-lived watches
+// have received that write.
 func (w *workload) finish() error {
 	w.endCalls()
 	w.callers.Wait()
@@ -115,7 +119,7 @@ func (w *workload) finish() error {
 	if call.Outcome != history.Done {
 		return fmt.Errorf("a write failed after the end of all faults: %v", call)
 	}
-	// The checker names a watch that does not get there.
+	// Stop waiting after a timeout. The checker then reports any watch that is behind.
 	deadline := time.Now().Add(cluster.Timeout)
 	for !w.haveWatchesReached(call.Response.Revision) && time.Now().Before(deadline) {
 		time.Sleep(10 * time.Millisecond)
@@ -125,7 +129,7 @@ func (w *workload) finish() error {
 	return errors.Join(w.errs...)
 }
 
-// close ends all calls and watches, and returns their history.
+// close cancels all calls and watches, and returns the recorded history.
 func (w *workload) close() *history.History {
 	w.endAll()
 	w.callers.Wait()

@@ -1,4 +1,5 @@
-// Launch becomes a server, for the checks that are not written in Go. Its argument is a [cluster.Server] in JSON.
+// Launch execs a server, so that checks that are not written in Go start servers with the same
+// command line as those that are. Its argument is a [cluster.Server] in JSON.
 package main
 
 import (

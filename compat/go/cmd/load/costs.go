@@ -9,7 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// costs is what processes have used since their start.
+// costs is the CPU time that processes have used and the bytes that they have written to disk since
+// they started.
 type costs struct{ microseconds, diskBytes float64 }
 
 func costsOf(processes string) (sum costs, err error) {
@@ -18,7 +19,8 @@ func costsOf(processes string) (sum costs, err error) {
 		if err != nil {
 			return sum, err
 		}
-		// This is the clock of clock_getcpuclockid(3). The ticks in /proc are too coarse for short runs.
+		// Read the process's CPU clock, using the ID that clock_getcpuclockid(3) would return. The
+		// tick counts in /proc are too coarse for short runs.
 		var worked unix.Timespec
 		if err := unix.ClockGettime(int32(^id<<3|2), &worked); err != nil {
 			return sum, fmt.Errorf("process %d: %w", id, err)

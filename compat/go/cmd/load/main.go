@@ -1,5 +1,5 @@
-// Load calls a cluster through etcd's Go client, and prints its figures as one line of JSON.
-// bench/etcd runs it.
+// Load generates load on a cluster through etcd's Go client, and prints the results as one line of
+// JSON. It is used by bench/etcd.
 package main
 
 import (
@@ -28,16 +28,16 @@ type options struct {
 
 func main() {
 	var o options
-	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "the members, separated by commas")
-	flag.StringVar(&o.processes, "processes", "", "ids of the servers whose costs are reported, separated by commas")
-	flag.StringVar(&o.work, "work", "put", "put, list, or mix: gets and compare-and-swaps in equal parts")
-	flag.IntVar(&o.callers, "callers", 256, "goroutines that share the client")
+	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "comma-separated addresses of the members")
+	flag.StringVar(&o.processes, "processes", "", "comma-separated process IDs of the servers, to report their CPU time and disk writes")
+	flag.StringVar(&o.work, "work", "put", "workload: put, list, or mix (equal numbers of gets and compare-and-swaps)")
+	flag.IntVar(&o.callers, "callers", 256, "number of goroutines that share the client")
 	flag.IntVar(&o.keys, "keys", 2048, "number of keys")
 	flag.IntVar(&o.valueSize, "value-size", 1024, "size of each value in bytes")
-	flag.IntVar(&o.watchers, "watchers", 0, "further clients that watch all keys")
-	flag.Float64Var(&o.rate, "rate", 0, "calls to offer in a second (default: as many as are answered)")
-	flag.Float64Var(&o.light, "light", 0, "rate at which a further client reads one key")
-	flag.Float64Var(&o.seconds, "seconds", 3, "time of the measurement")
+	flag.IntVar(&o.watchers, "watchers", 0, "number of additional clients that watch all keys")
+	flag.Float64Var(&o.rate, "rate", 0, "requests/s to send (default: as fast as the cluster responds)")
+	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that reads one key")
+	flag.Float64Var(&o.seconds, "seconds", 3, "duration of the measurement")
 	flag.Parse()
 	if err := run(o); err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
@@ -73,7 +73,8 @@ func run(o options) error {
 		group.Go(func() { light = offer(lightCallers, o.light, duration, &failed) })
 		busy = offer(w.callers, o.rate, duration, &failed)
 		group.Wait()
-		// Otherwise a server could look cheap by leaving its watchers behind.
+		// Wait for all events, or a server could appear to use less CPU by letting its watchers
+		// fall behind.
 		failed.add(w.awaitEvents())
 		return busy, light
 	}

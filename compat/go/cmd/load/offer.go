@@ -1,3 +1,5 @@
+// This file schedules the requests of a workload, and records their latencies.
+
 package main
 
 import (
@@ -8,7 +10,8 @@ import (
 	"time"
 )
 
-// timeout is also the latency of each failed call, so that a quick refusal improves no figure.
+// timeout is the request timeout. It is also recorded as the latency of every failed request, so
+// that fast rejections cannot improve the results.
 const timeout = 10 * time.Second
 
 type call func(context.Context) error
@@ -40,8 +43,9 @@ func (t tally) percentile(percent int) int64 {
 	return t.latencies[len(t.latencies)*percent/100].Microseconds()
 }
 
-// offer begins calls for so long, and waits for their answers. With a rate, a latency counts from
-// the time at which the call was due, even if no caller was free then.
+// offer sends requests for the given duration, and waits for their responses. If rate is not 0,
+// latency is measured from the time at which a request was scheduled, even if no caller was free to
+// send it then.
 func offer(callers []call, rate float64, duration time.Duration, failed *failures) (t tally) {
 	var lock sync.Mutex
 	begun := time.Now()

@@ -1,3 +1,5 @@
+// This file implements the workloads: put, list and mix.
+
 package main
 
 import (
@@ -13,7 +15,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// listKeys is the size of Kubernetes' pages.
+// listKeys is the page size that Kubernetes uses for lists.
 const listKeys = 500
 
 type key struct {
@@ -33,7 +35,8 @@ type work struct {
 func newWork(client *clientv3.Client, o options) (*work, error) {
 	value := make([]byte, o.valueSize)
 	cryptorand.Read(value)
-	// Loads of other sizes have other keys, so that they can share a cluster.
+	// The prefix includes the key count and value size, so that workloads with different settings
+	// can share a cluster.
 	w := &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), value: string(value)}
 	do := map[string]func(context.Context, *key) error{"put": w.put, "list": w.list, "mix": w.mix}[o.work]
 	if do == nil || o.callers < 1 || o.keys < o.callers || o.valueSize < 1 {
@@ -43,7 +46,7 @@ func newWork(client *clientv3.Client, o options) (*work, error) {
 	for at := range keys {
 		keys[at].name = fmt.Sprintf("%sweb-%06d", w.prefix, at)
 	}
-	// No two callers share a key, so no compare-and-swap has a conflict.
+	// No two callers share a key, so compare-and-swaps never conflict.
 	each := o.keys / o.callers
 	for own := range slices.Chunk(keys[:each*o.callers], each) {
 		w.callers = append(w.callers, func(ctx context.Context) error { return do(ctx, &own[rand.N(each)]) })
@@ -54,7 +57,7 @@ func newWork(client *clientv3.Client, o options) (*work, error) {
 func (w *work) fill(keys []key) error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	// etcd accepts 128 operations and 1.5 MiB in a transaction.
+	// etcd accepts at most 128 operations and 1.5 MiB per transaction.
 	for batch := range slices.Chunk(keys, min(128, max(1, 1<<20/len(w.value)))) {
 		var puts []clientv3.Op
 		for _, k := range batch {
@@ -102,7 +105,8 @@ func (w *work) mix(ctx context.Context, k *key) error {
 		return err
 	}
 	if !response.Succeeded {
-		// A call that failed may have been applied. That must not fail all later ones.
+		// An earlier request may have been applied even though it failed. Refresh the revision, so
+		// that later comparisons can succeed.
 		for _, found := range response.Responses[0].GetResponseRange().Kvs {
 			k.revision = found.ModRevision
 		}

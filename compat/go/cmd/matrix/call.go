@@ -17,9 +17,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 )
 
-// A call is a request for either protocol.
+// A call is a request that can be sent as gRPC or as JSON.
 type call struct {
-	// The method is nil if the script gives a path. The body is then sent as it is.
+	// method is nil if the script specifies a raw path. The body is then sent unchanged.
 	method  protoreflect.MethodDescriptor
 	path    string
 	body    string
@@ -27,13 +27,14 @@ type call struct {
 	headers []string
 }
 
-// Fields that hold bytes. Scripts have them as text, and JSON in base64. A name is bytes only in locks and elections.
+// These patterns match the fields of type bytes. Scripts write them as plain text, but JSON
+// requires base64. The "name" field has that type only in the Lock and Election services.
 var (
 	bytesFields    = regexp.MustCompile(`"(key|range_end|rangeEnd|value)":"[^"]*"`)
 	bytesWithNames = regexp.MustCompile(`"(key|name|value)":"[^"]*"`)
 )
 
-// parseCall reads `SERVICE/METHOD JSON...` or `/PATH BODY`.
+// parseCall parses a script line of the form `SERVICE/METHOD JSON...` or `/PATH BODY`.
 func parseCall(line string) (call, error) {
 	name, body, _ := strings.Cut(expand(line), " ")
 	if strings.HasPrefix(name, "/") {

@@ -25,22 +25,24 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// The client gives up on a response after this time. It is longer than the time limits of both servers.
+// responseTimeout is how long the client waits for a response. It is longer than the request
+// timeouts of both servers.
 const responseTimeout = 20 * time.Second
 
-// A client sends calls to one member, in one protocol. It ends with the context that it was made with.
+// A client sends calls to one member, as either gRPC or JSON. It is closed when the context that it
+// was created with is canceled.
 type client interface {
 	send(ctx context.Context, call call) stream
 }
 
-// A stream returns the next response to a call as JSON, or the error that ends the call.
+// A stream returns the next response to a call as JSON, or the error that terminated the call.
 type stream func() (string, error)
 
 func failed(err error) stream {
 	return func() (string, error) { return "", err }
 }
 
-// withTimeout does something that waits for a server, and cancels the call if that takes too long.
+// withTimeout runs wait, and cancels the call if wait does not return within responseTimeout.
 func withTimeout[T any](cancel context.CancelFunc, wait func() (T, error)) (T, error) {
 	timer := time.AfterFunc(responseTimeout, cancel)
 	result, err := wait()
@@ -56,14 +58,15 @@ func compact(text []byte) (string, error) {
 	return compacted.String(), err
 }
 
-// A grpcClient uses the connection of etcd's Go client, and so its rules for sending a request again.
+// A grpcClient uses the connection of etcd's Go client, so that client's retry policy applies.
 type grpcClient struct{ *clientv3.Client }
 
-// sendsKey is the key of a counter in the context of a call.
+// sendsKey is the context key of a counter of how many times a call was sent.
 type sendsKey struct{}
 
 func newGRPCClient(ctx context.Context, url string, config *tls.Config) (client, error) {
-	// This runs within the client's own interceptor, and so once for each attempt.
+	// This interceptor runs inside the etcd client's retry interceptor, so it runs once per
+	// attempt.
 	count := func(ctx context.Context, method string, request, response any, connection *grpc.ClientConn,
 		invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 		if sends, ok := ctx.Value(sendsKey{}).(*int); ok {
@@ -112,7 +115,7 @@ func (c grpcClient) open(ctx context.Context, call call, requests []proto.Messag
 		return func() error { return err }
 	}
 	for _, request := range requests {
-		// RecvMsg returns the status of a stream that has failed.
+		// Ignore the error, because RecvMsg returns the status of a failed stream.
 		_ = stream.SendMsg(request)
 	}
 	return func() error { return stream.RecvMsg(response) }
@@ -129,7 +132,8 @@ func messagesOf(call call) (requests []proto.Message, response proto.Message) {
 		var value json.RawMessage
 		request := dynamicpb.NewMessage(call.method.Input())
 		if err := cmp.Or(values.Decode(&value), protojson.Unmarshal(value, request)); err != nil {
-			// An error would be the same answer for both servers, and the step would pass.
+			// Panic, because a returned error would be identical for both servers, and the step
+			// would pass.
 			panic(fmt.Sprintf("a script has an invalid request for %s: %v", call.path, err))
 		}
 		requests = append(requests, request)
@@ -186,7 +190,8 @@ func (c jsonClient) send(ctx context.Context, call call) stream {
 	}
 }
 
-// A jsonError is an error of the gateway. In a stream, it is the value of the field "error".
+// A jsonError is an error response from the JSON gateway. In a stream, it is nested in the "error"
+// field.
 type jsonError struct {
 	Code    codes.Code
 	Message string

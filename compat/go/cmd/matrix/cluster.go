@@ -1,3 +1,5 @@
+// This file starts and controls the three-member clusters that the scripts run against.
+
 package main
 
 import (
@@ -17,7 +19,7 @@ import (
 	namespaces "raft/compat/internal/cluster"
 )
 
-// A kind is one of the two servers.
+// A kind identifies the server implementation: etcd or Raftwright.
 type kind string
 
 const (
@@ -28,9 +30,10 @@ const (
 const (
 	size       = 3
 	quotaBytes = 8 << 20
-	// A busy machine must not cause an election, and a leader must still lead just after its followers were paused.
+	// The election timeout is long, so that a busy machine does not cause elections, and a leader
+	// does not step down immediately after its followers are paused.
 	electionTimeout = 2 * time.Second
-	// Limit for every wait for a cluster.
+	// The timeout for every wait on a cluster.
 	timeout = 2 * time.Minute
 )
 
@@ -42,13 +45,15 @@ type cluster struct {
 	firstPort int
 	data      string
 	members   []*exec.Cmd
-	// The member that was the leader after the start.
+	// The member that was elected leader at startup.
 	leader int
-	// Replaces {leader}, {follower} and {peer} in a script: two ids, and the peer URL of the leader.
+	// Replaces {leader} and {follower} in a script with member IDs, and {peer} with the leader's
+	// peer URL.
 	names *strings.Replacer
 }
 
-// startCluster returns a cluster in which all members know the leader. It must be stopped after an error, too.
+// startCluster starts a cluster, and waits until all members agree on the leader. The caller must
+// stop the cluster even if an error is returned.
 func startCluster(site *site, kind kind, run run) (c *cluster, err error) {
 	c = &cluster{site: site, kind: kind, access: run.access, firstPort: 10000 + 20*run.number}
 	if kind == raft {
@@ -124,7 +129,8 @@ func (c *cluster) url(member int) string {
 	return "http://" + c.address(member)
 }
 
-// connect returns a client that shows the certificate with this name, if the cluster uses https.
+// connect returns a client for a member. If the cluster uses https, the client presents the
+// certificate with this name.
 func (c *cluster) connect(ctx context.Context, protocol string, member int, name string) (client, error) {
 	config, err := c.site.clientConfig(name)
 	if err != nil {
@@ -139,7 +145,7 @@ func (c *cluster) connect(ctx context.Context, protocol string, member int, name
 	return newGRPCClient(ctx, c.url(member), config)
 }
 
-// A memberStatus is a part of the response to Maintenance/Status.
+// A memberStatus holds the fields of a Maintenance/Status response that this check uses.
 type memberStatus struct {
 	Header struct {
 		ID uint64 `json:"member_id,string"`
@@ -182,7 +188,8 @@ func (c *cluster) followers() []int {
 	return []int{(c.leader + 1) % size, (c.leader + 2) % size}
 }
 
-// signalFollowers returns when the signal has taken effect: a process that is told to stop may run on for a while.
+// signalFollowers sends a signal to both followers, and waits until it has taken effect. A process
+// can keep running briefly after a signal to stop.
 func (c *cluster) signalFollowers(signal syscall.Signal) error {
 	for _, member := range c.followers() {
 		process := c.members[member].Process
@@ -199,7 +206,7 @@ func (c *cluster) signalFollowers(signal syscall.Signal) error {
 
 func (c *cluster) stop() {
 	for _, member := range c.members {
-		// A member may have ended already.
+		// Ignore errors, because the member may have exited already.
 		_ = errors.Join(member.Process.Kill(), member.Wait())
 	}
 	os.RemoveAll(c.data)

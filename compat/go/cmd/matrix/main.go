@@ -1,9 +1,9 @@
-// Matrix sends the same calls to three members of etcd and to three of raft, and compares the answers: the status
-// code and the text of an error, or the whole response.
+// Matrix sends the same requests to a three-member etcd cluster and a three-member Raftwright
+// cluster, and compares the results: the whole response, or the status code and text of an error.
 //
 //	compat/run matrix [BINARY] [--only PATTERN]
 //
-// A run combines a kind of access, a script in cases/ and a protocol, and has a name such as
+// A run combines an access mode, a script in cases/ and a protocol, and has a name such as
 // "certificate/timeout/grpc". PATTERN is a regular expression that selects runs by name.
 package main
 
@@ -22,24 +22,25 @@ import (
 
 const usage = `usage: compat/run matrix [BINARY] [OPTIONS]
 
-Sends the same requests to etcd and to BINARY (default target/debug/raft), for each kind of access
-and each state of a cluster, and compares the responses.
+Sends the same requests to etcd and to BINARY (default target/debug/raft), and compares the responses.
+Covers each access mode (plain, certificate, password) and several cluster states, such as quorum loss.
 
 `
 
-// Runs mostly wait for elections and time limits, so several run at the same time.
+// parallel is the number of concurrent runs. Runs spend most of their time waiting for elections
+// and timeouts.
 const parallel = 4
 
-// An access is the way in which clients reach the servers and prove who they are.
+// An access describes how clients connect to the servers and authenticate.
 type access string
 
 const (
-	plain       access = "plain"       // HTTP on loopback, without a login
-	certificate access = "certificate" // https with a client certificate, at an address that is not loopback
-	password    access = "password"    // HTTP on loopback, logged in as root
+	plain       access = "plain"       // HTTP on loopback, without authentication
+	certificate access = "certificate" // https with a client certificate, on a non-loopback address
+	password    access = "password"    // HTTP on loopback, authenticated as root
 )
 
-// A run is one script, for one access and one protocol, on new clusters.
+// A run executes one script on new clusters, with one access mode and one protocol.
 type run struct {
 	name     string
 	number   int
@@ -63,7 +64,7 @@ func main() {
 
 func runMatrix() error {
 	flags := flag.NewFlagSet("matrix", flag.ExitOnError)
-	only := flags.String("only", "", "regular expression for the names of the runs, such as certificate/timeout/grpc")
+	only := flags.String("only", "", "select the runs that match this regular expression, such as certificate/timeout/grpc")
 	options, err := namespaces.ParseArgumentsWithoutEtcd(flags, usage)
 	if err != nil {
 		return err
@@ -113,7 +114,7 @@ func selectRuns(pattern string) ([]run, error) {
 	return runs, nil
 }
 
-// compareAll prints a row for each run, and returns the number of those that failed.
+// compareAll executes all runs, prints a table row for each, and returns the number of failed runs.
 func compareAll(site *site, runs []run) (failed int) {
 	fmt.Printf("%-40s%6s%10s%12s\n", "run", "same", "expected", "unexpected")
 	var group sync.WaitGroup

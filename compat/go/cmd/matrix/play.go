@@ -17,16 +17,18 @@ import (
 type player struct {
 	cluster  *cluster
 	protocol string
-	// The member that gets the calls, the certificate and the token that they show, and the client for that.
+	// The member that receives the calls, the credentials that are sent with them, and the client
+	// that sends them.
 	member             int
 	certificate, token string
 	client             client
-	// The stream that was opened last.
+	// The most recently opened stream, from which the step "more" reads.
 	stream     stream
 	background sync.WaitGroup
 }
 
-// play starts a cluster, and returns its answer to each step. Steps that are no calls have an empty one.
+// play runs a script on a new cluster, and returns the response to each step. The response is empty
+// for steps that are not calls.
 func play(site *site, kind kind, run run) ([]string, error) {
 	cluster, err := startCluster(site, kind, run)
 	defer cluster.stop()
@@ -129,7 +131,8 @@ func (p *player) ask(ctx context.Context, line string) (string, error) {
 	return response, nil
 }
 
-// repeat makes a call until its answer has a text. The line has the form `TEXT: CALL`.
+// repeat retries a call until its response or error contains TEXT. The line has the form
+// `TEXT: CALL`.
 func (p *player) repeat(ctx context.Context, line string) error {
 	text, line, _ := strings.Cut(line, ": ")
 	count := 0
@@ -168,10 +171,12 @@ func (p *player) requirePasswords(ctx context.Context) error {
 	return p.logIn(ctx, "root")
 }
 
-// What a client reports after a failed handshake depends on whether it reads or writes next.
+// brokenConnection matches the errors that follow a failed TLS handshake. They are treated as
+// equal, because the error depends on whether the client reads or writes next.
 var brokenConnection = regexp.MustCompile(`.*(remote error: tls|broken pipe|connection reset|closed network connection).*`)
 
-// receive returns the responses that a step reads, up to the first error, without the values that vary.
+// receive reads a step's responses up to the first error, and masks the values that vary between
+// clusters.
 func receive(next stream, step step) string {
 	var answers []string
 	for range step.responses {
@@ -188,8 +193,8 @@ func receive(next stream, step step) string {
 	return mask(strings.Join(answers, " "), step.masked)
 }
 
-// mask replaces the values of these fields, and of those that differ between any two clusters. A field that one server
-// leaves out is still a difference.
+// mask replaces the values of the given fields with a placeholder. It also masks the fields that
+// always differ between clusters. A field that only one server omits still counts as a difference.
 func mask(answer string, fields []string) string {
 	fields = slices.Concat(fields, []string{"cluster_id", "member_id", "raft_term", "token"})
 	values := regexp.MustCompile(`("(?:` + strings.Join(fields, "|") + `)":)("[^"]*"|\d+|\[[^\[\]]*\])`)
@@ -198,7 +203,7 @@ func mask(answer string, fields []string) string {
 
 var repetition = regexp.MustCompile(`<(\d+)\*([^<>]*)>`)
 
-// expand replaces each <N*TEXT> by N times the text.
+// expand replaces each <N*TEXT> with N repetitions of TEXT.
 func expand(line string) string {
 	return repetition.ReplaceAllStringFunc(line, func(found string) string {
 		parts := repetition.FindStringSubmatch(found)

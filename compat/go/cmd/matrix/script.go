@@ -19,27 +19,28 @@ type script struct {
 	lines []line
 }
 
-// A line is a line of a script with the settings below it. Each applies to the runs that its pattern matches.
+// A line is a line of a script, with the indented settings below it. A line or setting applies only
+// to the runs whose names match its pattern.
 type line struct {
 	place, text string
 	runs        *regexp.Regexp
 	settings    []line
 }
 
-// A step is a line for one run.
+// A step is a script line with the settings that apply to one particular run.
 type step struct {
 	place, line string
-	// The step runs at the same time as the next ones, up to "wait".
+	// The step runs concurrently with the following steps, until the next "wait".
 	background bool
-	// Names and values of headers, in turn.
+	// Alternating header names and values.
 	headers []string
 	// Fields whose values are not compared.
 	masked []string
 	// Number of responses to read from a stream.
 	responses int
-	// The responses may come in any order.
+	// The responses may arrive in any order.
 	unordered bool
-	// Reason for a difference, and a part of the answer that raft must give.
+	// The reason for an expected difference, and a text that Raftwright's response must contain.
 	differs, raft string
 }
 
@@ -85,7 +86,7 @@ func readScript(path string) (script, error) {
 	return script, nil
 }
 
-// stepsOf returns the steps for the run with this name. There are none if the script is not for this run.
+// stepsOf returns the steps for the named run, or nil if the script does not apply to that run.
 func (s script) stepsOf(run string) (steps []step) {
 	var forAll []line
 	for _, line := range s.lines {
@@ -134,7 +135,8 @@ func (s *step) set(setting string) bool {
 	return value != ""
 }
 
-// judge returns what is wrong with the answers, or nothing.
+// judge compares etcd's response (theirs) with Raftwright's (ours). It returns a description of the
+// problem, or "" if there is none.
 func (s step) judge(theirs, ours string) string {
 	switch {
 	case !strings.Contains(ours, s.raft):

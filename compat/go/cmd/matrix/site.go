@@ -20,7 +20,8 @@ import (
 	namespaces "raft/compat/internal/cluster"
 )
 
-// A site is what all runs share: the two programs, and a folder with certificates and logs.
+// A site holds what all runs share: the two server binaries, and a directory for certificates and
+// logs.
 type site struct {
 	etcd, raft, folder string
 	issuers            *x509.CertPool
@@ -51,14 +52,15 @@ func (s *site) folderOf(run run) string {
 	return s.file(strings.ReplaceAll(run.name, "/", "-"))
 }
 
-// clientConfig returns the settings of a client that shows the certificate with this name, or "none".
+// clientConfig returns a TLS configuration that presents the named client certificate, or no
+// certificate if the name is "none".
 func (s *site) clientConfig(name string) (*tls.Config, error) {
 	config := &tls.Config{RootCAs: s.issuers}
 	if name == "none" {
 		return config, nil
 	}
 	shown, err := tls.LoadX509KeyPair(s.file(name+".pem"), s.file(name+".key"))
-	// By itself, Go shows only a certificate of an issuer that the server asks for.
+	// Always present the certificate. By default, Go presents it only if the server accepts its CA.
 	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &shown, nil }
 	return config, err
 }
@@ -86,7 +88,8 @@ func (s *site) issueCertificates() error {
 	return err
 }
 
-// issue writes NAME.pem and NAME.key. Without an issuer, the certificate is that of a new issuer.
+// issue creates a certificate, and writes NAME.pem and NAME.key. If issuer is nil, it creates a
+// self-signed CA certificate.
 func (s *site) issue(name, commonName string, end time.Time, issuer *tls.Certificate) (*tls.Certificate, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

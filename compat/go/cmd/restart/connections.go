@@ -1,3 +1,6 @@
+// This file checks client connections: idle ones, ones with many streams, compressed ones, and
+// ones to a removed member.
+
 package main
 
 import (
@@ -19,7 +22,7 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// A countingClient counts how often it has opened a connection to its first member.
+// A countingClient counts how many connections it has opened to its first member.
 type countingClient struct {
 	*clientv3.Client
 	dials atomic.Int64
@@ -39,8 +42,9 @@ func newCountingClient(c *cluster.Cluster, members ...*cluster.Member) (client *
 	return client, err
 }
 
-// checkIdle leaves a connection without calls. With a password it has logged in; with a certificate
-// it has made no call at all, like the connections that kube-apiserver keeps in reserve.
+// checkIdle checks that the server keeps an idle connection open. With a password, the client has
+// only authenticated. With a certificate, it has sent no request at all, like the spare connections
+// of kube-apiserver.
 func checkIdle(s settings, c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(context.Background(), s.idle+s.timeout)
 	defer cancel()
@@ -67,7 +71,8 @@ func checkIdle(s settings, c *cluster.Cluster) error {
 	return nil
 }
 
-// checkStreams makes a put on a connection that has many open streams.
+// checkStreams checks that a put and its watch events work on a connection with 1,000 open watch
+// streams.
 func checkStreams(s settings, c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(context.Background(), s.timeout)
 	defer cancel()
@@ -90,7 +95,8 @@ func checkStreams(s settings, c *cluster.Cluster) error {
 	return nil
 }
 
-// checkGzip compresses the requests of a call and of a stream.
+// checkGzip checks that the server accepts gzip-compressed requests, in a unary call and in a
+// stream.
 func checkGzip(s settings, c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(context.Background(), s.timeout)
 	defer cancel()
@@ -107,7 +113,8 @@ func checkGzip(s settings, c *cluster.Cluster) error {
 	return expectEvent(stream, value)
 }
 
-// checkRemoved removes a follower that nobody stops, while a client still names all members.
+// checkRemoved removes a follower from the cluster without stopping it. The follower must close its
+// watches and connections, so that a client that still lists it as an endpoint keeps working.
 func checkRemoved(s settings, c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(context.Background(), s.timeout)
 	defer cancel()
@@ -162,7 +169,7 @@ func readUntilAnswerOf(ctx context.Context, client *clientv3.Client, id uint64) 
 }
 
 func remove(ctx context.Context, client *clientv3.Client, id uint64) (err error) {
-	// etcd refuses changes of members in its first seconds.
+	// etcd rejects membership changes during its first few seconds.
 	poll(ctx, func() bool {
 		_, err = client.MemberRemove(ctx, id)
 		return !errors.Is(err, rpctypes.ErrUnhealthy)
@@ -170,14 +177,15 @@ func remove(ctx context.Context, client *clientv3.Client, id uint64) (err error)
 	return err
 }
 
-// openWatch opens a stream of its own, which etcd's client neither shares nor opens again.
+// openWatch opens a raw watch stream, which etcd's client neither shares between watchers nor
+// reopens after a failure.
 func openWatch(ctx context.Context, client *clientv3.Client, key string, options ...grpc.CallOption) (pb.Watch_WatchClient, error) {
 	stream, err := pb.NewWatchClient(client.ActiveConnection()).Watch(ctx, options...)
 	if err != nil {
 		return nil, err
 	}
 	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte(key)}}
-	// Recv returns the status of a stream that has failed.
+	// Ignore the error, because Recv returns the status of a failed stream.
 	_ = stream.Send(&pb.WatchRequest{RequestUnion: create})
 	response, err := stream.Recv()
 	if err == nil && (!response.Created || response.Canceled) {
@@ -194,7 +202,7 @@ func expectEvent(stream pb.Watch_WatchClient, value string) error {
 	return err
 }
 
-// poll waits for a condition. It returns false if the context ends first.
+// poll waits until the condition holds. It returns false if the context is done first.
 func poll(ctx context.Context, condition func() bool) bool {
 	for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 		if condition() {

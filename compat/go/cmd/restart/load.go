@@ -16,11 +16,12 @@ import (
 const (
 	callers = 12
 	prefix  = "load/"
-	// No lease may end by itself, however slow the machine is.
+	// The TTL is long enough that no lease expires, however slow the machine is.
 	leaseTTL = 24 * 3600
 )
 
-// A load is one client with its callers, a watch of all their writes, and leases that it keeps alive.
+// A load is one etcd client that runs concurrent callers, watches all their writes, and keeps
+// leases alive.
 type load struct {
 	client     *clientv3.Client
 	timeout    time.Duration
@@ -30,9 +31,9 @@ type load struct {
 
 	lock     sync.Mutex // guards the fields below
 	phase    string
-	failures map[string]int // how often each has occurred
-	answers  map[uint64]int // by member
-	written  []string       // values of acknowledged writes; no two writes have the same
+	failures map[string]int // how often each error has occurred
+	answers  map[uint64]int // the number of responses, by member ID
+	written  []string       // the values of acknowledged writes, which are all distinct
 	watched  map[string]int // how often the watch has reported each value
 	revision int64          // of the last event
 	grants   int
@@ -59,7 +60,8 @@ func startLoad(client *clientv3.Client, timeout time.Duration) (*load, error) {
 	return l, nil
 }
 
-// takeTurn makes one call of each kind, with a key that nobody else writes.
+// takeTurn sends a put, a get, a compare-and-swap and a lease grant. No other caller writes its
+// key.
 func (l *load) takeTurn(key, name string) error {
 	ctx, cancel := l.call()
 	defer cancel()
@@ -99,14 +101,14 @@ func (l *load) grant(ctx context.Context) (clientv3.LeaseID, error) {
 	return lease.ID, nil
 }
 
-// follow reads the watch. Only the callers write, so each revision must have one event.
+// follow consumes the watch. Only the callers write, so each revision must have exactly one event.
 func (l *load) follow(watch clientv3.WatchChan) {
 	for response := range watch {
 		if err := response.Err(); err != nil {
 			l.fail(fmt.Errorf("the watch failed: %w", err))
 		}
 		for _, event := range response.Events {
-			// No other goroutine writes l.revision.
+			// Reading l.revision without the lock is safe, because no other goroutine writes it.
 			if event.Kv.ModRevision != l.revision+1 {
 				l.fail(fmt.Errorf("the watch went from revision %d to %d", l.revision, event.Kv.ModRevision))
 			}
@@ -115,8 +117,9 @@ func (l *load) follow(watch clientv3.WatchChan) {
 	}
 }
 
-// keepLeaseAlive adds a lease to the client's one stream of renewals, and waits for its first
-// renewal. This shows that the stream works, without a TTL that a slow machine could miss.
+// keepLeaseAlive adds a new lease to the client's keep-alive stream, and waits for its first
+// renewal. This proves that the stream works, without relying on a short TTL that a slow machine
+// could miss.
 func (l *load) keepLeaseAlive() error {
 	ctx, cancel := l.call()
 	defer cancel()
@@ -139,7 +142,7 @@ func (l *load) keepLeaseAlive() error {
 	return errors.New("a lease was not renewed")
 }
 
-// finish stops the callers, and returns all that went wrong.
+// finish stops the callers, checks the leases and writes, and returns all recorded errors.
 func (l *load) finish() error {
 	l.stop.Store(true)
 	l.callers.Wait()

@@ -1,5 +1,7 @@
-// Restart checks that etcd's Go client notices no rolling restart, and that connections behave as it
-// expects. compat/run restart builds and runs it; compat/README.md describes it.
+// Restart checks that a rolling restart causes no errors in etcd's Go client, and that connections
+// behave as that client expects.
+//
+// Run it with `compat/run restart`. See compat/README.md for details.
 package main
 
 import (
@@ -32,7 +34,7 @@ type check struct {
 	run  func(settings, *cluster.Cluster) error
 }
 
-// The checks of one access share a cluster, so those that change it come last.
+// The checks for each access mode share a cluster, so the checks that change the cluster run last.
 var checks = map[cluster.Access][]check{
 	cluster.Plain:       {{"rolling", checkRollingRestart}},
 	cluster.Password:    {{"idle", checkIdle}, {"rolling", checkRollingRestart}},
@@ -49,11 +51,11 @@ func main() {
 func run() error {
 	var s settings
 	flags := flag.NewFlagSet("restart", flag.ExitOnError)
-	only := flags.String("only", "", "regular expression for the checks to run, such as password/rolling")
-	flags.IntVar(&s.rounds, "rounds", 1, "number of rolling restarts, each of both followers and twice of the leader")
-	flags.DurationVar(&s.idle, "idle", 6*time.Second, "time for which idle connections must stay open")
-	flags.DurationVar(&s.timeout, "timeout", cluster.Timeout, "time after which a call counts as unanswered")
-	previous := flags.String("previous", "", "program of the previous release; checks a rolling upgrade from it, and nothing else")
+	only := flags.String("only", "", "run only the checks that match this regular expression, such as password/rolling")
+	flags.IntVar(&s.rounds, "rounds", 1, "number of rounds; each restarts both followers, the leader, and the next leader")
+	flags.DurationVar(&s.idle, "idle", 6*time.Second, "how long idle connections must stay open")
+	flags.DurationVar(&s.timeout, "timeout", cluster.Timeout, "timeout for each request")
+	previous := flags.String("previous", "", "binary of the previous release; only checks a rolling upgrade from that release")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -70,7 +72,8 @@ func run() error {
 	}
 	var errs []error
 	for _, options.Access = range []cluster.Access{cluster.Plain, cluster.Password, cluster.Certificate} {
-		// This is the one run with raft's own flags. Only with those does a removed server go on running.
+		// Only the certificate run uses Raftwright's native flags. With etcd's flags, a removed
+		// server exits instead of continuing to run.
 		options.IsNative = options.Access == cluster.Certificate && !options.IsEtcd
 		selected := slices.DeleteFunc(checks[options.Access], func(c check) bool {
 			return !pattern.MatchString(c.fullName(options.Access))

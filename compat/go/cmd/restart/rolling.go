@@ -8,7 +8,7 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// checkRollingRestart restarts one member at a time, as the guide for upgrades says, under load.
+// checkRollingRestart restarts one member at a time under load, as the upgrade guide describes.
 func checkRollingRestart(s settings, c *cluster.Cluster) error {
 	return underLoad(s, c, func(load *load) (err error) {
 		for round := 0; round < s.rounds && err == nil; round++ {
@@ -18,7 +18,7 @@ func checkRollingRestart(s settings, c *cluster.Cluster) error {
 	})
 }
 
-// underLoad does some work while a client calls all members, and returns all that went wrong.
+// underLoad runs work while a client sends requests to all members, and returns the errors of both.
 func underLoad(s settings, c *cluster.Cluster, work func(*load) error) error {
 	client, err := c.Client(c.Members...)
 	if err != nil {
@@ -61,7 +61,7 @@ func restart(c *cluster.Cluster, load *load, m *cluster.Member, role string) err
 	if err != nil {
 		return err
 	}
-	// The restart of a member that the client has not found again would prove nothing.
+	// Wait until the client is using this member, or restarting it would test nothing.
 	if before := load.answersOf(id); !poll(ctx, func() bool { return load.answersOf(id) >= before+100 }) {
 		return fmt.Errorf("%s answers no calls of the client", m.Name)
 	}

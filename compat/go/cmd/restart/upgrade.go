@@ -10,20 +10,22 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// exitRefused is the exit code of the previous release on a data directory after the upgrade: the data is too new.
+// exitRefused is the exit code with which the previous release refuses to start on a data directory
+// whose format is too new.
 const exitRefused = 11
 
-// upgrade is a cluster on its way between two programs.
+// upgrade is a cluster that is being upgraded from the previous binary to the current one.
 type upgrade struct {
 	*cluster.Cluster
 	previous, current string
-	// oldFormat is the format version with which the previous program has created the cluster.
+	// oldFormat is the format version with which the previous binary created the cluster.
 	oldFormat int
 }
 
-// checkUpgrade checks the upgrade with the classic flags, and with those of etcd.
+// checkUpgrade checks a rolling upgrade twice: with Raftwright's classic flags, and with etcd's
+// flags.
 func checkUpgrade(s settings, options cluster.Options, previous string) error {
-	// With frequent snapshots, each program also reads those of the other one.
+	// Take snapshots frequently, so that each binary also has to read the other's snapshots.
 	classic, asEtcd := options, options
 	classic.IsNative, classic.Flags = true, []string{"--snapshot-entries", "300"}
 	asEtcd.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
@@ -35,8 +37,8 @@ func checkUpgrade(s settings, options cluster.Options, previous string) error {
 	return checkUpgradeWith(s, asEtcd, previous)
 }
 
-// checkUpgradeWith creates a cluster with the previous program. Under load, it replaces the members one
-// by one, goes back, replaces them again, and finishes the upgrade.
+// checkUpgradeWith creates a cluster with the previous binary. Under load, it upgrades the members
+// one by one, rolls them back, upgrades them again, and finishes the upgrade.
 func checkUpgradeWith(s settings, options cluster.Options, previous string) error {
 	u := upgrade{previous: previous, current: options.Program}
 	options.Program, options.Access = previous, cluster.Password
@@ -74,8 +76,8 @@ func (u upgrade) thereAndBack(load *load) error {
 	return restartAll(u.Cluster, load)
 }
 
-// replaceAll restarts all members with a program. The leader comes second, so that the last member
-// may have to follow a leader of another version.
+// replaceAll restarts all members with the given binary. The leader is restarted second, so that
+// the last member may have to follow a leader with a different version.
 func (u upgrade) replaceAll(load *load, program string) error {
 	leader, err := u.Leader()
 	if err != nil {
@@ -94,14 +96,17 @@ func (u upgrade) replaceAll(load *load, program string) error {
 	return nil
 }
 
-// checkUnfinished requires that the commands of both programs work, and that the old format stays.
+// checkUnfinished checks that the client commands of both binaries work, and that the members still
+// use the old format.
 func (u upgrade) checkUnfinished() error {
 	_, known, err := u.formats(u.current)
 	if err != nil {
 		return err
 	}
 	if slices.Min(known) < slices.Max(known) {
-		// A leader with the previous program sees nothing to do, and another one refuses. Only the effect counts.
+		// Finishing the upgrade now must have no effect. Its result is not checked, because a
+		// leader with the previous binary finds nothing to do, whereas a leader with the current
+		// one rejects the request.
 		fmt.Println("finishing too early gives the error:", u.Run(u.current, "member", "finish-upgrade"))
 	}
 	for _, program := range []string{u.previous, u.current} {
@@ -119,8 +124,8 @@ func (u upgrade) checkUnfinished() error {
 	return nil
 }
 
-// checkNoWayBack requires that all members use the newest format, and that the previous program
-// refuses it without harm to the data.
+// checkNoWayBack checks that all members use the newest format, and that the previous binary
+// refuses to start on that format without corrupting the data.
 func (u upgrade) checkNoWayBack() error {
 	used, known, err := u.formats(u.current)
 	if err != nil {
@@ -150,11 +155,12 @@ func (u upgrade) checkNoWayBack() error {
 	return errors.Join(m.Start(), u.WaitHealthy())
 }
 
-// formats returns the format version that each member uses and the newest that it knows, as the
-// command `status` of this program reads them.
+// formats returns the format version that each member uses, and the newest version that each member
+// supports. It reads them with the given binary's `status` command.
 func (u upgrade) formats(program string) (used, known []int, err error) {
 	err = u.WaitFor("the status of all members", func(context.Context) error {
-		// The command also fails for a slow disk, so its output decides.
+		// Rely on the output rather than the exit code, because the command also fails if a disk is
+		// slow.
 		output, failure := u.Output(program, "status", "-o", "json")
 		var status struct {
 			Members []struct {

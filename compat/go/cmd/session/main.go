@@ -1,5 +1,5 @@
-// A session with etcd's Go library, for compat/clients. Each step prints its result, which must be the same with
-// etcd and with raft. The server must be new.
+// Session exercises etcd's Go client library for `compat/run clients`. Each step prints its result,
+// which must be the same for etcd and for Raftwright. The cluster must be new.
 package main
 
 import (
@@ -64,7 +64,7 @@ func events(watch v3.WatchChan, wanted int) (texts []string) {
 	return texts
 }
 
-// together runs a function in four goroutines, five times in each.
+// together calls work five times in each of four concurrent goroutines.
 func together(work func() error) {
 	var group sync.WaitGroup
 	errors := make(chan error, 20)
@@ -254,7 +254,7 @@ func recipes() {
 
 func main() {
 	client = must(v3.New(v3.Config{Endpoints: []string{"127.0.0.1:2379"}}))
-	// All later steps use the three members by turns.
+	// Discover all three members, so that later steps send their requests to them round-robin.
 	step("members", func() any {
 		check(client.Sync(ctx))
 		return len(client.Endpoints())

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// relay stands in for netem, which needs privileges and which some kernels lack.
+// relay forwards TCP connections from address to target, and adds a delay in each direction. It
+// replaces netem, which needs privileges and is missing from some kernels.
 func relay(delay time.Duration, address, target string) error {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
@@ -27,7 +28,8 @@ func relay(delay time.Duration, address, target string) error {
 	}
 }
 
-// forward reads on while earlier bytes wait, so that the delay does not limit the bandwidth.
+// forward copies data from one connection to another with a delay. It keeps reading while earlier
+// data is queued, so that the delay does not limit the bandwidth.
 func forward(delay time.Duration, from, to net.Conn) {
 	type piece struct {
 		due  time.Time

@@ -1,4 +1,5 @@
-// Slow gives any server a slow disk or a long network link. bench/etcd runs it.
+// Slow simulates a slow disk or a high-latency network link for any server. It is used by
+// bench/etcd.
 package main
 
 import (
@@ -9,7 +10,7 @@ import (
 )
 
 var errUsage = errors.New(`usage:
-  slow syncs DELAY PROGRAM [ARGUMENT...]  become this program, with a delay before each fsync and fdatasync
+  slow syncs DELAY PROGRAM [ARGUMENT...]  exec PROGRAM, with a delay before each fsync and fdatasync
   slow link DELAY LISTEN TARGET           relay TCP, with a delay in each direction`)
 
 func main() {

@@ -12,14 +12,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// supervisor is the first argument of the child that lets each sync go on after its delay.
+// supervisor is the first argument of the child process that resumes each intercepted fsync after
+// the delay.
 const supervisor = "supervise"
 
-// A filter belongs to a thread, and so does the signal that a child gets at its parent's death.
+// Stay on one OS thread, because both a seccomp filter and a child's parent-death signal are tied
+// to the thread that sets them up.
 func init() { runtime.LockOSThread() }
 
-// execWithSlowSyncs uses seccomp_unotify(2). LD_PRELOAD does not reach a Go program, and a tracer
-// would also stop it at each of the signals with which it schedules its goroutines.
+// execWithSlowSyncs execs a command whose fsync and fdatasync calls are delayed, using
+// seccomp_unotify(2). The alternatives do not suit Go programs such as etcd: LD_PRELOAD has no
+// effect on them, and a tracer would also stop them at every signal that the Go scheduler sends.
 func execWithSlowSyncs(delay time.Duration, command []string) error {
 	program, err := exec.LookPath(command[0])
 	if err != nil {
@@ -35,7 +38,7 @@ func execWithSlowSyncs(delay time.Duration, command []string) error {
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF},
 	}
-	// Without the second flag, a signal would make a sync wait anew.
+	// Without the second flag, a signal would restart the system call and its delay.
 	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
 	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, flags,
 		uintptr(unsafe.Pointer(&unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})))
@@ -74,7 +77,7 @@ func supervise(delay time.Duration) error {
 				for control(unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&r)) == unix.EINTR {
 				}
 			})
-		case unix.EINTR, unix.ENOENT: // A signal came first, here or in the server.
+		case unix.EINTR, unix.ENOENT: // A signal interrupted this process or the server.
 		default:
 			return errno
 		}

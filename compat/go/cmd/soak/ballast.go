@@ -13,22 +13,23 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The ballast makes the store larger than its memory.
+// Ballast is extra data (see --data) that makes the store larger than a member's memory.
 const (
 	dataPerMemory   = 4
 	memoryPerCache  = 5
 	ballastBytes    = 10 << 10 // of each value
-	ballastBatch    = 16       // keys in a transaction
+	ballastBatch    = 16       // keys per transaction
 	ballastInterval = 100 * time.Millisecond
 )
 
-// addBallast puts so many bytes, and then overwrites and reads them at random until the load ends.
+// addBallast writes the given number of bytes of ballast. It then overwrites and reads random
+// ballast keys in the background until the load stops.
 func (l *load) addBallast(bytes int64) error {
 	batches := int(bytes / ballastBytes / ballastBatch)
 	if batches == 0 {
 		return nil
 	}
-	// The keys of a batch lie far apart.
+	// The keys of one batch are far apart in key order.
 	key := func(batch, n int) string { return fmt.Sprintf("/ballast/%d/%d", n, batch) }
 	versions := make([]uint64, batches)
 	put := func(batch int) error {
@@ -37,7 +38,8 @@ func (l *load) addBallast(bytes int64) error {
 		for n := range ballastBatch {
 			puts = append(puts, clientv3.OpPut(key(batch, n), noise(versions[batch], n)))
 		}
-		// An attempt without an answer may be applied after a later one. The compare refuses it then.
+		// An attempt that timed out could be applied after a later attempt. The revision comparison
+		// prevents that.
 		return persist("a put of ballast", func(ctx context.Context) error {
 			read, err := l.client.Get(ctx, key(batch, 0), clientv3.WithKeysOnly())
 			if err != nil {
@@ -77,7 +79,7 @@ func (l *load) addBallast(bytes int64) error {
 	return nil
 }
 
-// noise returns a value that cannot be compressed, and follows from these numbers.
+// noise returns an incompressible value that depends only on its arguments.
 func noise(version uint64, n int) string {
 	random, value := rand.NewPCG(version, uint64(n)), make([]byte, 0, ballastBytes)
 	for len(value) < ballastBytes {
@@ -86,12 +88,13 @@ func noise(version uint64, n int) string {
 	return string(value)
 }
 
-// judgeBounds prints a table, and returns an error for each resource that was ever above its bound.
+// judgeBounds prints the peak usage of each resource, and returns an error for each resource that
+// ever exceeded its bound.
 func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Duration) (err error) {
 	history := float64(historyAge/ballastInterval) * ballastBatch * ballastBytes
 	memory, files := float64(data)/dataPerMemory/mebibyte, 2*(float64(data)+history)/mebibyte
-	// The log has four spare segments and a few in use. Each file of the store is open, and has about
-	// a memtable: an eighth of the cache.
+	// The WAL has four preallocated segments and a few active ones. The store keeps all its files
+	// open, and each file is about the size of a memtable, which is an eighth of the cache.
 	bounds := [len(resources)]float64{memory, 10 * 64, files, 100 + files/(memory/memoryPerCache/8)}
 	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
 	for kind, r := range resources {

@@ -1,3 +1,5 @@
+// This file samples the members' resource usage, and detects leaks in the resulting curves.
+
 package main
 
 import (
@@ -18,30 +20,32 @@ const mebibyte = 1 << 20
 // judgedMin is the shortest run that has enough samples after its warm-up.
 const judgedMin = time.Hour
 
-// resource is something that a member uses. Its curve is flat if it grows by at most slack, and a
-// share of its level.
+// resource is something that a member could leak. Its usage counts as flat if it grows by at most
+// slack plus the fraction `share` of its earlier level.
 type resource struct {
 	name, unit   string
 	slack, share float64
 	measure      func(*cluster.Member) (float64, error)
 }
 
-// The log and the other files are judged apart, or the steps of the log would hide a leak of files.
+// The WAL is measured separately from the other files, because it grows in large steps that would
+// hide a leak of other files.
 var resources = [...]resource{
 	{"memory", "MiB", 8, 0.1, func(m *cluster.Member) (float64, error) {
 		bytes, err := m.Memory()
 		return bytes / mebibyte, err
 	}},
-	// Segments have 64 MiB, and are reused. Each start begins one, so a few restarts
-	// between two snapshots set a new record. A log that is not reused grows by a segment in six minutes.
+	// WAL segments are 64 MiB each, and are reused. Every restart starts a new segment, so a few
+	// restarts between two snapshots can raise the peak. If reuse were broken, the WAL would grow
+	// by one segment every six minutes.
 	{"log", "MiB", 3 * 64, 0, func(m *cluster.Member) (float64, error) { return diskUse(m, true) }},
-	// The store has between five and ten minutes of history.
+	// The store's size varies, because it holds between five and ten minutes of history.
 	{"store", "MiB", 8, 0.5, func(m *cluster.Member) (float64, error) { return diskUse(m, false) }},
-	// Each segment takes two.
+	// Each WAL segment uses two file descriptors.
 	{"descriptors", "open", 10, 0, (*cluster.Member).Descriptors},
 }
 
-// sample has each resource of each member at one time.
+// sample holds each member's usage of each resource at one point in time.
 type sample struct {
 	at     time.Duration
 	values [len(resources)][cluster.Size]float64
@@ -67,11 +71,12 @@ func (s sample) String() string {
 	return strings.Join(texts, "  ")
 }
 
-// diskUse returns the mebibytes in the files of the log, or in all other files of a member.
+// diskUse returns the size of a member's WAL files if ofLog is true, and otherwise the size of all
+// its other files, in MiB.
 func diskUse(m *cluster.Member, ofLog bool) (total float64, err error) {
 	err = filepath.Walk(m.DataDir(), func(path string, file fs.FileInfo, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // The server has just removed it.
+			return nil // The server has just deleted the file.
 		}
 		if err == nil && (filepath.Base(filepath.Dir(path)) == "wal") == ofLog {
 			total += float64(file.Size()) / mebibyte
@@ -81,14 +86,15 @@ func diskUse(m *cluster.Member, ofLog bool) (total float64, err error) {
 	return total, err
 }
 
-// warmUp returns the time in which the curves may rise. The history needs ten minutes to reach its
-// size, and the log a few snapshots after that.
+// warmUp returns the initial period during which resource usage may grow. The MVCC history reaches
+// its full size after ten minutes, and the WAL a few snapshots later.
 func warmUp(duration time.Duration) time.Duration {
 	return max(duration/3, judgedMin/2)
 }
 
-// judge prints a table, and returns an error for each curve that is not flat. It compares the first
-// and the last third of the time after the warm-up. Medians ignore the peaks that faults cause.
+// judge prints a table, and returns an error for each resource whose usage keeps growing. It
+// compares the first and the last third of the time after the warm-up. It uses medians, so that
+// spikes caused by faults are ignored.
 func judge(out io.Writer, samples []sample, duration time.Duration) (err error) {
 	start := warmUp(duration)
 	third := (duration - start) / 3

@@ -16,7 +16,7 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// The load has about 50 writes a second.
+// These settings produce about 50 writes/s.
 const (
 	controllers   = 30
 	podsOfEach    = 50
@@ -27,13 +27,13 @@ const (
 	callTimeout   = 10 * time.Second
 )
 
-// load is the clients of a cluster.
+// load simulates the etcd clients of a Kubernetes cluster.
 type load struct {
-	running context.Context // ends at the first failure
+	running context.Context // canceled at the first failure
 	end     context.CancelFunc
 	failure atomic.Pointer[error]
 	actors  sync.WaitGroup
-	client  *clientv3.Client // names all members
+	client  *clientv3.Client // uses all members
 	owners  []*controller
 
 	writes, lists, changes, notifications, leases, connections, compactions atomic.Int64
@@ -54,7 +54,7 @@ func startLoad(c *cluster.Cluster, compactInterval time.Duration) (l *load, err 
 		l.every(nodeInterval, l.node(number))
 	}
 	for _, m := range c.Members {
-		// One connection lasts as long as the member lets it, and others come and go.
+		// Run one long-lived watch connection to each member, and a series of short-lived ones.
 		config := c.Config(m)
 		l.every(time.Second, func() error { return l.inform(config, podPrefix, 24*time.Hour) })
 		l.every(10*time.Second, func() error { return l.inform(config, namespacePrefix(rand.IntN(controllers)), 4*time.Second) })
@@ -70,8 +70,9 @@ func startLoad(c *cluster.Cluster, compactInterval time.Duration) (l *load, err 
 	return l, nil
 }
 
-// every repeats a step until the load ends. It makes up for steps that are late: if a busy machine
-// lowered the rate, the history would shrink, and its return would look like a leak.
+// every runs a step at a fixed interval until the load stops. It catches up on late steps to keep
+// the rate constant. If a busy machine lowered the rate, the history would shrink, and its later
+// regrowth would look like a leak.
 func (l *load) every(interval time.Duration, step func() error) {
 	l.actors.Go(func() {
 		for next := time.Now().Add(rand.N(min(interval, time.Second))); l.running.Err() == nil; next = next.Add(interval) {
@@ -87,7 +88,8 @@ func (l *load) every(interval time.Duration, step func() error) {
 	})
 }
 
-// stop lets each client finish its step, and returns the first error of any.
+// stop waits for each client to finish its current step, and returns the first error that any
+// client had.
 func (l *load) stop() error {
 	l.end()
 	l.actors.Wait()
@@ -119,7 +121,8 @@ func (l *load) checkWork() (err error) {
 	return err
 }
 
-// events returns a step that writes an event. Like the API server, it puts many on one lease.
+// events returns a step that writes a Kubernetes Event. Like the API server, it attaches many
+// Events to one lease.
 func (l *load) events(lifetime time.Duration) func() error {
 	var lease clientv3.LeaseID
 	number := 0
@@ -133,14 +136,14 @@ func (l *load) events(lifetime time.Duration) func() error {
 	}
 }
 
-// node returns a step that renews the lease of a node, and writes its status. Now and then the node
-// leaves, or it dies and its lease expires.
+// node returns a step that renews a node's lease and writes its status. Occasionally the node
+// revokes its lease, or simulates a crash by letting the lease expire.
 func (l *load) node(number int) func() error {
 	var lease clientv3.LeaseID
 	return func() error {
 		ctx, cancel := context.WithTimeout(l.running, callTimeout)
 		defer cancel()
-		// A lease that these calls miss expires.
+		// Errors are ignored. If a call fails, the lease simply expires.
 		switch fate := rand.IntN(30); {
 		case lease == clientv3.NoLease:
 		case fate == 0:
@@ -154,7 +157,8 @@ func (l *load) node(number int) func() error {
 	}
 }
 
-// putWithLease writes a key, and first replaces its lease if that is missing or has ended.
+// putWithLease writes a key with a lease. If there is no lease yet or it no longer exists, it
+// grants a new one first.
 func (l *load) putWithLease(key string, lease *clientv3.LeaseID, lifetime time.Duration) error {
 	return persist("a put of "+key, func(ctx context.Context) error {
 		if *lease == clientv3.NoLease {
@@ -175,8 +179,9 @@ func (l *load) putWithLease(key string, lease *clientv3.LeaseID, lifetime time.D
 	})
 }
 
-// compactor returns a step that compacts at the revision of the step before, as the API server does.
-// So the history is at its full size after two steps, and the server's own limits never apply.
+// compactor returns a step that compacts the history up to the revision of its previous run, as the
+// API server does. The history therefore reaches its full size after two runs, and the server's own
+// retention limits never apply.
 func (l *load) compactor() func() error {
 	var previous int64
 	return func() error {
@@ -186,7 +191,7 @@ func (l *load) compactor() func() error {
 				return err
 			}
 			if previous > 0 {
-				// An attempt without an answer may have done it.
+				// An earlier attempt that timed out may already have compacted this revision.
 				if _, err := l.client.Compact(ctx, previous); err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
 					return err
 				}
@@ -198,7 +203,8 @@ func (l *load) compactor() func() error {
 	}
 }
 
-// persist repeats a call until it succeeds. A majority is always up, so that must not take long.
+// persist retries a call until it succeeds, for at most cluster.Timeout. The faults never cause
+// quorum loss, so the call should succeed soon.
 func persist(what string, call func(context.Context) error) error {
 	for deadline := time.Now().Add(cluster.Timeout); ; time.Sleep(100 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
@@ -213,7 +219,7 @@ func persist(what string, call func(context.Context) error) error {
 	}
 }
 
-// object returns a value that begins with a text, and has about this size.
+// object returns a value that starts with text, and is padded to approximately the given size.
 func object(text string, size int) string {
 	return text + strings.Repeat(".", size/2+rand.IntN(size))
 }

@@ -1,5 +1,7 @@
-// Soak runs three servers for hours under a load like that of Kubernetes, and under faults.
-// compat/run soak builds and runs it; compat/README.md describes it.
+// Soak looks for resource leaks by running three servers for hours, under a Kubernetes-like load
+// and with periodic faults.
+//
+// Run it with `compat/run soak`. See compat/README.md for details.
 package main
 
 import (
@@ -15,22 +17,23 @@ import (
 
 const usage = `usage: compat/run soak [BINARY] [OPTIONS]
 
-Runs three servers under a load like that of Kubernetes, with a fault every minute. Nothing may be
-lost, and memory, disk and descriptors must stay flat. BINARY is the raft binary to check (default
-target/debug/raft).
+Runs three servers under a Kubernetes-like load, with a fault every minute. No acknowledged write may be
+lost, and the usage of memory, disk space and file descriptors must not grow. BINARY is the raft binary to
+check (default target/debug/raft).
 
 `
 
 const sampleInterval = 5 * time.Second
 
-// faults come in turn: first all of them at the leader, then at a follower.
+// faults are injected in rotation: first each of them into the leader, and then each into a
+// follower.
 var faults = []cluster.Fault{cluster.Kill, cluster.Pause, cluster.Terminate, cluster.Partition}
 
-// soak is a cluster under load, and what was measured so far.
+// soak is a cluster under load, and the samples taken so far.
 type soak struct {
 	duration, interval time.Duration
 	data               int64  // bytes of ballast
-	results            string // folder for the samples and the picture
+	results            string // directory for samples.csv and soak.svg
 
 	cluster *cluster.Cluster
 	load    *load
@@ -48,9 +51,9 @@ func main() {
 func run() error {
 	var s soak
 	flags := flag.NewFlagSet("soak", flag.ExitOnError)
-	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; the curves of less than 1h are not judged")
-	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; a compaction follows every fifth")
-	dataMiB := flags.Int64("data", 0, "MiB of further keys, which are read and overwritten at random; a member may use a quarter of that as memory")
+	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; runs shorter than 1h skip the leak check")
+	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; the history is compacted every five intervals")
+	dataMiB := flags.Int64("data", 0, "MiB of extra data to read and overwrite at random; a member's memory must stay below a quarter of this size")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -62,12 +65,12 @@ func run() error {
 		return fmt.Errorf("cannot create namespaces: %w", err)
 	}
 	if !options.IsEtcd {
-		// With the default, this light load would fill the log for the first time after twenty minutes,
-		// and the warm-up would need most of the run.
+		// With the default threshold, this light load would take twenty minutes to fill the log for
+		// the first time, and the warm-up would take most of the run.
 		options.Variables = []string{"RAFT_SNAPSHOT_BYTES=32MiB"}
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
-		// A server chooses this cache if it has that memory.
+		// Use the cache size that a server would choose if it had only the allowed memory.
 		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/memoryPerCache), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
 	}
 	s.results = options.Dir
@@ -153,7 +156,7 @@ func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err erro
 	}
 	what = fmt.Sprint(fault.Name, " ", role, " ", victim.Name)
 	err = fault.Inject(victim, cluster.Without(members, victim))
-	// Some faults outlast the 7 s after which a request times out.
+	// Some faults last longer than the server's request timeout of 7 s.
 	time.Sleep(2*time.Second + rand.N(s.interval/6))
 	for _, m := range members {
 		err = errors.Join(err, m.Heal())
@@ -164,7 +167,7 @@ func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err erro
 	return what, s.cluster.WaitHealthy()
 }
 
-// checkData checks the members after the load has stopped.
+// checkData checks that all members have exactly the acknowledged data, after the load has stopped.
 func (s *soak) checkData() error {
 	if err := s.cluster.RevokeLeases(); err != nil {
 		return err

@@ -1,3 +1,5 @@
+// This file simulates Kubernetes controllers that write pods, and watch caches that follow them.
+
 package main
 
 import (
@@ -21,13 +23,14 @@ func namespacePrefix(number int) string {
 	return fmt.Sprintf("%sns-%d/", podPrefix, number)
 }
 
-// pod is what the cluster has acknowledged for a key. Without a revision, the key does not exist.
+// pod is the last acknowledged state of a key. A revision of 0 means that the key does not exist.
 type pod struct {
 	key, value string
 	revision   int64
 }
 
-// controller is the only writer of the pods in a namespace, so it knows what each must be.
+// controller is the only writer of the pods in one namespace, so it knows the expected state of
+// each pod.
 type controller struct {
 	load      *load
 	namespace int
@@ -47,8 +50,8 @@ func (c *controller) step() error {
 	return c.swap(p, clientv3.OpPut(p.key, object(fmt.Sprint(c.steps), 800)))
 }
 
-// swap changes a pod if it still has the acknowledged revision. Only an earlier attempt of the same
-// change may have altered that.
+// swap changes a pod if the pod still has its last acknowledged revision. If the comparison fails,
+// the only valid cause is that an earlier attempt at the same change was applied.
 func (c *controller) swap(p *pod, change clientv3.Op) error {
 	var response *clientv3.TxnResponse
 	attempts := 0
@@ -112,7 +115,8 @@ func comparePods(owners []*controller, stored map[string]*mvccpb.KeyValue) error
 	return nil
 }
 
-// list reads all keys with a prefix in pages, and returns them with their revision.
+// list reads all keys with a prefix, page by page. It returns the keys and the revision at which
+// they were read.
 func (l *load) list(ctx context.Context, client *clientv3.Client, prefix string) (map[string]*mvccpb.KeyValue, int64, error) {
 	found, end := map[string]*mvccpb.KeyValue{}, clientv3.GetPrefixRangeEnd(prefix)
 	for from, revision := prefix, int64(0); ; {
@@ -133,8 +137,8 @@ func (l *load) list(ctx context.Context, client *clientv3.Client, prefix string)
 	}
 }
 
-// inform lists and then watches a prefix on a new connection, as a watch cache does. A fault may
-// end that early. Only a wrong event is an error.
+// inform lists and then watches a prefix on a new connection, like a Kubernetes watch cache. A
+// fault may interrupt it, so it only returns an error for an incorrect event.
 func (l *load) inform(config clientv3.Config, prefix string, lifetime time.Duration) error {
 	ctx, cancel := context.WithTimeout(l.running, lifetime)
 	defer cancel()
@@ -146,7 +150,8 @@ func (l *load) inform(config clientv3.Config, prefix string, lifetime time.Durat
 	defer client.Close()
 	cache, revision, err := l.list(ctx, client, prefix)
 	if err != nil {
-		// Without this pause, a member that refuses at once would get a flood of connections.
+		// Back off, or a member that rejects requests immediately would be flooded with
+		// connections.
 		time.Sleep(time.Second)
 		return nil
 	}
@@ -173,7 +178,8 @@ func (l *load) inform(config clientv3.Config, prefix string, lifetime time.Durat
 	return nil
 }
 
-// apply changes a cache by an event, which must follow from what the cache has.
+// apply applies an event to a cache. It returns an error if the event does not directly follow the
+// cached version of the key.
 func apply(cache map[string]*mvccpb.KeyValue, event *clientv3.Event) error {
 	key := string(event.Kv.Key)
 	had := cache[key].GetVersion()

@@ -1,3 +1,5 @@
+// This file writes the samples to a CSV file, and plots them as an SVG chart.
+
 package main
 
 import (
@@ -13,7 +15,7 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// The layout of the picture, in pixels.
+// The layout of the chart, in pixels.
 const (
 	left, top             = 60, 70
 	plotWidth, plotHeight = 760, 110
@@ -22,7 +24,7 @@ const (
 
 var colours = [cluster.Size]string{"#0072b2", "#e69f00", "#009e73"}
 
-// save writes the samples as a table and as a picture.
+// save writes samples.csv and soak.svg.
 func save(dir string, samples []sample, duration time.Duration) error {
 	return errors.Join(
 		os.WriteFile(filepath.Join(dir, "samples.csv"), table(samples), 0o644),
@@ -80,7 +82,8 @@ func plot(out io.Writer, samples []sample, kind int, duration time.Duration) {
 	fmt.Fprintf(out, `<rect width="%.0f" height="%d" fill="#eee"/>`, x(warmUp(duration)), plotHeight)
 	fmt.Fprintf(out, `<rect width="%d" height="%d" fill="none" stroke="#999"/>`, plotWidth, plotHeight)
 	fmt.Fprintf(out, `<g text-anchor="end"><text x="-6" y="10">%.0f</text><text x="-6" y="%d">0</text></g>`, most, plotHeight)
-	// The first member matters most, so it lies on top.
+	// Draw the first member last, so that its curve is on top. It matters most, because it is never
+	// restarted.
 	for member := cluster.Size - 1; member >= 0; member-- {
 		fmt.Fprintf(out, "\n"+`<polyline fill="none" stroke="%s" points="`, colours[member])
 		for _, s := range samples {

@@ -20,8 +20,9 @@ const (
 	descriptors
 )
 
-// healthy returns the samples of two hours: curves that rise at first, and then have the teeth of
-// the compactions. One curve of the first member gets an addition.
+// healthy returns two hours of samples without a leak: usage rises at first, and then follows the
+// sawtooth pattern of history compaction. The result of `added` is added to the first member's
+// usage of the resource `kind`.
 func healthy(kind int, added func(minute float64) float64) (samples []sample) {
 	for at := time.Duration(0); at < 2*time.Hour; at += sampleInterval {
 		s, minute := sample{at: at}, at.Minutes()

@@ -8,17 +8,17 @@ import (
 	"path/filepath"
 )
 
-// reference is the path of the reference etcd in the folder target.
+// reference is the path of the reference etcd, relative to the target directory.
 const reference = "compat/bin/etcd"
 
-// ParseArguments reads the command line of a check: `[BINARY] [--etcd]` and the given flags. The
-// folder in the result is target/compat/NAME, with the name of the flags.
+// ParseArguments parses the command line of a check: `[BINARY] [--etcd]` and the given flags. It
+// sets Options.Dir to target/compat/NAME, where NAME is the name of the flag set.
 func ParseArguments(flags *flag.FlagSet, usage string) (Options, error) {
 	return parse(flags, usage, flags.Bool("etcd", false, "check the reference etcd instead"))
 }
 
-// ParseArgumentsWithoutEtcd is ParseArguments for a check that has no option --etcd, because it
-// always runs both servers.
+// ParseArgumentsWithoutEtcd is like ParseArguments, but omits the --etcd option. It is for checks
+// that always use both servers.
 func ParseArgumentsWithoutEtcd(flags *flag.FlagSet, usage string) (Options, error) {
 	return parse(flags, usage, new(bool))
 }
@@ -28,7 +28,7 @@ func parse(flags *flag.FlagSet, usage string, isEtcd *bool) (options Options, er
 		fmt.Fprint(flags.Output(), usage)
 		flags.PrintDefaults()
 	}
-	// Options may stand before and after the program. Parse exits at a wrong one.
+	// Options may appear before and after the binary. Parse exits if an option is invalid.
 	flags.Parse(os.Args[1:])
 	if options.Program = flags.Arg(0); options.Program != "" {
 		flags.Parse(flags.Args()[1:])
@@ -56,7 +56,7 @@ func parse(flags *flag.FlagSet, usage string, isEtcd *bool) (options Options, er
 	return options, nil
 }
 
-// Reference returns the path of the reference etcd.
+// Reference returns the path of the reference etcd, which is the release that go.mod pins.
 func Reference() (string, error) {
 	target, err := targetDir()
 	return filepath.Join(target, reference), err

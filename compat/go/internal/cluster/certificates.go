@@ -7,11 +7,11 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 )
 
-// clientName is the common name in the certificate of the clients, and so the name of their user.
+// clientName is the common name in the client certificate, which is also the clients' user name.
 const clientName = "client"
 
 // createCertificates writes NAME.pem and NAME.key for the CA, the members and the clients. It
-// returns the settings of a client.
+// returns the TLS configuration for clients.
 func (c *Cluster) createCertificates() (*tls.Config, error) {
 	create := func(name string, options ...string) []string {
 		return slices.Concat([]string{

@@ -1,8 +1,8 @@
-// Package cluster runs three real servers, of raft or of etcd, as if on three machines, and
+// Package cluster runs three real Raftwright or etcd servers as if they were on three machines, and
 // injects faults.
 //
-// Each member has a network namespace of its own. By default, members encrypt their traffic, and
-// clients need https and a certificate. A program calls [Isolate] first, and runs one
+// Each member has its own network namespace. By default, traffic between members is encrypted, and
+// clients need https and a certificate. A program must call [Isolate] first, and can run only one
 // cluster at a time.
 package cluster
 
@@ -29,16 +29,16 @@ import (
 // Size is the number of members.
 const Size = 3
 
-// Timeout is the time after which a wait for an event fails.
+// Timeout is the longest that a check waits for any event.
 const Timeout = 2 * time.Minute
 
-// Access is the way in which clients reach the servers and prove who they are.
+// Access describes how clients connect to the servers and authenticate.
 type Access int
 
 const (
 	Certificate Access = iota // https with a client certificate
-	Password                  // https, logged in as root
-	Plain                     // HTTP without a login
+	Password                  // https, authenticated as root
+	Plain                     // HTTP without authentication
 )
 
 func (a Access) String() string {
@@ -47,16 +47,18 @@ func (a Access) String() string {
 
 const rootPassword = "pw"
 
-// Options says which servers to run.
+// Options configures the servers of a cluster.
 type Options struct {
-	Program string   // path of raft or of etcd
+	Program string   // path of the raft or etcd binary
 	IsEtcd  bool     // whether Program is etcd
-	Dir     string   // new folder for data directories, certificates and logs
-	Flags   []string // further flags of each server
+	Dir     string   // new directory for data, certificates and logs
+	Flags   []string // additional flags for each server
 	Access  Access
-	// Settings of raft for which etcd has no flag, such as RAFT_SNAPSHOT_ENTRIES=300. etcd ignores them.
+	// Environment variables for Raftwright settings that have no etcd flag, such as
+	// RAFT_SNAPSHOT_ENTRIES=300. etcd ignores them.
 	Variables []string
-	// Whether raft gets its own flags and a secret. Otherwise it gets those of etcd.
+	// Whether Raftwright is started with its native flags and a cluster secret, instead of etcd's
+	// flags.
 	IsNative bool
 }
 
@@ -65,7 +67,7 @@ type Cluster struct {
 	Members []*Member
 	options Options
 	tls     *tls.Config
-	source  *Cluster // the etcd on whose machines this cluster runs, if it began as a [Standby]
+	source  *Cluster // for a [Standby], the etcd cluster whose machines it shares
 }
 
 // Start creates a cluster, and waits until all members serve clients.
@@ -77,8 +79,8 @@ func Start(options Options) (*Cluster, error) {
 	return c, nil
 }
 
-// With runs a check on a new cluster, in a new folder below options.Dir. The folder stays if the
-// check fails.
+// With runs a check on a new cluster, in a new directory under options.Dir. The directory is kept
+// if the check fails.
 func With(options Options, check func(*Cluster) error) (err error) {
 	if err := os.MkdirAll(options.Dir, 0o755); err != nil {
 		return err
@@ -96,7 +98,7 @@ func With(options Options, check func(*Cluster) error) (err error) {
 	return os.RemoveAll(options.Dir)
 }
 
-// Close kills the servers and removes their network. The files stay.
+// Close kills the servers and removes their network. It keeps their files.
 func (c *Cluster) Close() error {
 	c.stop()
 	var errs []error
@@ -115,14 +117,15 @@ func (c *Cluster) stop() {
 	}
 }
 
-// Client returns a new etcd client that spreads its calls over these members.
+// Client returns a new etcd client that balances its requests over these members.
 func (c *Cluster) Client(members ...*Member) (*clientv3.Client, error) {
 	return clientv3.New(c.Config(members...))
 }
 
-// Config returns the settings of [Cluster.Client].
+// Config returns the client configuration that [Cluster.Client] uses.
 func (c *Cluster) Config(members ...*Member) clientv3.Config {
-	// With gRPC's default, a client would stay away for long after a server has come back.
+	// With gRPC's default backoff, a client would take a long time to reconnect after a server
+	// restarts.
 	reconnect := grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: 20 * time.Second}
 	reconnect.Backoff.BaseDelay, reconnect.Backoff.MaxDelay = 100*time.Millisecond, time.Second
 	config := clientv3.Config{
@@ -140,7 +143,7 @@ func (c *Cluster) Config(members ...*Member) clientv3.Config {
 	return config
 }
 
-// WaitHealthy waits until each member has answered a linearizable read.
+// WaitHealthy waits until each member has served a linearizable read.
 func (c *Cluster) WaitHealthy() error {
 	for _, m := range c.Members {
 		err := c.WaitFor(m.Name+" to answer a read", func(ctx context.Context) error {
@@ -154,7 +157,7 @@ func (c *Cluster) WaitHealthy() error {
 	return nil
 }
 
-// Leader waits until a member says that it is the leader, and returns it.
+// Leader waits until a member reports that it is the leader, and returns that member.
 func (c *Cluster) Leader() (leader *Member, err error) {
 	err = c.WaitFor("a leader", func(ctx context.Context) error {
 		for _, m := range c.Members {
@@ -169,7 +172,7 @@ func (c *Cluster) Leader() (leader *Member, err error) {
 	return leader, err
 }
 
-// CheckAlive returns an error if a server has ended by itself.
+// CheckAlive returns an error if a server has exited unexpectedly.
 func (c *Cluster) CheckAlive() error {
 	for _, m := range c.Members {
 		if err := m.checkAlive(); err != nil {
@@ -208,8 +211,9 @@ func (c *Cluster) start() (err error) {
 	return c.startMembers()
 }
 
-// requirePasswords runs the servers once with client certificates, because a native raft refuses clients
-// that have none until logins are required.
+// requirePasswords enables authentication. To do so, it starts the servers temporarily with client
+// certificates, because a server with native flags rejects clients without a certificate until
+// authentication is enabled.
 func (c *Cluster) requirePasswords() error {
 	c.options.Access = Certificate
 	if err := c.startMembers(); err != nil {
@@ -243,7 +247,8 @@ func (c *Cluster) startMembers() error {
 
 func (c *Cluster) connectProbes() error {
 	for _, m := range c.Members {
-		// With a password, a new client logs in at once, which fails while there is no leader.
+		// A new client with a password authenticates immediately, which fails while there is no
+		// leader.
 		err := c.WaitFor(m.Name+" to accept a client", func(context.Context) (err error) {
 			m.probe, err = c.Client(m)
 			return err
@@ -255,7 +260,8 @@ func (c *Cluster) connectProbes() error {
 	return nil
 }
 
-// createUser gives all rights to the user of the client certificate. With etcd's flags, it has them already.
+// createUser grants the root role to the client certificate's user. This is only needed with native
+// flags, because with etcd's flags the user already has all permissions.
 func (c *Cluster) createUser() error {
 	if !c.options.IsNative || c.options.Access != Certificate {
 		return nil
@@ -263,7 +269,8 @@ func (c *Cluster) createUser() error {
 	return c.Run(c.options.Program, "auth", "user", "set", clientName, "--role", "root")
 }
 
-// KeepRights gives the role root to the user of the client certificate, so that it keeps its rights when auth is enabled.
+// KeepRights grants the root role to the client certificate's user, so that the user keeps its
+// permissions if authentication is enabled later.
 func (c *Cluster) KeepRights() error {
 	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
 	defer cancel()
@@ -273,12 +280,13 @@ func (c *Cluster) KeepRights() error {
 	return errors.Join(addError, grantError)
 }
 
-// Run runs a command of a program raft as a client of this cluster, which must have a secret.
+// Run runs a client command of a raft binary against this cluster. The first element of command is
+// the binary. The cluster must have a cluster secret (see Options.IsNative).
 func (c *Cluster) Run(command ...string) error {
 	return run(c.withAccess(command)...)
 }
 
-// Output is like Run, and returns what the command has printed, also if it has failed.
+// Output is like Run, but returns the command's standard output, even if the command failed.
 func (c *Cluster) Output(command ...string) ([]byte, error) {
 	return exec.Command(command[0], c.withAccess(command[1:])...).Output()
 }
@@ -338,7 +346,8 @@ func (c *Cluster) tlsFlags(m *Member) []string {
 	return append(arguments, "--trusted-ca-file", ca, "--client-cert-auth")
 }
 
-// host returns the cluster that has created the machines and the certificates.
+// host returns the cluster that created the network namespaces and certificates. That is the source
+// for a standby, and otherwise c itself.
 func (c *Cluster) host() *Cluster {
 	return cmp.Or(c.source, c)
 }
@@ -350,7 +359,7 @@ func (c *Cluster) scheme() string {
 	return "https://"
 }
 
-// list returns one text for each member, with commas between them.
+// list calls text for each member, and joins the results with commas.
 func (c *Cluster) list(text func(*Member) string) string {
 	var texts []string
 	for _, m := range c.Members {
@@ -363,7 +372,8 @@ func (c *Cluster) path(name string) string {
 	return filepath.Join(c.options.Dir, name)
 }
 
-// WaitFor polls until the condition returns no error. It fails at once if a server has ended.
+// WaitFor polls until the condition returns no error, for at most [Timeout]. It fails immediately
+// if a server has exited.
 func (c *Cluster) WaitFor(what string, condition func(context.Context) error) error {
 	for deadline := time.Now().Add(Timeout); ; time.Sleep(50 * time.Millisecond) {
 		if err := c.CheckAlive(); err != nil {
@@ -381,7 +391,7 @@ func (c *Cluster) WaitFor(what string, condition func(context.Context) error) er
 	}
 }
 
-// run runs a command. The error contains its output.
+// run runs a command. If the command fails, the error contains its output.
 func run(command ...string) error {
 	if output, err := exec.Command(command[0], command[1:]...).CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w\n%s", strings.Join(command, " "), err, output)

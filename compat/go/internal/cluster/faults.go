@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// Fault is a kind of fault. [Member.Heal] ends each of them.
+// Fault is a kind of fault that can be injected into a member. [Member.Heal] undoes any fault.
 type Fault struct {
 	Name     string
-	Restarts bool // whether the server ends, and is started again
+	Restarts bool // whether the server exits and is restarted
 	Inject   func(victim *Member, others []*Member) error
 }
 
@@ -31,12 +31,12 @@ var (
 	Faults = []Fault{Kill, Terminate, Pause, Stall, Mute, Partition, CutOne, Deafen}
 )
 
-// Without returns all members but one.
+// Without returns a copy of members without m.
 func Without(members []*Member, m *Member) []*Member {
 	return slices.DeleteFunc(slices.Clone(members), func(other *Member) bool { return other == m })
 }
 
-// alone adapts a fault that needs no other member.
+// alone adapts a fault that involves only the victim to the signature of Fault.Inject.
 func alone(inject func(*Member) error) func(*Member, []*Member) error {
 	return func(m *Member, _ []*Member) error { return inject(m) }
 }

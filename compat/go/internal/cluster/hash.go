@@ -6,7 +6,7 @@ import (
 	"fmt"
 )
 
-// RevokeLeases makes sure that no key changes by itself.
+// RevokeLeases revokes all leases, so that no key can be deleted by a lease expiry afterwards.
 func (c *Cluster) RevokeLeases() error {
 	client := c.Members[0].Probe()
 	return c.WaitFor("the end of all leases", func(ctx context.Context) error {
@@ -15,24 +15,26 @@ func (c *Cluster) RevokeLeases() error {
 			return err
 		}
 		for _, lease := range list.Leases {
-			// It may have ended by itself. The next list tells.
+			// This fails if the lease has just expired. The next attempt lists the leases again.
 			_, err = client.Revoke(ctx, lease.ID)
 		}
 		return errors.Join(fmt.Errorf("there were still %d leases", len(list.Leases)), err)
 	})
 }
 
-// Hash is an answer to HashKV.
+// Hash is a HashKV response.
 type Hash struct {
 	Revision, Compacted int64
 	Value               uint32
 }
 
-// CommonHash returns the hash that all members have at a revision, or at the newest one for 0.
+// CommonHash returns the hash at a revision, or at the newest revision if the argument is 0. It
+// returns an error if the members' hashes differ.
 func (c *Cluster) CommonHash(revision int64) (Hash, error) {
 	var hashes [Size]Hash
 	err := c.WaitFor("all members to have the same revisions", func(context.Context) error {
-		// The hashes of a large store take longer than an attempt of WaitFor may.
+		// Use a longer timeout than WaitFor allows per attempt, because hashing a large store is
+		// slow.
 		ctx, cancel := context.WithTimeout(context.Background(), Timeout/4)
 		defer cancel()
 		for at, m := range c.Members {

@@ -2,14 +2,15 @@ package cluster
 
 import "fmt"
 
-// Machine is the network of a member, for a check that starts its programs itself. It ends with
-// the program that has called [Isolate].
+// Machine is a member's network namespace, for checks that start their own processes. It exists
+// until the program that called [Isolate] exits.
 type Machine struct {
 	Name, IP string
 	member   *Member
 }
 
-// NewMachines creates [Size] machines that reach each other, with their files in this folder.
+// NewMachines creates [Size] machines that can reach each other. Their namespace files are stored
+// in dir.
 func NewMachines(dir string) (machines []Machine, err error) {
 	c := &Cluster{options: Options{Dir: dir}}
 	for index := range Size {
@@ -22,7 +23,7 @@ func NewMachines(dir string) (machines []Machine, err error) {
 	return machines, nil
 }
 
-// InNetwork returns a command that runs on this machine.
+// InNetwork wraps a command so that it runs in this machine's network namespace.
 func (m Machine) InNetwork(command ...string) []string {
 	return m.member.inNetwork(command...)
 }

@@ -14,16 +14,16 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Member is one machine with its server.
+// Member is one simulated machine and the server that runs on it.
 type Member struct {
 	Name    string
-	Program string // what the next start runs, if not the program of the cluster
+	Program string // if set, overrides the cluster's binary at the next start
 	index   int
 	cluster *Cluster
 	probe   *clientv3.Client
 	server  *process // nil while the server is meant to be down
 	tracer  *process // nil unless the disk is stalled
-	cuts    []string // addresses that get no packets from this member
+	cuts    []string // addresses to which this member's packets are dropped
 }
 
 // URL returns the address for etcd clients.
@@ -36,7 +36,7 @@ func (m *Member) ClientAddress() string {
 	return m.address(2379)
 }
 
-// Start starts the server, unless it runs. Its output is appended to NAME.log.
+// Start starts the server, unless it is already running. Its output is appended to NAME.log.
 func (m *Member) Start() (err error) {
 	if m.server == nil {
 		m.server, err = startProcess(m.logPath(), m.inNetwork(m.cluster.command(m)...)...)
@@ -44,7 +44,7 @@ func (m *Member) Start() (err error) {
 	return err
 }
 
-// ExitCode waits until the server ends by itself, and returns its exit code.
+// ExitCode waits until the server exits by itself, and returns its exit code.
 func (m *Member) ExitCode() (int, error) {
 	select {
 	case <-m.server.ended:
@@ -56,14 +56,14 @@ func (m *Member) ExitCode() (int, error) {
 	}
 }
 
-// Kill ends the server with SIGKILL, also if it is paused or its disk is stalled.
+// Kill kills the server with SIGKILL, even if it is paused or its disk is stalled.
 func (m *Member) Kill() error {
 	err := m.checkAlive()
 	m.kill()
 	return err
 }
 
-// Terminate asks the server to end, with SIGTERM, and waits until it has ended.
+// Terminate sends SIGTERM to the server, and waits until it exits.
 func (m *Member) Terminate() error {
 	if err := m.signal(syscall.SIGTERM); err != nil || m.server == nil {
 		return err
@@ -82,9 +82,10 @@ func (m *Member) Pause() error {
 	return m.signal(syscall.SIGSTOP)
 }
 
-// StallDisk makes each write to the disk and each fsync of the running server hang.
+// StallDisk makes every disk write and fsync of the running server hang.
 //
-// It uses strace. A frozen file system would outlive a check that is killed.
+// It uses strace instead of freezing the file system, because a file system would stay frozen if
+// the check were killed.
 func (m *Member) StallDisk() (err error) {
 	const calls = "fsync,fdatasync,pwrite64,pwritev,pwritev2"
 	if m.server == nil || m.tracer != nil {
@@ -108,7 +109,8 @@ func (m *Member) StallDisk() (err error) {
 	})
 }
 
-// Heal ends all faults of this member: it has its network and its disk, and its server runs.
+// Heal undoes all faults of this member. It restores the network and the disk, and resumes or
+// restarts the server.
 func (m *Member) Heal() error {
 	m.tracer.kill()
 	m.tracer = nil
@@ -124,8 +126,8 @@ func (m *Member) signal(signal syscall.Signal) error {
 
 func (m *Member) kill() {
 	if m.server != nil {
-		// The signal comes first, so that no stalled write completes. A traced process ends only
-		// after its tracer has let it go.
+		// Kill the server before strace, so that no stalled write can complete. Wait for the server
+		// only afterwards, because a traced process cannot exit until its tracer detaches.
 		m.server.command.Process.Kill()
 	}
 	m.tracer.kill()
@@ -174,7 +176,7 @@ func startProcess(logPath string, command ...string) (*process, error) {
 	return p, nil
 }
 
-// kill ends the process, if there is one, and waits for its end.
+// kill kills the process and waits for it to exit. It does nothing if p is nil.
 func (p *process) kill() {
 	if p != nil {
 		p.command.Process.Kill()

@@ -9,10 +9,11 @@ import (
 	"syscall"
 )
 
-// Isolate starts this program again with its own network, mounts and process ids, and returns
-// there. The machine's network then stays untouched, and all servers end with this program.
+// Isolate re-executes this program in new network, mount and PID namespaces, and returns only in
+// the re-executed process. The host's network is therefore untouched, and all servers are killed
+// when this program exits.
 //
-// The new network has the clients, and is the router between the members.
+// The new network namespace contains the clients, and routes the traffic between the members.
 func Isolate() error {
 	const mark = "RAFT_COMPAT_ISOLATED"
 	if os.Getenv(mark) != "" {
@@ -33,7 +34,8 @@ func Isolate() error {
 	return syscall.Exec(unshare, slices.Concat(command, []string{self}, os.Args[1:]), append(os.Environ(), mark+"=1"))
 }
 
-// DropTo drops the packets from this member to another one, silently, and in this direction only.
+// DropTo silently drops the packets from this member to another one. The opposite direction is
+// unaffected.
 func (m *Member) DropTo(other *Member) error {
 	return m.drop(other.ip())
 }
@@ -43,10 +45,10 @@ func (m *Member) DropToClients() error {
 	return m.drop(ClientIP)
 }
 
-// The addresses are from the block for tests of networks (RFC 2544).
+// The addresses are from the block that RFC 2544 reserves for network benchmarks.
 const (
 	routerIP = "198.18.0.1"
-	// ClientIP is an address of the program that has called [Isolate]. It is not loopback.
+	// ClientIP is a non-loopback address of the program that called [Isolate].
 	ClientIP = "198.18.0.2"
 )
 
@@ -55,7 +57,8 @@ func createRouter() error {
 		run("ip", "link", "set", "lo", "up"),
 		run("ip", "address", "add", ClientIP, "dev", "lo"),
 		os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0),
-		// Local delivery must come after the rules that drop packets, or clients would get them all.
+		// Move local delivery behind the rules that drop packets, which have priority 1. Otherwise
+		// packets to the clients could not be dropped.
 		run("ip", "rule", "add", "priority", "2", "table", "local"),
 		run("ip", "rule", "delete", "priority", "0"))
 }
@@ -63,7 +66,8 @@ func createRouter() error {
 func (m *Member) ip() string          { return fmt.Sprintf("198.18.1.%d", m.index+1) }
 func (m *Member) peerAddress() string { return m.address(9990) }
 
-// address returns an address of this member. A standby has other ports than its source.
+// address returns this member's address for a port. A standby shares its source's IP addresses, so
+// its ports are offset by 100.
 func (m *Member) address(port int) string {
 	if m.cluster.source != nil {
 		port += 100
@@ -76,7 +80,7 @@ func (m *Member) namespace() string {
 	return m.cluster.host().path(m.Name + ".net")
 }
 
-// inNetwork returns a command that runs on the member's machine.
+// inNetwork wraps a command so that it runs in the member's network namespace.
 func (m *Member) inNetwork(command ...string) []string {
 	return append([]string{"nsenter", "--net=" + m.namespace()}, command...)
 }
@@ -126,7 +130,8 @@ func (m *Member) restoreNetwork() error {
 	return errors.Join(errs...)
 }
 
-// changeRule acts in the router, so that the sender gets no error.
+// changeRule adds or deletes a rule that drops this member's packets to an address. The rule is in
+// the router, so that the sender gets no error.
 func (m *Member) changeRule(verb, to string) error {
 	return run("ip", "rule", verb, "priority", "1", "iif", m.Name, "to", to, "blackhole")
 }

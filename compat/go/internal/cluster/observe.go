@@ -1,3 +1,5 @@
+// This file reads a member's state: its ID, revision, metrics, resource usage and log.
+
 package cluster
 
 import (
@@ -12,18 +14,18 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The metrics of the budget for clients, in bytes.
+// The names of the metrics for client memory usage and its limit, in bytes.
 const (
 	ClientMemory      = "raft_client_memory_bytes"
 	ClientMemoryLimit = "raft_client_memory_limit_bytes"
 )
 
-// Probe returns a client of this member alone. It ends with the cluster.
+// Probe returns a client that connects only to this member. It is closed with the cluster.
 func (m *Member) Probe() *clientv3.Client {
 	return m.probe
 }
 
-// ID asks the member for its id.
+// ID queries the member's ID.
 func (m *Member) ID(ctx context.Context) (uint64, error) {
 	response, err := m.probe.Get(ctx, "id", clientv3.WithSerializable())
 	if err != nil {
@@ -32,7 +34,7 @@ func (m *Member) ID(ctx context.Context) (uint64, error) {
 	return response.Header.MemberId, nil
 }
 
-// Revision returns the revision that this member has, whatever the others have.
+// Revision returns this member's local revision, which may be behind that of other members.
 func (m *Member) Revision(ctx context.Context) (int64, error) {
 	response, err := m.probe.Get(ctx, "revision", clientv3.WithSerializable())
 	if err != nil {
@@ -41,8 +43,8 @@ func (m *Member) Revision(ctx context.Context) (int64, error) {
 	return response.Header.Revision, nil
 }
 
-// Get fetches a path such as /readyz on a new connection, as a supervisor does. Each status but 200
-// is an error.
+// Get fetches a path such as /readyz on a new connection, as a health probe does. Any status other
+// than 200 is an error.
 func (m *Member) Get(ctx context.Context, path string) (string, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.URL()+path, nil)
 	if err != nil {
@@ -72,8 +74,8 @@ func (m *Member) Metric(ctx context.Context, name string) (value float64, found 
 	return value, true, err
 }
 
-// PeakMemory returns the most resident memory, in bytes, that the running server has had since its
-// start or [Member.ResetPeakMemory].
+// PeakMemory returns the peak resident memory of the running server, in bytes, since it started or
+// since [Member.ResetPeakMemory].
 func (m *Member) PeakMemory() (float64, error) {
 	return m.memory("VmHWM")
 }
@@ -104,12 +106,12 @@ func (m *Member) memory(field string) (float64, error) {
 	return kibibytes * 1024, err
 }
 
-// ResetPeakMemory sets the peak to the memory that the running server has now.
+// ResetPeakMemory resets the peak to the running server's current resident memory.
 func (m *Member) ResetPeakMemory() error {
 	return os.WriteFile(m.procPath("clear_refs"), []byte("5"), 0)
 }
 
-// CheckNoPanic returns an error if the server has logged a panic, even one that it has survived.
+// CheckNoPanic returns an error if the server has logged a panic, even if it kept running.
 func (m *Member) CheckNoPanic() error {
 	log, err := os.ReadFile(m.logPath())
 	if line := regexp.MustCompile(`(?m)^panic: .*|.*panicked.*`).Find(log); line != nil {

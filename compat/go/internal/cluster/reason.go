@@ -10,8 +10,9 @@ import (
 
 type reasonKey struct{}
 
-// WithReason returns a context in which a client of [Cluster.Client] stores the header
-// "raft-reason" of a call's last attempt. etcd's client itself drops the headers.
+// WithReason returns a context that captures the "raft-reason" trailer, in which Raftwright
+// explains an error. A client from [Cluster.Client] stores the trailer of a call's last attempt in
+// *reason. etcd's client would otherwise discard it.
 func WithReason(ctx context.Context, reason *string) context.Context {
 	return context.WithValue(ctx, reasonKey{}, reason)
 }

@@ -5,23 +5,24 @@ import (
 	"strings"
 )
 
-// Server is how a check starts one member. All checks use it, those in Python through cmd/launch, so raft gets exactly
-// the flags that etcd gets.
+// Server describes how to start one member. All checks use it, including the Python ones through
+// cmd/launch, so Raftwright gets exactly the same flags as etcd.
 type Server struct {
-	Program        string // path of raft or of etcd
+	Program        string // path of the raft or etcd binary
 	IsEtcd         bool
 	Name           string
 	DataDir        string
 	ClientURL      string
 	PeerURL        string
 	InitialCluster []string // NAME=PEER_URL for each member
-	Flags          []string // further flags, which override the others
+	Flags          []string // additional flags, which override the others
 	Variables      []string // NAME=VALUE
 }
 
 // Command returns the command line.
 func (s Server) Command() []string {
-	// The Python suites find a member by its name in the command line, so the other names must not be there.
+	// Pass the member list in the environment. The Python clients' test suites find a member's
+	// process by the name in its command line, so the other members' names must not appear there.
 	members := "ETCD_INITIAL_CLUSTER=" + strings.Join(s.InitialCluster, ",")
 	command := slices.Concat([]string{"env", members}, s.Variables, []string{s.Program})
 	if !s.IsEtcd {

@@ -17,14 +17,16 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Standby is a cluster of raft that follows an etcd, on its machines and with its flags. So it gets
-// etcd's client addresses in a cutover. [Member.URL] is a further address, which is always open.
+// Standby is a Raftwright cluster that replicates an etcd cluster, called its source. It runs on
+// the source's machines and with the source's flags, so it takes over etcd's client addresses at
+// the cutover. [Member.URL] is an additional client address, which is open even before the cutover.
 type Standby struct {
 	*Cluster
 }
 
-// WithStandby runs a check on a new standby of this etcd, which may not have the data yet. The
-// program is raft. The files are in the folder "standby" of the etcd.
+// WithStandby starts a standby of this etcd cluster, using the given raft binary, and runs a check
+// on it. The standby may still be importing the data when the check starts. Its files are in the
+// "standby" subdirectory of the etcd cluster's directory.
 func (c *Cluster) WithStandby(program string, check func(Standby) error) error {
 	s := Standby{&Cluster{
 		options: Options{Program: program, Dir: c.path("standby"), Access: c.options.Access},
@@ -41,8 +43,8 @@ func (c *Cluster) WithStandby(program string, check func(Standby) error) error {
 	return errors.Join(check(s), s.CheckAlive())
 }
 
-// WaitHealthy waits until each member has the revision that the source has now. A standby answers
-// no linearizable read.
+// WaitHealthy waits until each member has reached the source's current revision. It cannot use a
+// linearizable read, because a standby does not serve those.
 func (s Standby) WaitHealthy() error {
 	var wanted int64
 	err := s.source.WaitFor("the revision of the source", func(ctx context.Context) error {
@@ -67,7 +69,7 @@ func (s Standby) WaitHealthy() error {
 	})
 }
 
-// WhileDown kills all members, does something, and starts them again.
+// WhileDown kills all members, calls do, and restarts the members.
 func (s Standby) WhileDown(do func() error) (err error) {
 	for _, m := range s.Members {
 		err = errors.Join(err, m.Kill())
@@ -79,9 +81,10 @@ func (s Standby) WhileDown(do func() error) (err error) {
 	return err
 }
 
-// Phase returns the phase of the standby in `raft status`, or nothing after the promotion.
+// Phase returns the standby's phase according to `raft status`, or "" after the standby has been
+// promoted.
 func (s Standby) Phase(ctx context.Context) (string, error) {
-	// The command also fails for a mere warning, so its output decides.
+	// Rely on the output rather than the exit code, because the command also fails on warnings.
 	output, runError := s.raft(ctx, "status").Output()
 	var status struct{ Standby struct{ Phase string } }
 	if err := json.NewDecoder(bytes.NewReader(output)).Decode(&status); err != nil {
@@ -90,7 +93,7 @@ func (s Standby) Phase(ctx context.Context) (string, error) {
 	return status.Standby.Phase, nil
 }
 
-// Reimport waits until the standby advises a new import, and runs it.
+// Reimport waits until `raft status` recommends a reimport, and then runs `raft standby reimport`.
 func (s Standby) Reimport(ctx context.Context) error {
 	err := s.WaitFor("the standby to stop following", func(ctx context.Context) error {
 		output, runError := s.raft(ctx, "status").Output()
@@ -108,8 +111,8 @@ func (s Standby) Reimport(ctx context.Context) error {
 	return nil
 }
 
-// Cutover runs `raft standby cutover` with these options, and returns its JSON. The end of the context
-// kills it. Its messages are appended to cutover.log.
+// Cutover runs `raft standby cutover` with these options, and returns its JSON output. Canceling
+// the context kills the command. Its standard error is appended to cutover.log.
 func (s Standby) Cutover(ctx context.Context, options ...string) ([]byte, error) {
 	log, err := os.OpenFile(s.path("cutover.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
@@ -127,7 +130,8 @@ func (s Standby) Cutover(ctx context.Context, options ...string) ([]byte, error)
 	return output, nil
 }
 
-// StopCommand returns a shell command that kills the source's servers, also if they have ended.
+// StopCommand returns a shell command that kills the source's servers. The command succeeds even if
+// they have already exited.
 func (s Standby) StopCommand() string {
 	var ids []string
 	for _, m := range s.source.Members {
@@ -136,8 +140,9 @@ func (s Standby) StopCommand() string {
 	return fmt.Sprintf(": >'%s'; kill -KILL %s 2>/dev/null || true", s.path("stopped"), strings.Join(ids, " "))
 }
 
-// FreezeCommand returns a shell command that freezes the source's servers and destroys their sockets.
-// To others, that looks like a kill, but the kernel has no memory to free.
+// FreezeCommand returns a shell command that freezes the source's servers and destroys their
+// sockets. To other processes this looks like a kill, but without the delay in which the kernel
+// frees the servers' memory.
 func (s Standby) FreezeCommand() string {
 	command := fmt.Sprintf(": >'%s'", s.path("stopped"))
 	for _, m := range s.source.Members {
@@ -148,8 +153,9 @@ func (s Standby) FreezeCommand() string {
 	return command
 }
 
-// TimeExit waits for the stop command, and returns the time from it until the source's peer ports
-// are closed. Linux frees the memory of a killed process before it closes its sockets.
+// TimeExit waits until the stop command runs, and returns how long it then takes until the source's
+// peer ports are closed. This delay exists because Linux frees a killed process's memory before it
+// closes the process's sockets.
 func (s Standby) TimeExit(ctx context.Context) (time.Duration, error) {
 	const interval = 2 * time.Millisecond
 	for ; ctx.Err() == nil; time.Sleep(interval) {
@@ -183,7 +189,8 @@ func (s Standby) start() error {
 			return err
 		}
 	}
-	// A new client would wait long for a server that has ended.
+	// Wait until the servers listen, because a new etcd client would block for a long time if a
+	// server had exited.
 	for _, m := range s.Members {
 		err := s.WaitFor(m.Name+" of the standby to listen", func(ctx context.Context) error {
 			_, err := m.Get(ctx, "/metrics")
@@ -196,8 +203,9 @@ func (s Standby) start() error {
 	return s.connectProbes()
 }
 
-// createUserInSource opens the standby's further addresses to the client certificate. They need a
-// user for it, and a standby has those of its source.
+// createUserInSource lets the client certificate access the standby's additional client addresses.
+// Those addresses require a user for the certificate. The user is created in the source, because a
+// standby replicates its users from there.
 func (s Standby) createUserInSource() error {
 	if s.options.Access != Certificate {
 		return nil
@@ -210,7 +218,8 @@ func (s Standby) createUserInSource() error {
 	return errors.Join(addError, grantError)
 }
 
-// raft returns a command for this cluster. The name may have several words, such as "standby cutover".
+// raft returns a client command that targets the standby. The name may have several words, such as
+// "standby cutover".
 func (s Standby) raft(ctx context.Context, name string, options ...string) *exec.Cmd {
 	command := exec.CommandContext(ctx, s.options.Program,
 		slices.Concat(strings.Fields(name), []string{"-o", "json", "--endpoints", s.list((*Member).peerAddress)}, options)...)
@@ -218,7 +227,8 @@ func (s Standby) raft(ctx context.Context, name string, options ...string) *exec
 	return command
 }
 
-// standbyVariables returns the variables that the servers and the commands of a standby need.
+// standbyVariables returns the environment variables that a standby's servers and client commands
+// need.
 func (c *Cluster) standbyVariables() []string {
 	variables := []string{"RAFT_SECRET_FILE=" + c.path("secret"), "RAFT_SOURCE=" + c.source.list((*Member).URL)}
 	ca := "RAFT_SOURCE_CA=" + c.source.path("ca.pem")

@@ -8,7 +8,8 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// The rules that a history can break. Each error of [Check] wraps one of them or more.
+// The kinds of violation that a history can contain. An error from [Check] wraps one or more of
+// them.
 var (
 	ErrAppliedTwice    = errors.New("a write was applied more than once")
 	ErrNotApplied      = errors.New("a write was applied, but its client was told otherwise")
@@ -23,9 +24,9 @@ var (
 	ErrLeaseEndless    = errors.New("a lease or its key did not end")
 )
 
-// Result is the verdict on a history.
+// Result is the result of checking a history.
 type Result struct {
-	// Err is nil if the history keeps all rules.
+	// Err is nil if the history has no violations.
 	Err error
 	// UnknownApplied is the number of writes with an unknown outcome that took effect.
 	UnknownApplied int
@@ -38,15 +39,19 @@ type Result struct {
 
 // Check checks a history against all rules.
 //
-// A search through all outcomes of all unknown writes would take exponential time. So the watches
-// say which revision each of these writes made, if any. That hides no fault of a watch: the calls
-// must be linearizable with these revisions, and each watch must get exactly the events that the
-// model makes of them.
+// Trying every possible outcome of every write whose outcome is unknown would take exponential
+// time. Instead, Check uses the watch events to determine which revision each such write created,
+// if any. For example, if a put of the unique value "3.17" timed out and a watch received that
+// value at revision 42, then the put created revision 42.
+//
+// This does not hide bugs in watches. The calls must still be linearizable with these revisions,
+// and each watch must receive exactly the events that the model produces for them.
 func Check(h *History) Result {
 	return check(h, stepsMax)
 }
 
-// Visualize writes Porcupine's page with the calls, the faults, and the longest linearizations.
+// Visualize writes Porcupine's HTML page, which shows the calls, the faults, and the longest
+// linearizations.
 func (r Result) Visualize(page io.Writer) error {
 	return porcupine.Visualize(r.model, r.linearization, page)
 }
@@ -60,7 +65,7 @@ func check(h *History, stepsMax int) Result {
 		}
 	}
 	result.Err = errors.Join(writesErr, result.Err)
-	// Without a linearization, the right events are not known.
+	// The expected events are known only if a linearization was found.
 	var events changes
 	if result.Err == nil {
 		events = replay(h, revisions)

@@ -15,7 +15,7 @@ var rules = []error{
 	ErrWatchOrder, ErrWatchGap, ErrWatchEvent, ErrLeaseEarly, ErrLeaseBack, ErrLeaseEndless,
 }
 
-// Indexes of the calls of sample.
+// The indexes of the calls in the history that sample returns.
 const (
 	firstPut = iota
 	secondPut
@@ -26,7 +26,7 @@ const (
 	fill
 )
 
-// sample returns a right history of one call after the other. It is written by hand, so that it
+// sample returns a correct history in which no calls overlap. It is written by hand, so that it
 // also tests the model.
 func sample() *History {
 	a, b, c := Record{1, "a", 2, 2, 1}, Record{1, "b", 2, 3, 2}, Record{0, "c", 4, 4, 1}
@@ -67,12 +67,13 @@ func fail(h *History, index int, outcome Outcome) {
 	h.Calls[index].Outcome, h.Calls[index].Response = outcome, Response{}
 }
 
-// addFailed adds a call without a response, at the same time as another call.
+// addFailed adds a call that has no response, and is concurrent with the call at the index
+// `beside`.
 func addFailed(h *History, beside int, request Request, outcome Outcome) {
 	h.Calls = append(h.Calls, Call{Client: 1, Start: h.Calls[beside].Start, End: h.Calls[beside].End, Request: request, Outcome: outcome})
 }
 
-// writeFirstValueTwice makes revision 3 a repetition of the first put.
+// writeFirstValueTwice changes the history so that revision 3 repeats the first put.
 func writeFirstValueTwice(h *History) {
 	for _, watch := range h.Watches[:2] {
 		watch.Batches[1].Events[0].Record.Value = "a"
@@ -185,7 +186,7 @@ func TestCallsAreLinearizable(t *testing.T) {
 }
 
 func TestWatchesGetEachEventOnceAndInOrder(t *testing.T) {
-	// with gives the second watch these of its batches.
+	// with makes the second watch receive only the batches with these indexes, in this order.
 	with := func(indexes ...int) func(*History) {
 		return func(h *History) {
 			h.Watches[1].Batches = nil
@@ -240,7 +241,7 @@ func TestTheReportNamesAStaleRead(t *testing.T) {
 	}
 }
 
-// The calls overlap much more than in a real round, and a tenth of the writes is unknown.
+// The calls overlap much more than in a real round, and a tenth of them have an unknown outcome.
 func TestALongHistoryTakesOneStepForEachCall(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	h, model := &History{First: 1}, store{revision: 1}

@@ -1,5 +1,5 @@
-// Package history checks what etcd clients saw: each write was applied at most once, the calls
-// are linearizable, and watches are ordered, complete and without duplicates.
+// Package history checks a record of what etcd clients observed. Each write must be applied at most
+// once, the calls must be linearizable, and each watch must receive every event once and in order.
 package history
 
 import (
@@ -14,11 +14,13 @@ const Keys = 4
 // AllKeys stands for all keys in a get or in a watch.
 const AllKeys = -1
 
-// History is everything that the clients of one cluster saw. Times count from its beginning.
+// History is everything that the clients of one cluster observed. Times are relative to the start
+// of the recording.
 type History struct {
 	// First is the revision of the empty store, before the first call.
 	First int64
-	// Last is the revision of the last call, which began after all others and changed all keys.
+	// Last is the revision of the final call, which starts after all other calls and writes all
+	// keys.
 	Last    int64
 	Calls   []Call
 	Watches []Watch
@@ -26,7 +28,7 @@ type History struct {
 	Faults  []Fault
 }
 
-// Call is one call of the client library, with all attempts that the library made.
+// Call is one call to the client library, including any retries that the library made.
 type Call struct {
 	Client     int
 	Start, End time.Duration
@@ -37,13 +39,13 @@ type Call struct {
 	Reason     string   `json:",omitempty"` // the server's explanation of the error
 }
 
-// Outcome is what a client may conclude from the end of a call.
+// Outcome is what a client can conclude about a call's effect once the call has returned.
 type Outcome string
 
 const (
-	Done       Outcome = "done"        // it took effect once, and there is a response
-	NotApplied Outcome = "not applied" // it never takes effect
-	Unknown    Outcome = "unknown"     // it takes effect at most once, at any time after its start
+	Done       Outcome = "done"        // the call took effect once, and has a response
+	NotApplied Outcome = "not applied" // the call never takes effect
+	Unknown    Outcome = "unknown"     // the call takes effect at most once, at any time after its start
 )
 
 // Kind is the method that a request calls.
@@ -53,13 +55,14 @@ const (
 	Get    Kind = "get"    // reads Key, which may be AllKeys
 	Put    Kind = "put"    // sets Key to Value
 	Delete Kind = "delete" // deletes Key
-	Swap   Kind = "swap"   // if Key has the mod revision Expected, sets it to Value; else reads it
-	Move   Kind = "move"   // as Swap, but also deletes the next key in the same revision
+	Swap   Kind = "swap"   // sets Key to Value if its mod revision is Expected, and otherwise reads it
+	Move   Kind = "move"   // like Swap, but also deletes the next key in the same revision
 	Fill   Kind = "fill"   // sets all keys to Value
-	Other  Kind = "other"  // makes a revision that changes none of these keys
+	Other  Kind = "other"  // creates a revision that changes none of the modeled keys
 )
 
-// Request is the input of a call. No two requests have the same value.
+// Request is the input of a call. Each request that writes a value uses a unique one, so a value
+// identifies its request.
 type Request struct {
 	Kind     Kind
 	Key      int
@@ -72,7 +75,8 @@ type Response struct {
 	Revision int64
 	// Changed is true if the response says that the call has changed a key.
 	Changed bool
-	// Records has the keys that the call read, or that a put or a delete replaced.
+	// Records contains the keys that the call read, or the previous records that a put or delete
+	// replaced.
 	Records []Record `json:",omitempty"`
 }
 
@@ -83,24 +87,25 @@ type Record struct {
 	Created, Modified, Version int64
 }
 
-// Event is a change of a key. After a delete, Record has only the key and the mod revision.
+// Event is a change to a key. For a delete, Record contains only the key and the mod revision.
 type Event struct {
 	Record   Record
 	Previous Record `json:",omitzero"`
 	IsDelete bool   `json:",omitempty"`
 }
 
-// Watch is one watch of the client library, which resumes it after a lost connection.
+// Watch is one watch in the client library, which resumes the watch after a lost connection.
 type Watch struct {
 	Name string
 	Key  int   // may be AllKeys
 	From int64 // first revision that the watch asked for
-	// IsWhole is true if the watch stayed open to the end, so that it must reach History.Last.
+	// IsWhole is true if the watch stayed open until the end of the history. Such a watch must
+	// reach History.Last.
 	IsWhole bool
 	Batches []Batch
 }
 
-// Batch is one response of a watch: events, or else a progress notification.
+// Batch is one watch response, which contains either events or a progress notification.
 type Batch struct {
 	At     time.Duration
 	Events []Event `json:",omitempty"`
@@ -108,7 +113,7 @@ type Batch struct {
 	Progress int64 `json:",omitempty"`
 }
 
-// Fault is a fault that was injected. It is only there for people.
+// Fault records an injected fault. It is only used in reports, and does not affect the checks.
 type Fault struct {
 	Start, End time.Duration
 	What       string

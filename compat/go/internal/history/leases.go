@@ -6,25 +6,26 @@ import (
 	"time"
 )
 
-// Lease is what the clients saw of a lease that its holder has given up or revoked in the end. A
-// time is 0 if the event did not happen.
+// Lease is what the clients observed about a lease that its holder eventually revoked or stopped
+// renewing. A time is 0 if the event did not happen.
 type Lease struct {
 	ID  int64
 	TTL time.Duration
-	// These are the starts of calls, because the server acted no earlier.
+	// These are the start times of calls. The server cannot have acted any earlier.
 	Renewed time.Duration // the last grant or renewal that succeeded
 	Found   time.Duration // the last call that found the lease
-	Revoked time.Duration // the call that revokes it, whatever its outcome
-	// These are the times at which a client learned something, because the server acted no later.
+	Revoked time.Duration // the call that revoked the lease, whatever its outcome
+	// These are the times at which a client learned a fact. The server cannot have acted any later.
 	Gone       time.Duration // the lease does not exist
-	KeyPut     time.Duration // a key was attached to it
+	KeyPut     time.Duration // a key was attached to the lease
 	KeyDeleted time.Duration // that key was deleted
 }
 
-// leaseResolution is the resolution of the time in which a server counts a TTL.
+// leaseResolution is the resolution of the clock with which a server measures TTLs.
 const leaseResolution = time.Millisecond
 
-// End returns the first time at which a client knew that the lease had ended, or 0.
+// End returns the earliest time at which a client knew that the lease had expired or been revoked,
+// or 0 if no client did.
 func (l Lease) End() time.Duration {
 	if l.Gone == 0 || l.KeyDeleted == 0 {
 		return max(l.Gone, l.KeyDeleted)

@@ -1,3 +1,5 @@
+// This file checks that the calls of a history are linearizable, using Porcupine.
+
 package history
 
 import (
@@ -10,8 +12,8 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// stepsMax limits the search, and with it the memory: Porcupine keeps a bit for each call at each
-// step. A limit of time would make the verdict depend on the speed of the machine.
+// stepsMax limits the length of the search, and thereby its memory, because Porcupine stores one
+// bit per call for each step. A time limit would make the result depend on the machine's speed.
 const stepsMax = 500_000
 
 // state is the state of the search.
@@ -21,7 +23,7 @@ type state struct {
 	reads int
 }
 
-// linearize searches for an order of the calls in which the model gives their responses.
+// linearize searches for an order of the calls in which the model produces the recorded responses.
 func linearize(h *History, revisions map[int]int64, stepsMax int) Result {
 	all := operations(h, revisions)
 	reads := countReads(all)
@@ -54,7 +56,7 @@ func linearize(h *History, revisions map[int]int64, stepsMax int) Result {
 	return result
 }
 
-// step applies a call, and reports whether its response is the one of the model.
+// step applies a call to the model, and reports whether the recorded response matches the model's.
 func (s state) step(call *Call, reads map[int64]int) (bool, state) {
 	after, response, _ := s.apply(call.Request)
 	fits := response.Revision == call.Response.Revision && response.Changed == call.Response.Changed &&
@@ -62,20 +64,23 @@ func (s state) step(call *Call, reads map[int64]int) (bool, state) {
 	if !response.Changed {
 		return fits, state{after, s.reads + 1}
 	}
-	// The reads of a revision cannot come after the next one. Without this condition the search
-	// would learn that only at the end of such a read, after many steps.
+	// Allow a write only after all reads of the current revision, because those reads cannot be
+	// ordered after it. Without this pruning, the search would discover the conflict only when such
+	// a read returns, many steps later.
 	return fits && s.reads >= reads[s.revision], state{after, 0}
 }
 
-// countReads returns, for each revision, the number of calls that saw it and changed nothing. It
-// leaves out stale ones, so that the search fails at them, and not at the next write.
+// countReads returns, for each revision, the number of calls that observed it without changing
+// anything. It omits stale reads, so that the search fails at the stale read itself rather than at
+// the next write.
 func countReads(all []porcupine.Operation) map[int64]int {
 	response := func(operation porcupine.Operation) Response { return operation.Input.(*Call).Response }
 	newestFirst := slices.SortedFunc(slices.Values(all), func(a, b porcupine.Operation) int {
 		return cmp.Compare(response(b).Revision, response(a).Revision)
 	})
 	reads := map[int64]int{}
-	// The first ends of a call with a higher revision, and of any call so far.
+	// outdated is the earliest return time of any call with a higher revision. firstEnd is the
+	// earliest return time of all calls visited so far.
 	var outdated, firstEnd int64 = math.MaxInt64, math.MaxInt64
 	for index, operation := range newestFirst {
 		revision := response(operation).Revision
@@ -90,7 +95,8 @@ func countReads(all []porcupine.Operation) map[int64]int {
 	return reads
 }
 
-// operations returns the calls that have a response or a revision. The others had no effect.
+// operations returns the calls that have a response or are known to have created a revision. All
+// other calls had no effect.
 func operations(h *History, revisions map[int]int64) (all []porcupine.Operation) {
 	var end time.Duration
 	lanes := 0
@@ -100,7 +106,8 @@ func operations(h *History, revisions map[int]int64) (all []porcupine.Operation)
 	for index, call := range h.Calls {
 		operation := porcupine.Operation{ClientId: call.Client, Input: &call, Call: int64(call.Start), Return: int64(call.End)}
 		if revision, found := revisions[index]; found && call.Outcome == Unknown {
-			// It may take effect after its client has gone on, so the page needs another lane for it.
+			// The write may take effect after its client has moved on to other calls, so it needs
+			// its own lane in the visualization.
 			call.Response = Response{Revision: revision, Changed: true}
 			operation.ClientId, operation.Return = lanes, int64(end)
 			lanes++
@@ -112,7 +119,8 @@ func operations(h *History, revisions map[int]int64) (all []porcupine.Operation)
 	return all
 }
 
-// firstUnexplained returns the call that ends first among those outside the longest linearization.
+// firstUnexplained returns the earliest-returning call that is not part of the longest
+// linearization.
 func firstUnexplained(all []porcupine.Operation, info porcupine.LinearizationInfo) *Call {
 	explained := map[int]bool{}
 	if orders := info.PartialLinearizations()[0]; len(orders) > 0 {
@@ -129,7 +137,8 @@ func firstUnexplained(all []porcupine.Operation, info porcupine.LinearizationInf
 	return all[first].Input.(*Call)
 }
 
-// annotations returns the faults, and the calls that had no effect.
+// annotations returns the faults and the calls that had no effect, for display in the
+// visualization.
 func annotations(h *History, revisions map[int]int64) (all []porcupine.Annotation) {
 	for _, fault := range h.Faults {
 		all = append(all, porcupine.Annotation{

@@ -12,7 +12,7 @@ type store struct {
 	records  [Keys]Record
 }
 
-// apply returns the store after a request, the response, and the events in the order of their keys.
+// apply executes a request. It returns the new store, the response, and the events sorted by key.
 func (s store) apply(request Request) (store, Response, []Event) {
 	var records []Record
 	var events []Event
@@ -59,13 +59,13 @@ func (s store) read(key int) (records []Record) {
 	return records
 }
 
-// put returns the event of a put.
+// put returns the event that a put would produce.
 func (s store) put(key int, value string) []Event {
 	previous, revision := s.records[key], s.revision+1
 	return []Event{{Record{key, value, cmp.Or(previous.Created, revision), revision, previous.Version + 1}, previous, false}}
 }
 
-// delete returns the event of a delete, if the key exists.
+// delete returns the event that a delete would produce, or nil if the key does not exist.
 func (s store) delete(key int) []Event {
 	if s.records[key].Version == 0 {
 		return nil

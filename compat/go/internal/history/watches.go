@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// checkWatch checks the order of a watch. Unless right is nil, it also checks that the watch got
-// exactly these events, each revision in one response.
+// checkWatch checks that a watch received its events in revision order. If `right` is not nil, it
+// also checks that the watch received exactly those expected events, and that no revision was split
+// across responses.
 func checkWatch(h *History, watch Watch, right changes) error {
 	reached := watch.From - 1
 	for _, batch := range watch.Batches {
@@ -35,7 +36,8 @@ func checkWatch(h *History, watch Watch, right changes) error {
 	return nil
 }
 
-// checkNothingMissed checks that the revisions in (after, until] have no event for a watch.
+// checkNothingMissed checks that the revisions in (after, until] contain no event that the watch
+// should have received.
 func checkNothingMissed(watch Watch, right changes, after, until int64) error {
 	for revision := after + 1; revision <= until; revision++ {
 		if missed := watch.selectFrom(right[revision]); len(missed) > 0 {

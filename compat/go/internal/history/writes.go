@@ -1,3 +1,5 @@
+// This file matches each revision to the write that created it.
+
 package history
 
 import (
@@ -7,14 +9,15 @@ import (
 	"slices"
 )
 
-// reportsMax limits the violations that attribute reports, since the first ones tell the story.
+// reportsMax limits the number of reported violations, because the first few are enough to diagnose
+// a failure.
 const reportsMax = 10
 
-// changes has the events of each revision, in the order of their keys.
+// changes maps each revision to its events, sorted by key.
 type changes map[int64][]Event
 
-// attribute finds the call that made each revision, and checks that no call made more than it may.
-// It returns the revisions by the index of the call.
+// attribute finds the call that created each revision. It checks that no call was applied twice, or
+// applied although its client was told otherwise. The result maps call indexes to revisions.
 func attribute(h *History) (map[int]int64, error) {
 	a := newAttribution(h)
 	seen := watchedChanges(h)
@@ -32,7 +35,7 @@ type attribution struct {
 	revisions    map[int]int64  // by the index of the call
 	byValue      map[string]int // index of the call that writes a value
 	acknowledged map[int64]bool // revisions that a response claims
-	deletes      map[int][]int  // for each key, the unknown deletes without a revision, oldest first
+	deletes      map[int][]int  // for each key, the unmatched deletes with an unknown outcome, oldest first
 }
 
 func newAttribution(h *History) *attribution {
@@ -55,7 +58,7 @@ func newAttribution(h *History) *attribution {
 	return a
 }
 
-// explain finds the call that made these events.
+// explain finds the call that created a revision with these events.
 func (a *attribution) explain(revision int64, events []Event) error {
 	for _, event := range events {
 		if index, found := a.byValue[event.Record.Value]; found {
@@ -68,7 +71,8 @@ func (a *attribution) explain(revision int64, events []Event) error {
 	if len(events) == 0 {
 		return fmt.Errorf("%w: %d, which no watch got", ErrNoWriter, revision)
 	}
-	// Deletes of one key differ only in their start. The oldest one fits wherever another one does.
+	// Deletes of the same key differ only in their start time. Choosing the oldest is always safe,
+	// because it can explain any revision that a later one can.
 	if record := events[0].Record; events[0].IsDelete && len(a.deletes[record.Key]) > 0 {
 		index := a.deletes[record.Key][0]
 		a.deletes[record.Key] = a.deletes[record.Key][1:]
@@ -91,7 +95,8 @@ func (a *attribution) assign(index int, revision int64) error {
 	return nil
 }
 
-// watchedChanges returns each revision as the first watch of all keys got it.
+// watchedChanges returns the events of each revision, taken from the first watch of all keys that
+// received the revision.
 func watchedChanges(h *History) changes {
 	all := changes{}
 	for _, watch := range h.Watches {
@@ -109,7 +114,8 @@ func watchedChanges(h *History) changes {
 	return all
 }
 
-// replay returns the events that the model makes of the writes, in the order of their revisions.
+// replay applies the writes to the model in revision order, and returns the events that it
+// produces.
 func replay(h *History, revisions map[int]int64) changes {
 	requests := map[int64]Request{}
 	for index, revision := range revisions {

@@ -21,13 +21,13 @@ import (
 
 const (
 	deployments = "/apis/apps/v1/namespaces/default/deployments"
-	// No kubelet reports that a node is ready, so the pods tolerate everything.
+	// No kubelet marks the nodes as ready, so the pods must tolerate all taints.
 	deployment = `{"metadata": {"name": "beer"}, "spec": {"replicas": 0, "selector": {"matchLabels": {"app": "beer"}},
 		"template": {"metadata": {"labels": {"app": "beer"}},
 		"spec": {"tolerations": [{"operator": "Exists"}], "containers": [{"name": "beer", "image": "beer"}]}}}}`
 )
 
-// api is a client of the API server, with all rights.
+// api is a client of the Kubernetes API server, with administrator permissions.
 type api struct {
 	url       string
 	transport *http.Transport
@@ -53,7 +53,7 @@ func newAPI(n *node) (*api, error) {
 	return &api{"https://" + n.IP + ":6443", &http.Transport{TLSClientConfig: settings, ResponseHeaderTimeout: cluster.Timeout}}, err
 }
 
-// open returns the body of a successful response.
+// open sends a request, and returns the response body if the request succeeded.
 func (a *api) open(method, path, body string) (io.ReadCloser, error) {
 	request, err := http.NewRequest(method, a.url+path, strings.NewReader(body))
 	if err != nil {
@@ -75,7 +75,7 @@ func (a *api) open(method, path, body string) (io.ReadCloser, error) {
 	return response.Body, nil
 }
 
-// call decodes the response into the result, if there is one.
+// call sends a request, and decodes the response into result unless that is nil.
 func (a *api) call(method, path, body string, result any) error {
 	response, err := a.open(method, path, body)
 	if err != nil {
@@ -89,7 +89,7 @@ func (a *api) call(method, path, body string, result any) error {
 	return err
 }
 
-// metric returns the values of a metric of the API server, by their labels.
+// metric returns the values of an API server metric, keyed by their labels.
 func (a *api) metric(name string) (map[string]int, error) {
 	response, err := a.open("GET", "/metrics", "")
 	if err != nil {
@@ -101,7 +101,7 @@ func (a *api) metric(name string) (map[string]int, error) {
 	for lines.Scan() {
 		if rest, found := strings.CutPrefix(lines.Text(), name+"{"); found {
 			labels, value, _ := strings.Cut(rest, "} ")
-			// Large numbers have an exponent.
+			// Parse the value as a float, because large numbers are printed with an exponent.
 			number, err := strconv.ParseFloat(value, 64)
 			if err != nil {
 				return nil, err
@@ -115,7 +115,7 @@ func (a *api) metric(name string) (map[string]int, error) {
 	return values, lines.Err()
 }
 
-// cachesBuilt returns how often the API server has filled a watch cache.
+// cachesBuilt returns how many times the API server has initialized a watch cache.
 func (a *api) cachesBuilt() (sum int, err error) {
 	counts, err := a.metric("apiserver_watch_cache_initializations_total")
 	for _, count := range counts {
@@ -143,7 +143,8 @@ func (a *api) oldestCache() (name string, revision int, err error) {
 	return name, revision, err
 }
 
-// register creates a node and the mirror of its static pod, in which kubeadm finds the member.
+// register creates a Node object and the mirror pod of its static etcd pod. kubeadm uses the mirror
+// pod to find the member.
 func (c *controlPlane) register(n *node) error {
 	node := fmt.Sprintf(`{"metadata": {"name": %q}, "status": {"capacity": {"pods": "110"}}}`, n.Name)
 	var pod struct {
@@ -163,7 +164,8 @@ func (c *controlPlane) register(n *node) error {
 	return errors.Join(err, c.api.call("POST", "/api/v1/namespaces/kube-system/pods", string(text), nil))
 }
 
-// addPod needs the controllers of deployments and of replica sets, and the scheduler.
+// addPod scales the deployment up by one, and waits until the new pod is scheduled. This exercises
+// the deployment and replica set controllers, and the scheduler.
 func (c *controlPlane) addPod() error {
 	c.pods++
 	err := c.waitFor("a change of the deployment", func() error {

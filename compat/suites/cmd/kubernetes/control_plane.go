@@ -17,7 +17,8 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// controlPlane has a member on each node. The programs of Kubernetes run on the first one.
+// controlPlane is a Kubernetes control plane with an etcd or Raftwright member on each node. The
+// Kubernetes components run on the first node.
 type controlPlane struct {
 	cluster.Options
 	dir         string
@@ -25,8 +26,8 @@ type controlPlane struct {
 	api         *api
 	apiServer   *process
 	controllers []*process
-	pods        int // the size of the deployment
-	// With leader election, the controllers end by themselves if they cannot write for ten seconds.
+	pods        int // the number of replicas in the deployment
+	// With leader election enabled, the controllers exit if they cannot write for ten seconds.
 	hasLeaderElection bool
 }
 
@@ -58,12 +59,13 @@ func newControlPlane(options cluster.Options, name string, machines []cluster.Ma
 	return c
 }
 
-// reference returns the path of a program of the reference etcd.
+// reference returns the path of a binary from the reference etcd release, such as etcdctl.
 func (c *controlPlane) reference(name string) string {
 	return filepath.Join(c.Dir, "../bin", name)
 }
 
-// etcdctl returns a command for the member on the same node, with the certificate that kubeadm has for that.
+// etcdctl returns an etcdctl command for the node's local member, using kubeadm's health check
+// certificate.
 func (c *controlPlane) etcdctl(words ...string) []string {
 	return append([]string{
 		c.reference("etcdctl"), "--endpoints", "https://127.0.0.1:2379", "--dial-timeout", cluster.Timeout.String(),
@@ -71,7 +73,7 @@ func (c *controlPlane) etcdctl(words ...string) []string {
 	}, words...)
 }
 
-// kubernetes returns the path of a program of Kubernetes.
+// kubernetes returns the path of a Kubernetes binary.
 func (c *controlPlane) kubernetes(name string) string {
 	return filepath.Join(c.Dir, "../kubernetes-programs/bin", name)
 }
@@ -90,7 +92,8 @@ func (c *controlPlane) close() {
 	}
 }
 
-// waitFor polls until the condition returns no error. It fails at once if a program has ended.
+// waitFor polls until the condition returns no error. It fails immediately if a process has exited
+// unexpectedly.
 func (c *controlPlane) waitFor(what string, condition func() error) error {
 	for deadline := time.Now().Add(cluster.Timeout); ; time.Sleep(250 * time.Millisecond) {
 		for _, p := range c.processes() {
@@ -108,7 +111,7 @@ func (c *controlPlane) waitFor(what string, condition func() error) error {
 	}
 }
 
-// kubeadm returns a command of kubeadm with the configuration of this node.
+// kubeadm returns a kubeadm command that uses this node's configuration.
 func (c *controlPlane) kubeadm(n *node, words ...string) []string {
 	return slices.Concat([]string{c.kubernetes("kubeadm")}, words, []string{"--config", filepath.Join(n.dir, "kubeadm.yaml")})
 }
@@ -120,7 +123,8 @@ func (n *node) configure(config string) error {
 	return os.WriteFile(filepath.Join(n.dir, "kubeadm.yaml"), []byte(config), 0o600)
 }
 
-// create does what `kubeadm init` does.
+// create runs the phases of `kubeadm init` on the first node, and starts the control plane with the
+// given etcd binary.
 func (c *controlPlane) create(etcd string) error {
 	n := c.nodes[0]
 	version, err := n.command(c.kubernetes("kubeadm"), "version", "-o", "short").Output()
@@ -182,7 +186,7 @@ func (c *controlPlane) join(n *node, etcd string) error {
 	if err != nil {
 		return err
 	}
-	var pod struct{ Status any } // the last field of a manifest
+	var pod struct{ Status any } // status is the last field, so it marks a complete manifest
 	err = c.waitFor("the manifest, see "+kubeadm.log, func() error {
 		if err := n.readManifest("etcd", &pod); err != nil || pod.Status != nil {
 			return err
@@ -201,7 +205,7 @@ func (c *controlPlane) join(n *node, etcd string) error {
 	return c.register(n)
 }
 
-// startMember starts the static pod of etcd, and waits for its probes.
+// startMember starts the static etcd pod with the given binary, and waits until its probes succeed.
 func (c *controlPlane) startMember(n *node, program string) (err error) {
 	if n.etcd, err = n.startPod("etcd", program); err != nil {
 		return err

@@ -17,13 +17,14 @@ import (
 	"raft/compat/internal/cluster"
 )
 
-// cutover is what the steps of that check remember.
+// cutover holds the state of the cutover scenario, which migrates a running control plane from etcd
+// to a Raftwright standby.
 type cutover struct {
 	*controlPlane
 	cachesBuilt int
 	writer      *writer
 	before      pb.RangeResponse // all keys of etcd, shortly before the cutover
-	leases      map[int64]lease  // the leases of its Events
+	leases      map[int64]lease  // the leases of the Events among those keys
 	revision    int              // the last revision of etcd
 }
 
@@ -68,7 +69,7 @@ func (t *cutover) startWriter() (err error) {
 	return err
 }
 
-// compact does what the API server would do only after ten minutes.
+// compact compacts etcd's history now, which the API server would only do after ten minutes.
 func (t *cutover) compact() error {
 	_, revision, err := t.api.oldestCache()
 	if err != nil {
@@ -77,8 +78,8 @@ func (t *cutover) compact() error {
 	return t.nodes[0].run(t.etcdctl("compact", "--physical", strconv.Itoa(revision))...)
 }
 
-// list returns one text for each node, with commas between them. In the format, %[1]s is the
-// address of the node, and %[2]s its name.
+// list formats a string for each node, and joins the results with commas. In the format, %[1]s is
+// the node's IP address and %[2]s is its name.
 func (t *cutover) list(format string) string {
 	var texts []string
 	for _, n := range t.nodes {
@@ -87,7 +88,8 @@ func (t *cutover) list(format string) string {
 	return strings.Join(texts, ",")
 }
 
-// raft returns a command with the variables that the standby's servers and its operator share.
+// raft returns a command line for the raft binary, with the environment variables that the
+// standby's servers and client commands need.
 func (t *cutover) raft(words ...string) []string {
 	return append([]string{
 		"env", "RAFT_SECRET_FILE=" + filepath.Join(t.dir, "secret"), "RAFT_SOURCE=" + t.list("https://%[1]s:2379"),
@@ -115,7 +117,7 @@ func (t *cutover) startStandby() error {
 		if err != nil {
 			return err
 		}
-		// Of two equal flags, the last one counts.
+		// These flags override etcd's, because the last occurrence of a flag wins.
 		peer := "https://" + n.IP + ":2390"
 		flags = append(flags, "--data-dir="+filepath.Join(n.dir, "standby"),
 			"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer,
@@ -197,8 +199,9 @@ func (t *cutover) waitForAllProbes() error {
 	return nil
 }
 
-// checkCaches waits for the caches of quiet resources, too: until its watch has resumed, a cache
-// cannot know whether it must be rebuilt.
+// checkCaches checks that no watch cache was rebuilt. It first waits until every cache has advanced
+// past the cutover, including the caches of idle resources, because a cache only discovers that it
+// must be rebuilt when its watch resumes.
 func (t *cutover) checkCaches() error {
 	err := t.waitFor("news for each cache", func() error {
 		name, revision, err := t.api.oldestCache()
@@ -217,7 +220,8 @@ func (t *cutover) finishWriter() error {
 	return err
 }
 
-// checkKeys asks the store, because the API server would answer from its caches.
+// checkKeys checks that the cutover preserved all keys and revisions. It reads from the store
+// directly, because the API server would respond from its caches.
 func (t *cutover) checkKeys() error {
 	var then, now pb.RangeResponse
 	if err := errors.Join(t.readKeys(&then, fmt.Sprint("--rev=", t.before.Header.Revision)), t.readKeys(&now)); err != nil {
@@ -252,7 +256,8 @@ func (t *cutover) checkLeases() error {
 		if now.TTL <= 0 || now.GrantedTTL != before.GrantedTTL {
 			return fmt.Errorf("lease %x was granted for %d s, and now has %d of %d s", id, before.GrantedTTL, now.TTL, now.GrantedTTL)
 		}
-		// An Event that is repeated may get a newer lease, so the keys are read after the lease.
+		// A repeated Event may move to a newer lease. Read the keys after the lease, so that such
+		// an Event shows up as changed and is skipped.
 		var keys pb.RangeResponse
 		if err := t.readKeys(&keys); err != nil {
 			return err

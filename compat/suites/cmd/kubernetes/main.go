@@ -1,5 +1,7 @@
-// Kubernetes runs a control plane that kubeadm has configured, and does the work of the kubelets.
-// compat/run kubernetes builds and runs it; compat/README.md describes it.
+// Kubernetes runs a control plane that kubeadm has configured, with Raftwright in place of etcd.
+// There are no kubelets, so this program starts the static pods itself.
+//
+// Run it with `compat/run kubernetes`. See compat/README.md for details.
 package main
 
 import (
@@ -17,7 +19,7 @@ import (
 
 const usage = `usage: compat/run kubernetes [BINARY] [OPTIONS]
 
-Runs Kubernetes as kubeadm configures it, with BINARY (default target/debug/raft) as the program etcd.
+Runs Kubernetes as kubeadm configures it, with BINARY (default target/debug/raft) in place of etcd.
 
 `
 
@@ -30,7 +32,7 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("kubernetes", flag.ExitOnError)
-	only := flags.String("only", "", "the check to run: grow, move, cutover or undo")
+	only := flags.String("only", "", "run only this scenario: grow, move, cutover or undo")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -111,7 +113,8 @@ func (c *controlPlane) killLeader() error {
 	if err := leader.etcd.stop(syscall.SIGKILL); err != nil {
 		return err
 	}
-	// kubeadm gives the API server only the member on its own machine.
+	// kubeadm configures the API server with only its local member, so pods cannot be added while
+	// that member is down.
 	if leader != c.nodes[0] {
 		if err := c.addPod(); err != nil {
 			return err
@@ -133,8 +136,9 @@ func (c *controlPlane) restartMember(n *node) error {
 	return c.addPod()
 }
 
-// The restore loses a pod, but no change of the deployment. The controllers refresh their caches one by one,
-// so with two wrong caches they would sometimes create or delete a pod too many, on etcd as well.
+// moveSteps migrates from etcd by restoring a snapshot. The restore loses a pod, but deliberately
+// no change to the deployment. The controllers refresh their caches one at a time, so with two
+// stale caches they would sometimes create or delete one pod too many, even with etcd.
 func moveSteps(c *controlPlane) []step {
 	snapshot := filepath.Join(c.dir, "etcd.db")
 	return []step{
@@ -142,7 +146,8 @@ func moveSteps(c *controlPlane) []step {
 		{"pods are created and scheduled", c.addPod},
 		{"a second pod is added", c.addPod},
 		{"a pod is deleted, and etcdctl saves a snapshot", func() error { return c.saveWithoutOnePod(snapshot) }},
-		// The controllers then know of revisions and of a pod that the restored store never had.
+		// After this step, the controllers have seen revisions and a pod that the restored store
+		// does not contain.
 		{"the controllers replace it with a pod that is not in the snapshot", func() error { return c.waitForPods(c.pods) }},
 		{"the snapshot is restored, and the API server shows its pods", func() error {
 			return c.restore(func() error { return c.waitForPods(c.pods - 1) }, snapshot)
@@ -168,11 +173,13 @@ func (c *controlPlane) saveWithoutOnePod(snapshot string) error {
 	return c.nodes[0].run(c.etcdctl("snapshot", "save", snapshot)...)
 }
 
-// restore replaces the data of the first member. The controllers go on once the API server passes the check.
+// restore replaces the first member's data with a snapshot or backup. The controllers are paused
+// until the API server has restarted and check has returned.
 func (c *controlPlane) restore(check func() error, source string, options ...string) error {
 	first := c.nodes[0]
-	// Behind a load balancer, they would not reach an API server that is not ready. Its refusals would
-	// make them list everything again, and so hide a revision that went back.
+	// Pausing the controllers simulates a load balancer, which would keep them away from an API
+	// server that is not ready. Otherwise its errors would make them list everything again, which
+	// would hide a revision that moved backwards.
 	c.signalControllers(syscall.SIGSTOP)
 	defer c.signalControllers(syscall.SIGCONT)
 	if err := errors.Join(c.apiServer.stop(syscall.SIGKILL), first.etcd.stop(syscall.SIGTERM)); err != nil {

@@ -16,15 +16,17 @@ import (
 
 const pki = "/etc/kubernetes/pki/etcd/"
 
-// node is a machine whose /etc/kubernetes and /var/lib/etcd are the folders of these names in dir.
+// node is a simulated machine. Its /etc/kubernetes and /var/lib/etcd are bind mounts of the
+// subdirectories "kubernetes" and "etcd" of dir.
 type node struct {
 	cluster.Machine
 	dir     string
 	etcd    *process
-	standby *process // runs beside etcd, and takes over from it
+	standby *process // runs next to etcd, and replaces it at the cutover
 }
 
-// createMountPoints creates the folders of kubeadm, so that only this program and its children see them.
+// createMountPoints creates the directories that kubeadm uses under /etc and /var/lib. They are in
+// overlay mounts, so only this program and its children see them.
 func createMountPoints(dir string) error {
 	const script = `set -e; mkdir "$1"; mount -t tmpfs tmpfs "$1"; cd "$1"
 		mkdir -p etc/kubernetes lib/etcd lib/kubelet
@@ -36,7 +38,8 @@ func createMountPoints(dir string) error {
 	return nil
 }
 
-// command returns a command that becomes the given program, so that it gets the signals.
+// command returns a command that runs on this node. The wrappers exec the given program, so signals
+// reach it directly.
 func (n *node) command(arguments ...string) *exec.Cmd {
 	const script = `set -e; for folder in /etc/kubernetes /var/lib/etcd /var/lib/kubelet; do
 		mkdir -p "$0/${folder##*/}"; mount -n --bind "$0/${folder##*/}" $folder; done; exec "$@"`
@@ -60,7 +63,7 @@ func (n *node) readManifest(name string, pod any) error {
 	return yaml.Unmarshal(text, pod)
 }
 
-// podArguments returns the command line of a static pod, without the program.
+// podArguments returns the arguments in a static pod's command, without the program name.
 func (n *node) podArguments(name string) ([]string, error) {
 	var pod struct {
 		Spec struct{ Containers []struct{ Command []string } }
@@ -74,7 +77,7 @@ func (n *node) podArguments(name string) ([]string, error) {
 	return pod.Spec.Containers[0].Command[1:], nil
 }
 
-// startPod starts a program with the name and the arguments that its static pod has.
+// startPod starts a binary under the name and with the arguments of a static pod.
 func (n *node) startPod(name, program string) (*process, error) {
 	arguments, err := n.podArguments(name)
 	if err != nil {
@@ -114,7 +117,7 @@ type process struct {
 	isStopped bool
 }
 
-// checkAlive returns an error if there is a process, and it has ended by itself.
+// checkAlive returns an error if the process has exited unexpectedly. p may be nil.
 func (p *process) checkAlive() error {
 	if p == nil || p.isStopped {
 		return nil
@@ -127,7 +130,7 @@ func (p *process) checkAlive() error {
 	}
 }
 
-// stop sends a signal, and waits for the end.
+// stop sends a signal, and waits for the process to exit.
 func (p *process) stop(signal syscall.Signal) error {
 	if err := p.checkAlive(); err != nil || p == nil {
 		return err

@@ -14,7 +14,7 @@ type topRow struct {
 	Calls, Keys, Bytes, Watchers int
 }
 
-// checkTop compares what `raft top` says with what is known about this control plane.
+// checkTop compares the output of `raft top` with the known clients and keys of this control plane.
 func (t *cutover) checkTop() error {
 	var top struct {
 		Members                     []string
@@ -52,7 +52,7 @@ func (t *cutover) checkTop() error {
 		return err
 	}
 	for _, row := range top.Sizes.Prefixes {
-		// Shorter prefixes have only what no other row has.
+		// Skip short prefixes, because their rows count only the keys that no other row covers.
 		if strings.Count(row.Prefix, "/") < 3 {
 			continue
 		}

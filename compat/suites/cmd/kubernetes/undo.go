@@ -14,7 +14,8 @@ const (
 	stock = shop + "/configmaps/stock"
 )
 
-// undoSteps takes back the deletion of a namespace, with the continuous backup.
+// undoSteps deletes a namespace, and recovers it with a point-in-time restore from the continuous
+// backup.
 func undoSteps(c *controlPlane) []step {
 	target := filepath.Join(c.dir, "backup")
 	var before time.Time
@@ -28,7 +29,8 @@ func undoSteps(c *controlPlane) []step {
 	}
 	return []step{
 		{"kubeadm starts the control plane on a member with RAFT_BACKUP", func() error {
-			// This check is the last one, and Kubernetes ignores the variable.
+			// Setting the variable for the whole process is safe, because this scenario runs last
+			// and Kubernetes ignores the variable.
 			return errors.Join(os.Setenv("RAFT_BACKUP", target), c.create(c.Program))
 		}},
 		{"pods are created and scheduled", c.addPod},
@@ -59,7 +61,8 @@ func (c *controlPlane) stockUID() (string, error) {
 	return configMap.Metadata.UID, err
 }
 
-// deleteShop deletes the namespace in a later millisecond than the given one, because dates are no finer.
+// deleteShop deletes the namespace in a later millisecond than `after`, because the backup's
+// timestamps have a resolution of 1 ms.
 func (c *controlPlane) deleteShop(after time.Time) error {
 	time.Sleep(time.Until(after.Add(2 * time.Millisecond)))
 	if err := c.api.call("DELETE", shop, "", nil); err != nil {

@@ -11,7 +11,8 @@ import (
 
 const configMaps = "/api/v1/namespaces/default/configmaps"
 
-// writer creates objects during the faults, and has one watch that must outlast them.
+// writer continuously creates config maps while faults occur. It also runs one watch, which must
+// survive the faults and see each acknowledged write exactly once.
 type writer struct {
 	api     *api
 	watch   io.ReadCloser
@@ -19,7 +20,7 @@ type writer struct {
 	stopped chan struct{}
 	seen    map[string]int
 	watched chan error
-	// These may be read after finish.
+	// These fields may only be read after finish has returned.
 	acknowledged map[string]string // the resourceVersion of each name
 	failed       int
 	longestPause time.Duration
@@ -52,7 +53,7 @@ func (w *writer) write() {
 	defer close(w.stopped)
 	last := time.Now()
 	for number := 0; ; number++ {
-		// A write may fail while the member of the API server is down.
+		// A write may fail while the member that the API server uses is down.
 		if w.create(fmt.Sprint("map-", number)) == nil {
 			w.longestPause, last = max(w.longestPause, time.Since(last)), time.Now()
 		} else {

@@ -1,5 +1,5 @@
-// Suite runs other people's Go tests with raft as their etcd. compat/run builds the tests
-// and runs this program; compat/README.md describes the checks.
+// Suite runs third-party Go test suites with Raftwright in place of etcd. compat/run builds the
+// tests and runs this program. See compat/README.md for details.
 package main
 
 import (
@@ -25,16 +25,16 @@ import (
 
 const usage = `usage: compat/run %s [BINARY] [OPTIONS]
 
-Runs other people's tests with BINARY (default target/debug/raft) as the program etcd.
+Runs third-party tests with BINARY (default target/debug/raft) in place of etcd.
 
 `
 
-// group is a compiled package of tests, and the way in which it is run.
+// group is a compiled Go test binary, and the options for running it.
 type group struct {
 	name, program string
-	// usesFramework says that the tests have the options of etcd's test framework.
+	// usesFramework is true if the tests accept the flags of etcd's test framework.
 	usesFramework bool
-	// usesCertificates says that the server requires kubeadm's certificates.
+	// usesCertificates is true if the server requires kubeadm's client certificates.
 	usesCertificates bool
 }
 
@@ -51,8 +51,8 @@ var groups = map[string][]group{
 	"envtest": {{name: "envtest", program: "envtest.test"}},
 }
 
-// runsAlone matches the tests that load all cores while they measure a delay. If they run at the same
-// time on two cores, etcd fails them too.
+// runsAlone matches the tests that measure a delay while they load all cores. They must not run
+// concurrently with other tests, because on two cores even etcd then fails them.
 var runsAlone = regexp.MustCompile(`^TestWatchDelay`)
 
 type outcome int
@@ -88,10 +88,10 @@ func run() (err error) {
 	os.Args = os.Args[1:]
 	var r runner
 	flags := flag.NewFlagSet(check, flag.ExitOnError)
-	only := flags.String("only", "", "regular expression for the tests to run, which are named GROUP/TEST")
-	all := flags.Bool("excluded", false, "run the tests of compat/suites/exclusions.md, too")
-	flags.IntVar(&r.parallel, "parallel", 1, "number of tests that run at the same time")
-	flags.DurationVar(&r.timeout, "timeout", 15*time.Minute, "time after which a test fails")
+	only := flags.String("only", "", "run only the tests whose GROUP/TEST name matches this regular expression")
+	all := flags.Bool("excluded", false, "also run the tests listed in compat/suites/exclusions.md")
+	flags.IntVar(&r.parallel, "parallel", 1, "number of tests to run concurrently")
+	flags.DurationVar(&r.timeout, "timeout", 15*time.Minute, "timeout for each test")
 	if r.Options, err = cluster.ParseArguments(flags, fmt.Sprintf(usage, check)); err != nil {
 		return err
 	}
@@ -125,12 +125,13 @@ func (r runner) runGroups(groups []group) error {
 	return nil
 }
 
-// path returns the name of a file in the folder of this check.
+// path returns the path of a file in this check's directory.
 func (r runner) path(names ...string) string {
 	return filepath.Join(r.Dir, filepath.Join(names...))
 }
 
-// linkPrograms empties the folder of the check, and gives the programs the names that tests expect.
+// linkPrograms empties the check's directory, and links the binaries into it under the names that
+// the tests expect.
 func (r runner) linkPrograms() error {
 	if err := errors.Join(os.RemoveAll(r.Dir), os.MkdirAll(r.path("bin"), 0o755)); err != nil {
 		return err
@@ -141,7 +142,7 @@ func (r runner) linkPrograms() error {
 		os.Symlink(r.path("../bin/etcdutl"), r.path("bin/etcdutl")),
 		os.Symlink(r.path("../kubernetes-programs/bin/kube-apiserver"), r.path("bin/kube-apiserver")),
 		os.Symlink(r.path("../kubernetes-programs/bin/kubectl"), r.path("bin/kubectl")),
-		// etcd's tests look for their certificates beside the folder in which they run.
+		// etcd's tests look for their certificates in a sibling of their working directory.
 		os.Symlink(r.path("../fixtures"), r.path("fixtures")))
 }
 
@@ -193,7 +194,8 @@ func (r runner) runGroup(g group) (count [outcomes]int, err error) {
 			turn.Lock()
 			defer turn.Unlock()
 			if runsAlone.MatchString(test) {
-				// Otherwise the files of earlier tests reach the disk during this one, and delay its fsyncs.
+				// Flush the files of earlier tests now, or their writeback would delay this test's
+				// fsyncs.
 				syscall.Sync()
 			}
 			result, err := r.runTest(g, test)
@@ -238,14 +240,14 @@ func (r runner) runTest(g group, test string) (outcome, error) {
 	return failed, nil
 }
 
-// command returns a run of tests. It has its own network for their fixed ports, and all its
-// processes end with it.
+// command returns a command that runs a test binary in its own network and PID namespaces. The
+// tests can therefore use fixed ports, and leave no processes behind.
 func (r runner) command(g group, options ...string) *exec.Cmd {
 	isolation := []string{"--net", "--pid", "--mount-proc", "--kill-child"}
 	if os.Geteuid() != 0 {
 		isolation = append(isolation, "--map-root-user")
 	}
-	// The shell stays, because process 1 would ignore signals.
+	// Keep the shell as PID 1, because the test binary would ignore signals if it were PID 1.
 	network := "ip link set lo up && ip address add " + cluster.ClientIP + ` dev lo && "$@"; exit`
 	if g.usesFramework {
 		options = append(options, "-bin-dir", r.path("bin"))

@@ -1,4 +1,5 @@
-// Package envtest starts a control plane as the tests of an operator do.
+// Package envtest starts a control plane with controller-runtime's envtest, as the tests of a
+// Kubernetes operator do.
 package envtest
 
 import (
@@ -38,7 +39,8 @@ func TestControlPlane(t *testing.T) {
 		ControlPlaneStopTimeout:  2 * time.Minute,
 	}
 	environment.ControlPlane.Etcd = &envtest.Etcd{Out: os.Stderr, Err: os.Stderr}
-	// The network of the test has no default route, from which the API server would take this.
+	// The API server would derive this address from the default route, but the test's network has
+	// none.
 	environment.ControlPlane.GetAPIServer().Configure().Set("advertise-address", "192.0.2.1")
 	config, err := environment.Start()
 	require.NoError(t, err)

@@ -1,5 +1,5 @@
-//! Tests of hints: the commands that `raft status`, `raft why` and `raft backup recover` print are run as
-//! printed, and must solve the problem.
+//! Tests of hints. Each test runs the commands that `raft status`, `raft why` or
+//! `raft backup recover` prints, exactly as printed, and checks that they solve the problem.
 
 use std::fs;
 use std::time::Instant;
@@ -17,7 +17,7 @@ fn empty(cluster: &mut Cluster, at: usize) {
     cluster.servers[at].start(&cluster.test_dir);
 }
 
-/// Repeats a command until its output contains this text, because servers need a moment to notice
+/// Repeats a command until its output contains `wanted`, because servers need a moment to notice
 /// changes.
 fn ask(cluster: &Cluster, verb: &str, endpoints: &str, wanted: &str) -> Ended {
     let deadline = Instant::now() + TIMEOUT;
@@ -30,13 +30,13 @@ fn ask(cluster: &Cluster, verb: &str, endpoints: &str, wanted: &str) -> Ended {
     }
 }
 
-/// The command at the end of a line.
+/// Finds the first line that contains `begins`, and returns the rest of the line from there.
 fn last_command(text: &str, begins: &str) -> String {
     let line = text.lines().find(|line| line.contains(begins)).expect("a line with the command");
     line[line.find(begins).expect("the command is in this line")..].to_owned()
 }
 
-/// The commands between backticks, in order.
+/// Returns the `raft` commands that appear in backticks, in order.
 fn commands(text: &str) -> Vec<String> {
     let quoted = text.split('`').skip(1).step_by(2);
     quoted.filter(|part| part.starts_with("raft ")).map(str::to_owned).collect()
@@ -114,11 +114,11 @@ fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
 fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     let mut cluster = Cluster::start(3);
     append(&cluster.test_dir, "precious", cluster.port(0));
-    // The log of the leader contains all acknowledged entries.
+    // Keep the leader, because its log contains all acknowledged entries.
     let left = cluster.leader();
     let lost: Vec<usize> = (0..3).filter(|at| *at != left).collect();
     lost.iter().for_each(|at| cluster.servers[*at].kill());
-    // The other members may only be stopped, so the first hint is to start them.
+    // The other members might merely be stopped, so the first hint is to start them.
     let down = ask(&cluster, "status", &cluster.list, "raft backup recover ");
     down.says(["hint: start :", "Only if their disks are permanently lost"]);
 
@@ -130,7 +130,7 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
         assert!(!asked.out.contains("member replace"), "this command needs a majority: {asked:?}");
     }
     assert_eq!(commands(&status.err), commands(&why.err));
-    // Another command that cannot help prints the right hint too.
+    // `raft member replace` cannot work without a quorum, and also suggests recovery.
     let (address, others) = (cluster.servers[lost[0]].address(), cluster.servers[left].address());
     let args = ["member", "replace", &address, &address, "--endpoints", &others];
     let replace = run(&cluster.test_dir, raft(args.iter().chain(&["--timeout", "2s"])));
@@ -140,8 +140,8 @@ fn the_hint_for_a_lost_majority_recovers_the_cluster() {
     let [recover, add @ ..] = advice.as_slice() else { panic!("no commands: {status:?}") };
     assert_eq!(add.len(), 2, "{advice:?}");
     cluster.servers[left].terminate();
-    // Standard input is not a terminal, so the command cannot ask for confirmation. The hint
-    // contains the option that skips the question.
+    // Standard input is not a terminal, so the command cannot ask for confirmation. Its hint
+    // contains the option that skips the prompt.
     let unasked = follow(&cluster, recover).exits(2);
     follow(&cluster, &last_command(&unasked.err, "raft backup recover ")).exits(0);
     cluster.servers[left].start(&cluster.test_dir);

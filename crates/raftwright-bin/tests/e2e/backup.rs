@@ -1,4 +1,4 @@
-//! Tests of the continuous backup to a directory. `system/backup.rs` has those with S3.
+//! Tests of the continuous backup to a directory. The tests with S3 are in `system/backup.rs`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use raftwright_testkit::e2e::{
     Cluster, Ended, append, http, logins, messages_at_the_end, raft, run,
 };
 
-/// One member with a backup in the folder `target` of the test.
+/// A single-member cluster that backs up to `target` in the test directory.
 struct Backed {
     cluster: Cluster,
     http: u16,
@@ -55,7 +55,8 @@ impl Backed {
         serde_json::from_str(&self.run(&format!("{line} -o json")).exits(0).out).expect("JSON")
     }
 
-    /// Appends a message, and waits until a restore would have it. Returns the id of the backup.
+    /// Appends a message, and waits until it can be restored from the backup. Returns the backup
+    /// ID.
     fn back_up(&self, message: &str) -> String {
         let index = append(&self.cluster.test_dir, message, self.cluster.port(0)).index();
         wait_for_index(&self.cluster, index)
@@ -83,7 +84,7 @@ impl Backed {
         ))
     }
 
-    /// Returns the messages of a member that has been restored with these options.
+    /// Restores the member with these options, starts it, and returns its messages.
     fn messages_after_restore(&mut self, options: &str) -> Vec<String> {
         self.restore(options).exits(0);
         self.start();
@@ -91,7 +92,7 @@ impl Backed {
         messages.take_while(|message| message != "so-far").collect()
     }
 
-    /// Returns the sorted objects of one kind.
+    /// Returns the sorted paths of a backup's objects of one kind.
     fn objects(&self, id: &str, kind: &str) -> Vec<PathBuf> {
         let folder = self.cluster.test_dir.join(format!("target/{id}/{kind}"));
         let files = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -116,7 +117,7 @@ fn keys_history_leases_users_and_messages_come_back() {
     ask(backed.http, "kv/put", r#"{"key":"lock","lease":7}"#);
     logins::ask(backed.http, "", "auth/user/add", r#"{"name":"alice","password":"pw"}"#);
     backed.put("cold");
-    // A member that stops uploads its last entries.
+    // A member uploads its last entries during a graceful shutdown.
     append(&backed.cluster.test_dir, "last", backed.cluster.port(0));
     assert_eq!(backed.cluster.servers[0].terminate().code(), Some(0));
     backed.destroy();
@@ -185,7 +186,7 @@ fn no_other_cluster_touches_a_backup() {
     backed.destroy();
     let contents = backed.contents(&first);
 
-    // Both restored clusters have the same id.
+    // Restore twice with the same token, so that both clusters get the same cluster ID.
     let mut ids = vec![first.clone()];
     for _ in 0..2 {
         let list = &backed.cluster.list;
@@ -208,13 +209,13 @@ fn no_other_cluster_touches_a_backup() {
     let refusal = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
     assert!(!refusal.err.contains("[1m"), "{refusal:?}");
     backed.run("backup verify target").exits(0).says(ids.last());
-    // An older backup must not pass in the place of the newest one.
+    // If the newest backup is unusable, verification must not fall back to an older one.
     backed.objects(&ids[4], "chunks").iter().for_each(|it| fs::remove_file(it).expect("removed"));
     backed.run("backup verify target").exits(2).says(["no checkpoint", "--backup-id"]);
     assert_eq!(backed.messages_after_restore(&format!("--backup-id {first}")), ["first"]);
 }
 
-/// As when its virtual machine is reset to an earlier snapshot.
+/// The data directory is rolled back, as when a virtual machine is reverted to an earlier snapshot.
 #[test]
 fn a_cluster_that_was_put_back_begins_another_backup() {
     let mut backed = Backed::running();
@@ -280,7 +281,7 @@ fn a_failing_target_is_reported_and_delays_no_write() {
     assert_eq!(metric(backed.http, "raft_backup_failing"), 1);
     assert_eq!(http::get(backed.http, "/readyz").status, 200);
 
-    // The target comes back without its objects.
+    // The backup target becomes available again, but its objects are gone.
     fs::remove_file(&target).expect("removed");
     wait_for_metric(backed.http, "raft_backup_failing", |value| value == 0);
     backed.back_up("later");

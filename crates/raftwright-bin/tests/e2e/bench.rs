@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use raftwright_testkit::e2e::{Cluster, raft, run};
 
-/// For each answer, the leader reads about two times from its sockets: the request and one
-/// acknowledgement. If the measurement included the wait for the silent member, there would be
-/// twelve reads.
+/// For each request, the leader makes about two socket reads: the request and one acknowledgment.
+/// If the measurement included the time spent waiting for the stopped member, it would show twelve
+/// reads per request.
 #[test]
 fn a_stopped_member_does_not_distort_the_load_of_the_others() {
     let mut cluster = Cluster::start(3);

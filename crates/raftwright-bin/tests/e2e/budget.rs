@@ -1,4 +1,5 @@
-//! Tests of what one client of etcd's API can make a server hold or do.
+//! Tests of the limits on the memory and work that one client of etcd's API can demand from a
+//! server.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,11 @@ use crate::etcd_logins::require_logins;
 const BUDGET: u64 = 16 << 20;
 const MEMORY: &str = "raft_client_memory_bytes";
 
-/// A window that no test fills.
+/// An HTTP/2 flow-control window that is too large for any test to fill.
 const WIDE: u32 = 1 << 30;
 
-/// Starts servers with a small budget and several threads. Returns the HTTP port of the leader, too.
+/// Starts servers with a small client memory budget and several HTTP threads. Returns the cluster
+/// and the leader's HTTP port.
 fn start(size: usize) -> (Cluster, u16) {
     let mut cluster = Cluster::new(size);
     let ports = cluster.add_http_addresses();
@@ -31,22 +33,23 @@ fn put(key: &str, bytes: usize) -> Vec<u8> {
     [field(1, key), field(2, vec![b'x'; bytes])].concat()
 }
 
-/// Returns a request for all keys that begin with `big/`, and puts eight of 500 kB.
+/// Puts eight values of 500 kB under the prefix `big/`. Returns a range request for that prefix.
 fn fill(port: u16) -> Vec<u8> {
     let mut client = Http2::open(port, WIDE);
-    // The server's windows apply after its settings have been acknowledged.
+    // The server's flow-control windows take effect once its settings have been acknowledged.
     synchronise(&mut client);
     (0..8).for_each(|number| drop(client.ask("KV/Put", &put(&format!("big/{number}"), 500_000))));
     [field(1, "big/"), field(2, "big0")].concat()
 }
 
-/// Sends all that a client has, and waits until the server has read it. Returns the frames until then.
+/// Sends the client's queued frames, and uses a ping to wait until the server has read them.
+/// Returns the frames received in the meantime.
 fn synchronise(client: &mut Http2) -> Vec<Frame> {
     client.frame(PING, 0, 0, &[0; 8]);
     std::iter::from_fn(|| client.read()).take_while(|frame| frame.kind != PING).collect()
 }
 
-/// Checks that the budget holds, and that another client is served.
+/// Checks that memory use is within the budget, and that another client is still served.
 fn check_others_are_served(port: u16) {
     assert!(metric(port, MEMORY) <= BUDGET);
     let mut polite = Http2::open(port, WIDE);
@@ -108,7 +111,8 @@ fn unread_metrics_take_only_the_share_of_their_connection() {
     let (_cluster, port) = start(1);
     let mut greedy = Http2::open(port, 0);
     let mut open: BTreeSet<u32> = (1..2000).step_by(2).collect();
-    // GET, http, and the path; the flags end the headers and the request.
+    // These are the HPACK bytes for `GET /metrics` over http. The flags are END_HEADERS and
+    // END_STREAM.
     open.iter().for_each(|stream| greedy.frame(HEADERS, 5, *stream, b"\x82\x86\x04\x08/metrics"));
     while !open.is_empty() {
         open.remove(&greedy.read().expect("an open connection").stream);
@@ -121,7 +125,7 @@ fn unread_metrics_take_only_the_share_of_their_connection() {
 fn open_calls_take_only_the_share_of_their_connection() {
     let (_cluster, port) = start(1);
     let mut greedy = Http2::open(port, WIDE);
-    // Far more than 200 are fine. Each takes 14 KiB.
+    // A connection may have far more than 200 open calls. Each call uses 14 KiB of the budget.
     (0..400).for_each(|_| _ = greedy.begin("Watch/Watch"));
     greedy.ask("KV/Put", &put("a", 1));
     (0..1500).for_each(|_| _ = greedy.begin("Watch/Watch"));
@@ -171,7 +175,7 @@ fn a_read_only_transaction_needs_no_log_entry() {
     let (_cluster, port) = start(1);
     let (range, mut client) = (fill(port), Http2::open(port, WIDE));
     let before = metric(port, "raft_last_index");
-    // The version of all these keys is above 0.
+    // This comparison checks that all keys under `big/` have a version above 0.
     let compare = [&[1 << 3, 1][..], &field(3, "big/"), &[0x82, 0x04, 4], b"big0"].concat();
     let txn = [field(1, compare).repeat(100), field(2, field(1, range))].concat();
     assert!(client.ask("KV/Txn", &txn).len() > 4_000_000);
@@ -184,7 +188,7 @@ fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
     let ports = cluster.add_http_addresses();
     for server in &mut cluster.servers {
         server.add_arguments(&["--http-threads", "1"]);
-        // A leader that steps down would give the waiting writes their turn.
+        // If the leader stepped down, the queued writes would be scheduled too early.
         server.set_election_timeout("20s");
     }
     cluster.start_all();
@@ -197,12 +201,14 @@ fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
         let id = WaitId::Pid(Pid::from_raw(follower.pid() as i32).expect("a process"));
         waitid(id, WaitIdOptions::STOPPED).expect("it stops");
     }
-    // Only 1,024 can be in progress. Calls that arrive together may overtake each other, so the last one comes later.
+    // Only 1,024 writes can be in progress, so the rest are queued. Calls that arrive together may
+    // be reordered, so the call that will be canceled is sent separately.
     (0..1100).for_each(|_| _ = client.call("KV/Put", &put("a", 1)));
     client.flush();
     wait_for_metric(ports[leader], "etcd_server_proposals_pending", |pending| pending == 1024);
     let last = client.call("KV/Put", &put("last", 1));
-    // The calls of one thread reach the server in order, so this read follows all that was sent before.
+    // With one HTTP thread, calls reach the server in order. When this read returns, everything
+    // sent earlier has therefore arrived.
     let reach_server = |client: &mut Http2| {
         synchronise(client);
         let serializable = [field(1, "a"), vec![7 << 3, 1]].concat();
@@ -213,7 +219,7 @@ fn writes_that_wait_for_their_turn_are_dropped_with_their_calls() {
     reach_server(&mut client);
     followers().for_each(|follower| follower.signal(Signal::CONT));
     client.finish(1100);
-    // This write follows all earlier ones of the connection.
+    // This write is ordered after all earlier writes on the connection.
     client.ask("KV/Put", &put("a", 1));
     let port = ports[cluster.leader()];
     let found = Http2::open(port, WIDE).ask("KV/Range", &field(1, "last"));

@@ -1,4 +1,4 @@
-//! Tests of `raft member`: a member becomes a learner, is replaced, or gets another address.
+//! Tests of `raft member`: demoting a member to a learner, replacing it, and changing its address.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ fn member(cluster: &Cluster, args: &[&str]) -> Ended {
     run(&cluster.test_dir, raft(args))
 }
 
-/// The row of the member with this address.
+/// Returns the member with this address from the leader's member list.
 fn row(cluster: &Cluster, address: &str) -> Option<Value> {
     let members = cluster.members(&[cluster.port(cluster.leader())]);
     let rows = members["members"].as_array().expect("a list of members").clone();
@@ -41,12 +41,12 @@ fn a_demoted_member_receives_entries_and_has_no_vote() {
     let (id, address) = (cluster.id_of(cluster.port(demoted)), cluster.servers[demoted].address());
     let name = format!("n{}", id.expect("a member"));
     let ended = member(&cluster, &["demote", &name]).exits(0);
-    assert_eq!(ended.out, format!("demoted {address}, member {}, to a learner\n", &name[1..]));
+    assert_eq!(ended.out, format!("demoted {address}, member {name}, to a learner\n"));
     assert!(!votes(&cluster, &address));
     let again = member(&cluster, &["demote", &address]).exits(0);
     assert!(again.out.contains("already a learner"), "{again:?}");
 
-    // Two voters are left, and both are needed. The learner does not count.
+    // Two voters are left, and a quorum needs both. The learner does not count.
     append(&cluster.test_dir, "count", cluster.port(demoted));
     cluster.servers[demoted].wait_shown("Count 1");
     let rest: Vec<usize> = (0..3).filter(|at| *at != demoted).collect();
@@ -57,7 +57,7 @@ fn a_demoted_member_receives_entries_and_has_no_vote() {
     cluster.start_all();
 
     let added = member(&cluster, &["add", &address]).exits(0);
-    assert_eq!(added.out, format!("added {address} as member {}\n", &name[1..]));
+    assert_eq!(added.out, format!("added {address} as member {name}\n"));
     assert!(votes(&cluster, &address));
     cluster.servers[rest[0]].kill();
     append(&cluster.test_dir, "two-of-three", cluster.port(demoted));
@@ -98,7 +98,7 @@ fn a_wiped_member_is_replaced_at_its_address() {
     assert_eq!((&replaced["id"], &replaced["address"]), (&new.into(), &address.clone().into()));
     assert!(new > 3 && votes(&cluster, &address));
 
-    // The new member counts as a voter: with it, the cluster survives the loss of another member.
+    // The new member is a voter, so the cluster survives the loss of another member.
     let other = (0..3).find(|at| *at != wiped).expect("another");
     cluster.servers[other].kill();
     append(&cluster.test_dir, "two-of-three", port);
@@ -137,7 +137,7 @@ fn a_dead_member_is_replaced_with_another_server() {
         server.wait_shown(&format!("Added new peer {new}"));
     }
 
-    // When the replaced member returns, it learns about its removal and does not take part.
+    // When the replaced member returns, it learns that it was removed and does not participate.
     cluster.servers[dead].start(&cluster.test_dir).wait_err("removed");
     append(&cluster.test_dir, "on", rest[0]);
     cluster.servers[dead].kill();
@@ -175,7 +175,7 @@ fn a_member_can_move_to_another_address() {
     append(&cluster.test_dir, "count", port);
     cluster.servers[moved].wait_shown("Count 3");
     assert_eq!(cluster.id_of(port), Some(id));
-    // From now on, the directory contains the new address.
+    // The data directory now stores the new address.
     let node = fs::read_to_string(dir.join("member/NODE")).expect("a text");
     assert!(node.contains(&format!("address {new}\n")), "{node}");
     cluster.servers[moved].kill();
@@ -204,7 +204,8 @@ fn the_address_of_a_stopped_member_can_change() {
     messages_at_the_end(&cluster);
 }
 
-/// Nobody could confirm its new address, and a copy of its directory would be a second cluster with the same id.
+/// The only voter cannot simply start at a new address. No other member could confirm the move, so
+/// a copy of its data directory would become a second cluster with the same ID.
 #[test]
 fn the_only_voter_moves_in_the_steps_of_the_hint() {
     let mut cluster = Cluster::start(1);
@@ -218,7 +219,7 @@ fn the_only_voter_moves_in_the_steps_of_the_hint() {
     refused.says([&*old, &*new, "--listen OLD --bind NEW"]);
 
     cluster.servers[0].add_arguments(&["--bind", &new]);
-    cluster.servers[0].start(&cluster.test_dir).wait_err("leads in term");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("is the leader in term");
     run(&cluster.test_dir, raft(["member", "update", &old, &new, "--endpoints", &new])).exits(0);
     cluster.servers[0].terminate();
     moved.start(&cluster.test_dir);

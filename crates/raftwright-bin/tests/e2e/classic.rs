@@ -1,4 +1,4 @@
-//! Tests of the classic commands, with the example of the original program.
+//! Tests of the classic command line, following the example session of the original program.
 
 use jiff::Zoned;
 use jiff::tz::{TimeZone, offset};
@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::{
     Cluster, Server, add, append, appended_at, is_stamp, raft, remove, run,
 };
 
-/// The lines that every server has shown after the first part.
+/// The lines that every server has printed after [`walk`].
 const SHOWN: [&str; 3] = ["Count 2", "Logs [I like beer. count print]", "Count 4"];
 
 /// Appends messages at all servers, including `count` and `print`.
@@ -82,7 +82,7 @@ fn the_time_is_local() {
     let cluster = Cluster::new(1);
     let server = &cluster.servers[0];
     let mut command = server.command();
-    // In POSIX, the sign is reversed: this means thirteen hours east of Greenwich.
+    // POSIX reverses the sign, so this means UTC+13.
     command.env("TZ", "EAST-13");
     let record = cluster.test_dir.record("server");
     let process = raftwright_testkit::e2e::Process::spawn(command, "the server", &record);
@@ -100,7 +100,7 @@ fn the_time_is_local() {
 #[test]
 fn the_client_names_the_leader_and_the_index() {
     let cluster = Cluster::start(3);
-    // If the leader changes in between, both answers are checked again.
+    // Retry if the leader changes between the two requests.
     loop {
         let (leader, follower) = (cluster.leader(), cluster.follower());
         let forwarded = append(&cluster.test_dir, "I like beer.", cluster.port(follower));

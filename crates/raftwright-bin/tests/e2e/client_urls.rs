@@ -1,4 +1,5 @@
-//! The commands of `raft` through the client URLs of servers that have etcd's flags, and no secret.
+//! Tests of `raft` commands that connect through client URLs. The servers use etcd's flags and have
+//! no cluster secret.
 
 use raftwright_testkit::e2e::as_etcd::{self, READY};
 use raftwright_testkit::e2e::{Ended, Process, TestDir, free_ports, logins, raft, run};
@@ -48,7 +49,7 @@ impl Members {
         process
     }
 
-    /// Runs a command at the first member, with the variable of `etcdctl`.
+    /// Runs a command against the first member, passing the endpoint in `ETCDCTL_ENDPOINTS`.
     fn ask(&self, line: &str) -> Ended {
         let mut command = raft(line.split(' '));
         command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{}", self.clients[0]));
@@ -85,7 +86,8 @@ fn one_client_url_is_enough_for_the_commands() {
     let status: Value = serde_json::from_str(&members.ask("status -o json").out).expect("JSON");
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
 
-    // A new server shows nothing at its own URL, so a member asks it.
+    // A server that has not joined yet reveals nothing at its own client URL, so an existing member
+    // has to query it.
     let _fourth = members.spawn(3);
     let early = members.ask(&format!("status --endpoints {}", url(members.clients[3])));
     assert!(!early.out.contains(&members.address(0)), "{early:?}");
@@ -94,7 +96,7 @@ fn one_client_url_is_enough_for_the_commands() {
     members.ask(&format!("member move-leader {}", members.address(1))).exits(0);
     members.ask(&format!("member remove {}", members.address(3))).exits(0);
 
-    // The port of the members admits nobody new.
+    // The peer port does not accept this client.
     members
         .ask(&format!("verify --endpoints {}", members.address(0)))
         .exits(6)

@@ -1,4 +1,4 @@
-//! Tests of the addresses of `--http`, and of how their connections end.
+//! Tests of the `--http` addresses, and of how the server closes connections to them.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::http2::{Frame, GOAWAY, Http2, PING, field};
 use raftwright_testkit::e2e::{Cluster, Signal, TestDir, free_ports, http, raft, run};
 
-/// Returns the last stream that a GOAWAY names.
+/// Returns the last stream ID from a GOAWAY frame.
 fn last_stream(frame: &Frame) -> u32 {
     u32::from_be_bytes(*frame.payload.first_chunk().expect("a stream"))
 }
@@ -61,7 +61,7 @@ fn the_api_is_at_several_addresses_and_a_unix_socket() {
     let ([one, other, health], path) = (free_ports(), cluster.test_dir.join("s"));
     let addresses = format!("unix:{},:{one},127.0.0.1:{other}", path.display());
     cluster.servers[0].add_arguments(&["--http", &addresses, "--health", &format!(":{health}")]);
-    // The second start finds the socket of the first.
+    // The second startup finds the socket file that the first one left behind.
     for _ in 0..2 {
         cluster.kill_all();
         cluster.start_all();

@@ -1,4 +1,4 @@
-//! Tests of what the console gets from a server: its session, and the lists of keys and leases.
+//! Tests of the API behind the web console: the session, and the lists of keys and leases.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -16,7 +16,8 @@ fn decode(key: &Value) -> String {
         .expect("text")
 }
 
-/// Returns the rows of all pages of a list. A folder has its number of keys.
+/// Fetches all pages of the key list, and returns their rows. The row of a folder ends with its
+/// number of keys.
 fn list(port: u16, token: &str, prefix: &str, search: &str) -> Vec<String> {
     let (mut rows, mut from) = (Vec::new(), json!(""));
     while !from.is_null() {
@@ -60,7 +61,7 @@ fn pages_have_each_key_and_each_folder_once() {
     keys.retain(|key| key.contains("/a"));
     assert_eq!(list(port, "", "", "/a"), keys);
 
-    // One request does not look through all of these.
+    // These keys are too large for one search request to scan them all.
     (0..5).for_each(|number| put(port, &format!("long{number}{}", "x".repeat(1 << 20)), 0));
     put(port, "the needle", 0);
     let first = ask(port, "", "console/keys", r#"{"search":"needle"}"#);
@@ -131,7 +132,7 @@ fn only_an_administrator_gets_the_cluster_and_only_while_the_login_lasts() {
         let mut lines = BufReader::new(stream).lines().map(|line| line.expect("a line"));
         assert!(lines.any(|line| line.starts_with("data:")));
         ask(port, &root, path, change);
-        // The log shows this key, unless the stream has ended.
+        // If the event stream were still open, it would show this key in the log.
         let key = BASE64_STANDARD.encode(path);
         ask(port, &root, "kv/put", &json!({ "key": key }).to_string());
         assert!(!lines.any(|line| line.contains(&key)), "{path}");

@@ -1,5 +1,5 @@
 //! Tests with copies of a data directory that run at the same time as the original, and with
-//! removed members that return.
+//! removed members that come back.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +14,10 @@ use raftwright_testkit::e2e::{
     messages_at_the_end, raft, remove, run, shell,
 };
 
-/// The reason with which the other members refuse both processes.
+/// The reason that the other members give when they reject both processes.
 const SAME_IDENTITY: &str = "another running process has the same identity";
 
-/// Copies a folder like `cp -a`.
+/// Copies a directory, like `cp -a`.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("a folder");
     fs::set_permissions(to, fs::metadata(from).expect("readable metadata").permissions())
@@ -32,8 +32,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Copies the directory of this member. The member is either stopped and restarted, or only paused
-/// during the copy.
+/// Copies a member's data directory, and returns a server for the copy. If `starts_anew` is set,
+/// the original is stopped during the copy and then restarted. Otherwise, it is only paused.
 fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
     let [port] = free_ports();
     let dir = cluster.test_dir.join("copy");
@@ -50,7 +50,8 @@ fn copied(cluster: &mut Cluster, original: usize, starts_anew: bool) -> Server {
     Server::with_dir(&cluster.list, port, &dir)
 }
 
-/// Returns a server for a copy that claims the address of its original, as on a cloned machine.
+/// Returns a server that runs on the copy but advertises the original's address, as a cloned
+/// machine would.
 fn posing_as(cluster: &Cluster, original: usize, copy: &Server) -> Server {
     let mut server = Server::with_dir(&cluster.list, cluster.port(original), copy.dir());
     server.port = copy.port;
@@ -58,7 +59,7 @@ fn posing_as(cluster: &Cluster, original: usize, copy: &Server) -> Server {
     server
 }
 
-/// Waits until a server has reported that it refuses both processes.
+/// Waits until a server has logged that it rejects both processes.
 fn refuses_both(process: &Process, named: &str) {
     let lines = process.wait("that both are refused", |seen: &Seen| {
         let lines = seen.err.iter().filter(|line| line.contains(SAME_IDENTITY));
@@ -79,7 +80,7 @@ fn two_processes_with_one_identity_are_both_refused() {
     let id = cluster.id_of(cluster.port(original)).expect("a member");
     let mut duplicate = copied(&mut cluster, original, false);
 
-    // At another address, the copy waits, and the original goes on.
+    // A copy at a different address only waits, and does not disturb the original.
     duplicate.start(&cluster.test_dir).wait_err("waiting for another member to connect");
     append(&cluster.test_dir, "undisturbed", cluster.port(original));
     duplicate.kill();
@@ -91,12 +92,12 @@ fn two_processes_with_one_identity_are_both_refused() {
     }
     duplicate.process().wait_err(SAME_IDENTITY);
     cluster.servers[original].process().wait_err(SAME_IDENTITY);
-    // `raft why` reports the same.
+    // `raft why` reports the same problem.
     let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
     let why = run(&cluster.test_dir, raft(args)).exits(3);
     let named = format!("the other members reject connections from {address}: {SAME_IDENTITY}");
     assert!(why.out.lines().any(|line| line.starts_with(&named)), "{why:?}");
-    // The other members are a majority.
+    // The other two members still form a quorum.
     load.wait_for_more(20);
     let ports = others.iter().map(|&at| cluster.port(at)).collect::<Vec<_>>();
     let report = load.finish();
@@ -110,7 +111,7 @@ fn two_processes_with_one_identity_are_both_refused() {
     let lost = run(&cluster.test_dir, raft(args)).shows_nothing();
     assert!([Some(4), Some(5)].contains(&lost.code), "{lost:?}");
 
-    // When one process has ended, the other one is a member again.
+    // Once one process has exited, the other is accepted as a member again.
     duplicate.kill();
     append(&cluster.test_dir, "welcome-back", cluster.port(original));
     cluster.start_all();
@@ -132,7 +133,7 @@ fn two_processes_with_equal_numbers_of_starts_are_both_refused() {
     }
     cluster.servers[original].process().wait_err(SAME_IDENTITY);
     duplicate.process().wait_err(SAME_IDENTITY);
-    // After the copy has ended, the original is a member again without a restart.
+    // Once the copy has exited, the original is accepted again without a restart.
     duplicate.kill();
     append(&cluster.test_dir, "welcome-back", cluster.port(original));
 }
@@ -164,8 +165,9 @@ fn a_removed_member_does_not_return_by_itself() {
     append(&cluster.test_dir, "still-without-it", others[1]);
 }
 
-/// A member loses its disk, and an old copy of its directory is used. It lacks entries that the
-/// member acknowledged. It must be refused, even after many starts.
+/// A member loses its disk and is started from an old copy of its data directory. The copy lacks
+/// entries that the member acknowledged, so it must be rejected no matter how often it is
+/// restarted.
 #[test]
 fn an_old_copy_is_refused_after_any_number_of_starts() {
     let mut cluster = Cluster::start(3);
@@ -176,7 +178,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
     copy(cluster.servers[original].dir(), &backup);
     cluster.servers[original].start(&cluster.test_dir);
     append(&cluster.test_dir, "kept", cluster.port(original));
-    // One of the other members lacks the next message.
+    // Stop one of the other members, so that it misses the next message.
     cluster.servers[first].terminate();
     append(&cluster.test_dir, "ACKNOWLEDGED", cluster.port(second));
     cluster.servers[second].kill();
@@ -192,7 +194,7 @@ fn an_old_copy_is_refused_after_any_number_of_starts() {
         run(&cluster.test_dir, lost).exits(4).shows_nothing();
         cluster.servers[original].terminate();
     }
-    // The cluster has a majority again. The copy is still refused, and the printed command solves
+    // The cluster has a quorum again. The copy is still rejected, and the printed command solves
     // the problem.
     cluster.servers[second].start(&cluster.test_dir);
     append(&cluster.test_dir, "together", cluster.port(second));

@@ -1,5 +1,5 @@
-//! Tests with killed, paused and terminated servers under load: no acknowledged message is lost or
-//! duplicated, and all servers apply the same order.
+//! Kills, pauses and terminates servers under load. No acknowledged message may be lost or
+//! duplicated, and all servers must apply the messages in the same order.
 
 use std::time::Instant;
 

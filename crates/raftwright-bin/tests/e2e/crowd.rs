@@ -1,4 +1,4 @@
-//! Tests with more connections than a process may have open files.
+//! Tests with more connections than the server's open file limit allows.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{Cluster, Load, Server, agree, append, free_ports};
 
-/// The command of the server with a limit on open files.
+/// Returns the server's command, wrapped to run with a limit of `count` open files.
 fn with_descriptors(server: &Server, count: u32) -> Command {
     let inner = server.command();
     let mut command = Command::new("sh");
@@ -28,7 +28,7 @@ fn too_many_connections_are_closed_and_the_log_still_works() {
     let command = with_descriptors(&cluster.servers[0], 256);
     cluster.servers[0].start_as(command, &cluster.test_dir);
     append(&cluster.test_dir, "first", cluster.port(0));
-    // Large messages, so that the log needs new segments.
+    // Use large messages, so that the log has to open new segments.
     let message = |client, count| format!("m{client}-{count}-{}", "x".repeat(30_000));
     let load = Load::of(&cluster.running(), 2, message);
     load.wait_for_more(4);
@@ -58,13 +58,13 @@ fn strangers_at_all_ports_lock_nobody_out_and_leave_the_log_its_files() {
         &format!(":{health}"),
     ]);
     let command = with_descriptors(&cluster.servers[0], 256);
-    cluster.servers[0].start_as(command, &cluster.test_dir).wait_err("this server leads");
+    cluster.servers[0].start_as(command, &cluster.test_dir).wait_err("this server is the leader");
     let mut client = Http2::open(http, 1 << 20);
     client.ask("KV/Put", &field(1, "a"));
     let dial = |port| TcpStream::connect(("127.0.0.1", port)).expect("accepted");
     let _crowd: Vec<TcpStream> =
         [cluster.port(0), http, health].repeat(100).into_iter().map(dial).collect();
-    // These need new segments of the log.
+    // These writes make the log open new segments.
     (0..20).for_each(|_| {
         drop(client.ask("KV/Put", &[field(1, "a"), field(2, vec![0; 1 << 20])].concat()))
     });

@@ -1,4 +1,5 @@
-//! Tests of one bad disk among three: nothing acknowledged is lost, and the member is repaired.
+//! Tests of a three-member cluster with one faulty disk. No acknowledged write may be lost, and the
+//! affected member must be repaired.
 
 use std::fs;
 use std::io::read_to_string;
@@ -9,7 +10,8 @@ use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::post;
 use raftwright_testkit::e2e::{Cluster, Ended, Server, free_ports, raft, run, shell};
 
-/// The members: one has all writes, one has the bad disk, and one may have missed a write.
+/// The positions of the members. `GOOD` has all writes, `BAD` has the faulty disk, and `BEHIND` may
+/// have missed a write.
 const GOOD: usize = 0;
 const BAD: usize = 1;
 const BEHIND: usize = 2;
@@ -29,7 +31,8 @@ impl Three {
         three
     }
 
-    /// Returns stopped members, of which two have acknowledged the key `precious`.
+    /// Returns a stopped cluster in which only `GOOD` and `BAD` have acknowledged the key
+    /// `precious`.
     fn after_a_write_to_two() -> Self {
         let mut three = Self::start();
         three.cluster.servers[BEHIND].kill();
@@ -69,7 +72,7 @@ impl Three {
         all
     }
 
-    /// Returns the id in the header of an answer to an etcd client.
+    /// Returns the member ID from the header of an etcd API response.
     fn member_id(&self, member: usize) -> String {
         let answer = read_to_string(post(self.http[member], "", "maintenance/status", "{}"));
         let answer = answer.expect("an answer");
@@ -100,7 +103,8 @@ impl Three {
     }
 }
 
-/// Returns two running members without a leader. Only the stopped one has the key `precious`.
+/// Returns a cluster in which two members run but have no leader. Only the stopped member has an
+/// intact copy of the key `precious`.
 fn waiting_for_the_good_copy() -> Three {
     let mut three = Three::after_a_write_to_two();
     three.block(BAD, "precious").as_last_write().flip();
@@ -158,7 +162,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     let mut three = Three::start();
     three.cluster.servers[BEHIND].kill();
     three.put("precious");
-    // With this write, the disks learn that the one before it is committed.
+    // This write records on disk that the previous one is committed.
     three.put("more");
     for member in [BAD, GOOD] {
         three.cluster.servers[member].kill();
@@ -173,7 +177,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
         let text = three.wait_for_answer(BEHIND, line, "diverged log");
         assert!(text.contains("raft backup recover"), "{text}");
     }
-    // It remembers that without a leader.
+    // The member remembers the divergence after a restart, even without a leader.
     three.cluster.kill_all();
     three.restart(GOOD, "its log diverged from the leader's at committed index");
     assert_eq!(metric(three.http[GOOD], "raft_diverged"), 1);
@@ -196,7 +200,7 @@ fn a_contradicted_member_stops_serving_and_its_data_can_be_read() {
     let (old, bind) = (three.cluster.port(GOOD), format!(":{port}"));
     let mut reader = Server::with_dir(&format!(":{old}"), old, &copy);
     reader.add_arguments(&["--bind", &bind]);
-    reader.start(test_dir).wait_err("leads in term");
+    reader.start(test_dir).wait_err("is the leader in term");
     run(test_dir, raft(["get", "precious", "--endpoints", &bind])).exits(0);
 
     three.block(GOOD, "first").flip();
@@ -224,7 +228,7 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     let verify =
         format!("$RAFT log verify {}/member/damaged-*", three.cluster.servers[BAD].dir().display());
     run(&three.cluster.test_dir, shell(&verify)).exits(7).says(["the log is corrupt"]);
-    // It votes again.
+    // Check that the repaired member is a voter again.
     three.cluster.servers[GOOD].kill();
     three.put("later");
     assert!(three.has(BAD, "precious"));
@@ -247,7 +251,7 @@ fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
     let ended = run(&cluster.test_dir, cluster.servers[BAD].command()).exits(7);
     let ended = ended.says(["3 times already", "empty directory (--data-dir)", &command]);
 
-    // Carries out both steps of the hint.
+    // Carry out both steps of the hint.
     cluster.servers[BAD] =
         Server::with_dir(&cluster.list, cluster.port(BAD), &cluster.test_dir.join("empty"));
     cluster.servers[BAD].start(&cluster.test_dir).wait_err("waiting to be ");
@@ -260,7 +264,7 @@ fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
 #[test]
 fn a_leader_that_reads_damage_is_repaired_without_a_restart() {
     let mut three = Three::after_a_write_to_two();
-    // After a restart, the entries for the member that is behind come from the disk.
+    // After a restart, the leader has to read the entries for the lagging member from disk.
     three.restart(BAD, "listening at");
     three.restart(GOOD, "listening at");
     three.put("more");

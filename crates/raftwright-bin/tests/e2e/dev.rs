@@ -11,7 +11,7 @@ use raftwright_testkit::e2e::{
     Pidfd, Process, Signal, TIMEOUT, TestDir, append, own_dev_ports, raft, run, share_dev_ports,
 };
 
-/// A row of the table.
+/// A row of the server table that `raft dev` prints.
 #[derive(Debug)]
 struct Row {
     port: u16,
@@ -26,7 +26,7 @@ struct Begun {
     ports: File,
 }
 
-/// A local cluster whose table was printed.
+/// A local cluster that has printed its server table.
 struct Dev {
     process: Process,
     _ports: File,
@@ -34,7 +34,7 @@ struct Dev {
     children: Vec<Pidfd>,
 }
 
-/// Starts a local cluster. Others may run at the same time.
+/// Starts a local cluster. Other tests may run theirs at the same time.
 fn begin(test_dir: &TestDir, args: &[&str]) -> Begun {
     begin_with(share_dev_ports(), test_dir, args)
 }
@@ -50,7 +50,7 @@ fn command(test_dir: &TestDir, args: &[&str]) -> Command {
     command
 }
 
-/// Waits until the table is complete.
+/// Waits until the whole server table has been printed.
 fn shown(begun: Begun, servers: usize) -> Dev {
     let Begun { process, ports } = begun;
     let rows = process.wait("the table", |seen| {
@@ -90,7 +90,7 @@ impl Dev {
         }
     }
 
-    /// Returns the ports in the command that is shown for `etcdctl`.
+    /// Returns the ports from the suggested `etcdctl` command.
     fn etcd_ports(&self) -> Vec<u16> {
         let line = self.process.wait("the command for etcdctl", |seen| {
             seen.out.iter().find(|line| line.starts_with(b"  etcdctl ")).cloned()
@@ -111,7 +111,7 @@ fn ctrl_c_ends_all_servers_and_removes_their_data() {
     dev.append_everywhere(&test_dir);
     append(&test_dir, "print", dev.rows[0].port);
     for row in &dev.rows {
-        // Each line of a server begins with its address.
+        // Each line of a server's output is prefixed with its address.
         let line = |line: &&Vec<u8>| {
             let line = String::from_utf8_lossy(line);
             line.starts_with(&format!(":{} ", row.port))
@@ -160,7 +160,7 @@ fn a_server_may_be_killed_and_started_again() {
 #[test]
 fn etcd_clients_go_on_after_a_kill() {
     let test_dir = TestDir::new();
-    // Under load, an election must not come between the calls.
+    // Use a long election timeout, so that a busy machine causes no election between the requests.
     let dev = Dev::start(&test_dir, &["--election-timeout", "2s"]);
     let ports = dev.etcd_ports();
     assert_eq!(ports.len(), 3);
@@ -215,7 +215,7 @@ fn a_named_folder_keeps_the_data() {
     let test_dir = TestDir::new();
     let dir = test_dir.join("kept");
     let args = ["--dir", dir.to_str().expect("text"), "-n", "2"];
-    // The ports are free for a moment between the two runs.
+    // Lock the ports exclusively, because another test could take them between the two runs.
     let alone = own_dev_ports();
     let again = alone.try_clone().expect("the same lock");
     let dev = shown(begin_with(alone, &test_dir, &args), 2);

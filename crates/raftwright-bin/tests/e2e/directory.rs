@@ -1,4 +1,4 @@
-//! Tests of data directories: their default location, permissions, and errors at the start.
+//! Tests of data directories: their default location, their permissions, and errors at startup.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::{
     Cluster, Process, Server, TestDir, append, free_ports, raft, refused, run,
 };
 
-/// All files below a folder, with their contents.
+/// Returns all files under a directory, with their contents.
 fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir).expect("a folder") {
@@ -44,7 +44,7 @@ fn the_default_directory_is_in_the_home_folder() {
     let ours = home.join(format!(".goraft/{host}_{port}"));
     assert!(ours.join("member/NODE").exists(), "{:?}", contents(&home));
 
-    // The host name of the machine changes.
+    // Simulate a change of the machine's host name.
     let theirs = home.join(format!(".goraft/another.name_{port}"));
     fs::rename(&ours, &theirs).expect("renamed");
     let before = contents(&home);
@@ -69,7 +69,7 @@ fn without_a_home_folder_the_directory_is_required() {
 #[test]
 fn only_the_owner_may_read_the_data() {
     let mut cluster = Cluster::start(1);
-    // A running server creates and renames files.
+    // Stop the server first, because a running server creates and renames files.
     cluster.servers[0].kill();
     let dir = cluster.servers[0].dir();
     let mode =
@@ -229,8 +229,7 @@ fn damage_in_the_middle_of_the_log_stops_the_server() {
     cluster.servers[0].wait_shown("Count 21");
 }
 
-/// Returns true if the text contains an offset that is equal to `at`, or lower by at most one group
-/// commit.
+/// Returns `true` if the text contains an offset that is at most one group commit before `at`.
 fn names_offset_near(text: &str, at: usize) -> bool {
     let numbers = text.split(|byte: char| !byte.is_ascii_alphanumeric());
     let value = |word: &str| match word.strip_prefix("0x") {

@@ -1,11 +1,11 @@
-//! Tests of commands during a start, an election or a crash: they wait, succeed, and are applied
-//! once.
+//! Tests of commands that are sent during startup, an election or a crash. They must wait, succeed,
+//! and be applied exactly once.
 
 use raftwright_testkit::e2e::{
     Cluster, Ended, Process, TIMEOUT, address_list, append, messages_at_the_end, raft, run,
 };
 
-/// Starts a command that appends `message`, without waiting for its end.
+/// Starts a command that appends `message`, without waiting for it to exit.
 fn begin(cluster: &Cluster, message: &str, port: u16) -> Process {
     let command = raft(["-C", "clientcommand", "-m", message, "-S", &format!(":{port}")]);
     Process::spawn(command, message, &cluster.test_dir.record("client"))

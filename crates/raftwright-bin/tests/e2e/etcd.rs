@@ -1,4 +1,5 @@
-//! Tests of etcd's API. `compat/go/cmd/matrix` compares its answers with those of a real etcd.
+//! Tests of etcd's API. In addition, `compat/go/cmd/matrix` compares the responses with those of a
+//! real etcd.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Tests of `raft backup restore` and `inspect` with files of etcd.
+//! Tests of `raft backup restore` and `raft backup inspect` with files in etcd's format.
 
 use std::fs;
 use std::io::BufRead;
@@ -11,12 +11,13 @@ use raftwright_testkit::e2e::logins::{ask, log_in, post};
 use raftwright_testkit::e2e::{Cluster, Ended, TestDir, address_list, raft, run};
 use raftwright_testkit::in_project;
 
-/// Returns a snapshot of a real etcd. The script beside it shows its content.
+/// Returns a snapshot from a real etcd. The `make` script in the same directory shows what it
+/// contains.
 fn snapshot_of_etcd() -> Vec<u8> {
     fs::read(in_project("crates/raftwright-etcd/tests/files/etcd-3.7.db")).expect("the file")
 }
 
-/// Runs `raft backup` with a file `etcd.db` that has these bytes.
+/// Writes `file` to `etcd.db`, and runs `raft backup` with the arguments in `line`.
 fn run_with(test_dir: &TestDir, file: &[u8], line: &str) -> Ended {
     fs::write(test_dir.join("etcd.db"), file).expect("written");
     let mut command = raft(["backup"].into_iter().chain(line.split_whitespace()));
@@ -24,7 +25,7 @@ fn run_with(test_dir: &TestDir, file: &[u8], line: &str) -> Ended {
     run(test_dir, command)
 }
 
-/// Starts a cluster from a file of etcd. Returns its HTTP ports.
+/// Restores a cluster from an etcd file, and starts it. Returns the cluster and its HTTP ports.
 fn restore(members: usize, file: &[u8], options: &str) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::new(members);
     let http = cluster.add_http_addresses();
@@ -40,7 +41,8 @@ fn restore(members: usize, file: &[u8], options: &str) -> (Cluster, Vec<u16>) {
     (cluster, http)
 }
 
-/// Returns the file that `etcdctl snapshot save` would get, and the revision in its header.
+/// Downloads a snapshot as `etcdctl snapshot save` does. Returns the file and the revision from the
+/// response header.
 pub(crate) fn save(port: u16, token: &str) -> (Vec<u8>, Value) {
     let lines = post(port, token, "maintenance/snapshot", "{}").lines();
     let lines = lines.map(|line| line.expect("a line")).filter(|line| line.starts_with('{'));
@@ -68,7 +70,8 @@ fn three_members_continue_from_a_snapshot_of_etcd_at_a_higher_revision() {
         "etcdserver: permission denied"
     );
 
-    // The raised revision has no change, and must survive the next backup.
+    // The bumped revision must survive the next backup, although no key was changed at that
+    // revision.
     let (file, revision) = save(port, &log_in(port, "root"));
     assert_eq!(revision, beer["header"]["revision"]);
     let seen = run_with(&cluster.test_dir, &file, "inspect etcd.db -o json").exits(0).out;

@@ -11,7 +11,7 @@ use raftwright_testkit::e2e::etcd::ask;
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, http, raft, run};
 
-/// Flags for the URLs of a server. It advertises the default peer URL.
+/// Returns the URL flags for a server. The advertised peer URL is left at its default.
 fn urls(peer: u16, client: u16) -> String {
     format!(
         "--listen-peer-urls=http://localhost:{peer} --listen-client-urls=http://127.0.0.1:{client} \
@@ -104,7 +104,7 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
     let mut ids = Vec::new();
     for (name, client) in ["a", "b", "c"].into_iter().zip(clients) {
         assert!(test_dir.join(format!("{name}.etcd/member/NODE")).exists());
-        // Without a quorum, too, a member lists itself.
+        // A member lists itself even without a quorum.
         let list = ask(client, "cluster/member/list", "{}");
         let members = list["members"].as_array().expect("members");
         let own = members.iter().find(|member| member["name"] == name).expect("its name");
@@ -113,7 +113,7 @@ fn members_with_flags_variables_and_a_file_form_a_cluster_and_exit_when_removed(
         ids.push(own["ID"].clone());
     }
 
-    // A leader refuses changes at the beginning of its term.
+    // Retry, because a leader rejects membership changes at the beginning of its term.
     let (removal, until) = (json!({ "ID": ids[0] }).to_string(), Instant::now() + TIMEOUT);
     while ask(clients[1], "cluster/member/list", "{}")["members"].as_array().map(Vec::len)
         != Some(2)

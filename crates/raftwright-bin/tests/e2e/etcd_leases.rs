@@ -1,5 +1,6 @@
-//! Tests of leases and alarms while the cluster cannot take writes: holders that keep trying keep their
-//! leases, the others lose them, and every member reports why writes fail.
+//! Tests of leases and alarms while the cluster cannot accept writes. Clients that keep renewing
+//! their leases must keep them, other leases must expire, and every member must report why writes
+//! fail.
 
 use std::time::Instant;
 
@@ -40,7 +41,7 @@ fn leases_are_renewed_while_the_store_is_full_and_every_member_has_the_alarm() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
         server.add_arguments(&["--quota", "150KiB"]);
-        // A new leader would not know of the refused put.
+        // Avoid elections, because a new leader would not know about the rejected put.
         server.set_election_timeout("5s");
     }
     let ports = start(&mut cluster);
@@ -70,7 +71,8 @@ fn the_remedies_of_etcd_for_a_full_store_work() {
     ask(port, "maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"NOSPACE","memberID":1}"#);
     expect_alarm(port, false);
 
-    // The deleted value is all that fills the store, and goes without a client's compaction.
+    // The store contains only this value. Deleting it frees the space, without a client having to
+    // request a compaction.
     assert_eq!(put(port, 700_000), NO_SPACE);
     ask(port, "kv/deleterange", r#"{"key":"beer"}"#);
     expect_alarm(port, false);

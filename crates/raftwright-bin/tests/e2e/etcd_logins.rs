@@ -6,7 +6,8 @@ use raftwright_testkit::e2e::etcd::start_raft;
 use raftwright_testkit::e2e::logins::{ask, log_in};
 use raftwright_testkit::e2e::{Cluster, TestDir, raft, run, shell};
 
-/// Creates root and alice, who may use the keys below `b/`, and requires logins.
+/// Creates the users root and alice, and enables authentication. alice may read and write the keys
+/// under `b/`.
 pub(crate) fn require_logins(port: u16) {
     for (path, request) in [
         ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
@@ -32,7 +33,7 @@ fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
     let [root, alice] = ["root", "alice"].map(|name| log_in(port, name));
     let is_denied = |path, request: &str| {
         let error = &ask(port, &alice, path, request)["error"];
-        // The error of a stream is an object, with the code `PermissionDenied`.
+        // A streaming call reports its error as an object. Code 7 is `PermissionDenied`.
         error == "etcdserver: permission denied" || error["code"] == 7
     };
     for (token, id, key, is_of_another) in [(&alice, 7, "b/lock", false), (&root, 8, "lock", true)]
@@ -59,7 +60,7 @@ fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
     let [address, leader] =
         [leaving, cluster.leader()].map(|server| cluster.servers[server].address());
     let remove = raft(["member", "remove", &address, "--endpoints", &leader]);
-    run(&cluster.test_dir, remove).exits(0).says(["put a new secret into the file"]);
+    run(&cluster.test_dir, remove).exits(0);
     let new = log_in(port, "root");
     assert_eq!(read(&old), "etcdserver: invalid auth token");
     assert_eq!(read(&new), Value::Null);

@@ -15,7 +15,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     let mut cluster = Cluster::new(1);
     let (voter, learner) = (cluster.newcomer(), cluster.newcomer());
     let port = cluster.add_http_addresses()[0];
-    cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("this server is the leader");
     let call = |verb: &str, request: Value| {
         ask(port, &format!("cluster/member/{verb}"), &request.to_string())
     };
@@ -33,7 +33,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     let cluster_id = list["header"]["cluster_id"].as_str().map(str::parse::<u64>);
     assert!(matches!(cluster_id, Some(Ok(id)) if format!("{id:x}").len() == 16), "{cluster_id:?}");
 
-    // An invitation can be moved and withdrawn.
+    // A member that was added but has not started yet can be updated and removed.
     let id = add(8, false)["member"]["ID"].clone();
     assert_eq!(add(8, true)["error"], "etcdserver: Peer URLs already exists");
     call("update", json!({ "ID": id, "peerURLs": urls(9) }));
@@ -41,12 +41,13 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     call("remove", json!({ "ID": listed(9)["ID"] }));
     assert!(listed(9).is_null());
 
-    // Invited servers do not count for the majority, and stay invited after a restart.
+    // Members that have not started yet do not count toward the quorum, and are still listed after
+    // a restart.
     let (voter_port, learner_port) = (cluster.port(voter), cluster.port(learner));
     let voter_id = add(voter_port, false)["member"]["ID"].clone();
     let learner_id = add(learner_port, true)["member"]["ID"].clone();
     cluster.servers[0].kill();
-    cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("this server is the leader");
     assert!(listed(voter_port).is_object() && listed(voter_port)["name"].is_null());
     let behind = "etcdserver: can only promote a learner member which is in sync with leader";
     assert_eq!(call("promote", json!({ "ID": learner_id }))["error"], behind);
@@ -59,7 +60,7 @@ fn a_server_that_was_added_before_its_start_joins_by_itself() {
     first.promote(&learner_id);
 }
 
-/// Waits until a queue has this many keys.
+/// Waits until the lock or election `name` has `count` keys, one for each holder or waiter.
 fn wait_for_keys(port: u16, name: &str, count: usize) {
     let request = json!({ "key": format!("{name}/"), "range_end": format!("{name}0") });
     let until = Instant::now() + TIMEOUT;
@@ -91,7 +92,7 @@ fn a_lock_goes_to_the_next_client_that_still_waits() {
         waiting.push(open(port, "lock/lock", &lock(lease)));
         wait_for_keys(port, "l", waiting.len() + 1);
     }
-    // The second client goes away, and the lease of the third one ends.
+    // The second client disconnects, and the third client's lease is revoked.
     drop(waiting.remove(0));
     wait_for_keys(port, "l", 3);
     ask(port, "lease/revoke", r#"{"ID":"3"}"#);
@@ -110,7 +111,8 @@ fn an_election_has_one_leader_after_the_other() {
     assert_eq!(next_json(&mut observer)["result"]["kv"]["value"], "b25l");
     let mut second = open(port, "election/campaign", &campaign("two"));
     wait_for_keys(port, "e", 2);
-    // The answer has bytes in base64, which the request encodes again.
+    // The response contains the name and the key in base64. Replace them with plain text, because
+    // `ask` encodes them again.
     let key = format!(
         "e/{:x}",
         first["leader"]["lease"].as_str().and_then(|id| id.parse::<u64>().ok()).expect("a lease")

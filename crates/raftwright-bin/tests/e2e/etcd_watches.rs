@@ -1,4 +1,5 @@
-//! Tests of etcd's watches in JSON. `compat/go/cmd/matrix` compares their responses with those of a real etcd.
+//! Tests of etcd's watch API over JSON. In addition, `compat/go/cmd/matrix` compares the responses
+//! with those of a real etcd.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpStream;
@@ -9,7 +10,7 @@ use raftwright_testkit::e2e::etcd::{ask, open, start_raft};
 use raftwright_testkit::e2e::leases::{put, start, wait_until};
 use raftwright_testkit::e2e::{Cluster, TestDir, raft, run};
 
-/// Opens a stream, and reads the head of the response.
+/// Opens a watch stream, and reads the HTTP response headers.
 fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {
     let mut stream = open(port, "watch", requests);
     let mut head = stream.by_ref().lines().map(|line| line.expect("a line"));
@@ -17,8 +18,8 @@ fn open_stream(port: u16, requests: &str) -> BufReader<TcpStream> {
     stream
 }
 
-/// Returns the next response of a stream. No chunk may have parts of two responses, because some clients parse
-/// each chunk as one.
+/// Returns the next response from a stream. An HTTP chunk must not contain parts of two responses,
+/// because some clients parse each chunk as one response.
 fn receive(stream: &mut BufReader<TcpStream>) -> Value {
     let mut json = Vec::new();
     while json.trim_ascii().is_empty() || !json.ends_with(b"\n") {
@@ -57,7 +58,7 @@ fn near_the_quota_the_history_goes_and_a_watcher_that_keeps_up_stays() {
     let mut cluster = Cluster::new(3);
     for server in &mut cluster.servers {
         server.add_arguments(&["--quota", "1MiB", "--history", "manual"]);
-        // An election would end the stream, or the put that is under way.
+        // An election would close the stream, or fail a put that is in flight.
         server.set_election_timeout("5s");
     }
     let ports = start(&mut cluster);

@@ -15,7 +15,7 @@ const FORCE: &str = "--force-new-cluster";
 const RECOVERED: &str = "the old data is now in";
 const IGNORED: &str = "--force-new-cluster is ignored";
 
-/// Three servers with etcd's flags. The data directory of each is `m` and its position.
+/// Three servers that use etcd's flags. Their data directories are `m0`, `m1` and `m2`.
 struct Servers {
     test_dir: TestDir,
     peers: [Peer; 3],
@@ -57,7 +57,7 @@ impl Servers {
         run(&self.test_dir, command(&self.test_dir, &self.flags(0, 3, more)))
     }
 
-    /// Starts a cluster of all three, in which the first has a key.
+    /// Starts all three servers as a cluster, and writes one key.
     fn start_cluster(&self) -> [Process; 3] {
         let all = [0, 1, 2].map(|at| self.spawn(at, 3, ""));
         all.iter().for_each(|server| _ = server.wait_err(READY));
@@ -66,7 +66,7 @@ impl Servers {
         all
     }
 
-    /// Checks that a server has the key, and this many members. Returns its revision.
+    /// Checks that a server has the key and lists `members` members. Returns its revision.
     fn check(&self, at: usize, members: usize) -> u64 {
         let found = self.peers[at].call("kv/range", json!({ "key": "beer" }));
         assert_eq!(found["count"], "1", "{found}");
@@ -75,7 +75,7 @@ impl Servers {
         found["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
     }
 
-    /// Adds the second server with an empty directory to the cluster of the first.
+    /// Adds the second server, with an empty data directory, to the first server's cluster.
     fn grow(&self) -> Process {
         let request = json!({ "peerURLs": [self.url(1)] });
         let id = self.peers[0].call("cluster/member/add", request)["member"]["ID"].clone();
@@ -123,7 +123,8 @@ fn the_flag_is_refused_while_the_former_cluster_serves() {
     let [first, _others @ ..] = servers.start_cluster();
     servers.run_first(FORCE).exits(8);
     first.kill();
-    // A refusal does not use the flag up.
+    // A rejected attempt does not count as a use of the flag, so the second attempt fails in the
+    // same way.
     for _ in 0..2 {
         servers.run_first(FORCE).exits(1).says(["is still serving", "nothing was changed"]);
     }
@@ -140,7 +141,7 @@ fn a_start_that_ends_after_the_recovery_can_be_repeated() {
     servers.run_first(FORCE).exits(8).says([IGNORED]);
     drop(taken);
 
-    // This is what a kill between the recovery and its record leaves.
+    // Simulate a crash after the recovery, but before the server records that the flag was used.
     let disk = RealDisk::open(servers.test_dir.join("m0/member")).expect("a directory");
     set_forced(&disk, false).expect("removed");
     let first = servers.start(0, 3, FORCE);

@@ -1,4 +1,4 @@
-//! Tests of etcd's API through gRPC, and of the statuses with which calls fail.
+//! Tests of etcd's API over gRPC, including the status codes of failed calls.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,12 +10,12 @@ use raftwright_testkit::e2e::health::{metric, wait_for_metric};
 use raftwright_testkit::e2e::http2::{DATA, Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::{Cluster, Signal, TIMEOUT, TestDir};
 
-/// An encoded put of the value `beer` to the key `a`.
+/// An encoded request that puts the value `beer` under the key `a`.
 const PUT: &[u8] = b"\x0a\x01a\x12\x04beer";
 
-/// The end of a gRPC call.
+/// The result of a gRPC call.
 struct Answer {
-    /// The code and the text of the status.
+    /// The status code and message.
     status: (u8, String),
     /// The encoded responses.
     body: Vec<u8>,
@@ -41,7 +41,7 @@ fn call(port: u16, method: &str, headers: &[(&str, &str)], message: &[u8]) -> An
     Answer { status: (code, header("grpc-message").unwrap_or_default().to_owned()), body }
 }
 
-/// Returns the headers and trailers of the answer, and its body.
+/// Sends one request. Returns the headers and trailers of the response, and its body.
 async fn exchange(
     port: u16,
     head: Request<()>,
@@ -107,7 +107,7 @@ fn every_refusal_is_a_status_and_a_line_in_the_log() {
     assert_eq!(status("beer.Bar/Order", b""), (12, "unknown service beer.Bar".into()));
     assert_eq!(status("etcdserverpb.KV/Put", b"\xff").0, 13);
 
-    // A transaction in a transaction, with 700,000 empty operations.
+    // A nested transaction with 700,000 empty operations.
     let nested = [&b"\x12\xc4\xb9\x55\x22\xc0\xb9\x55"[..], &b"\x12\0".repeat(700_000)].concat();
     let too_many = "etcdserver: too many operations in txn request";
     assert_eq!(status("etcdserverpb.KV/Txn", &nested), (3, too_many.into()));
@@ -131,7 +131,7 @@ fn a_range_stream_has_growing_messages_and_its_header_in_the_last() {
         let value = vec![b'v'; if key < 10 { 1 } else { 50_000 }];
         client.ask("KV/Put", &[field(1, format!("key/{key:02}")), field(2, value)].concat());
     }
-    // For each message: the number of its keys, and whether its first field is the header.
+    // For each message, returns its number of keys and whether its first field is the header.
     let mut messages = |options: &[u8]| {
         let request = [&field(1, "key/")[..], &field(2, "key0"), options].concat();
         let (stream, mut found) = (client.ask("KV/RangeStream", &request), Vec::new());

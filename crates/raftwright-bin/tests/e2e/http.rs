@@ -1,4 +1,4 @@
-//! Tests of the HTTP interface: metrics, health, status, and requests of other sites.
+//! Tests of the HTTP interface: metrics, health, status, and cross-site requests.
 
 use raftwright_testkit::e2e::{Cluster, http};
 
@@ -9,7 +9,7 @@ fn metrics_health_and_status_are_available() {
     cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
     cluster.start_with_console(0);
     let first = pages[0];
-    // The cluster needs all its initial members, so the server runs but is not ready.
+    // Bootstrap needs all initial members, so this server is live but not yet ready.
     assert_eq!(http::get(first, "/livez").status, 200);
     let early = http::get(first, "/readyz");
     assert_eq!(
@@ -35,8 +35,8 @@ fn metrics_health_and_status_are_available() {
     let (index, term) = (answer["index"].as_u64(), answer["term"].as_u64());
     assert!(index > Some(0) && term > Some(0), "{answer}");
     for page in pages {
-        // A server is ready if it has applied all entries that are committed now, including the
-        // message.
+        // A server is ready only when it has applied all entries that are committed so far,
+        // including this message.
         let ready = http::get(page, "/readyz");
         assert_eq!(ready.status, 200, "{}", ready.body);
         let status = http::get(page, "/v1/status").json();

@@ -1,4 +1,5 @@
-//! Tests of input: wrong command lines, addresses, and messages with any bytes.
+//! Tests of input handling: invalid command lines, address formats, and messages with arbitrary
+//! bytes.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -9,7 +10,7 @@ use raftwright_testkit::e2e::{
     Cluster, Ended, Process, Signal, TIMEOUT, TestDir, append, free_ports, raft, readable, run,
 };
 
-/// The words of a command line, separated by spaces.
+/// Splits a command line at spaces.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(' ').filter(|word| !word.is_empty())
 }
@@ -83,13 +84,13 @@ fn requested_help_is_printed_on_standard_output() {
 fn the_short_help_fits_one_screen_and_describes_each_command() {
     let test_dir = TestDir::new();
     let short = typed(&test_dir, "-h").exits(0).out;
-    // The last line is for the prompt.
+    // Leave the last of the 24 lines for the shell prompt.
     assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
 
     let first_line = short.lines().next().expect("a line");
     assert!(first_line.contains("etcd") && first_line.contains("Raft"), "{first_line}");
 
-    // Two spaces or more separate the cells, and each name is followed by its summary.
+    // Cells are separated by two or more spaces, and alternate between command names and summaries.
     let table = short.split("\n\n").nth(2).expect("the commands").lines();
     let cells = table.flat_map(|line| line.split("  ")).map(str::trim);
     let mut described: Vec<_> = cells.filter(|cell| !cell.is_empty()).step_by(2).collect();
@@ -117,7 +118,7 @@ fn the_help_command_prints_the_same_as_the_help_flags() {
         let expected = typed(&test_dir, flag).exits(0).out;
         assert_eq!(typed(&test_dir, command).exits(0).out, expected, "{command}");
     }
-    // Here the word is a key.
+    // In this position, `help` is a key and not the help command.
     typed(&test_dir, "put help").exits(2).says(["VALUE"]);
 }
 
@@ -164,8 +165,8 @@ fn addresses_are_accepted_in_all_forms() {
 #[test]
 fn other_machines_reach_a_server_only_with_a_secret() {
     let test_dir = TestDir::new();
-    // This sends nothing. Without a network, the machine has no other address, and there is nothing
-    // to test.
+    // Connecting a UDP socket finds this machine's address without sending anything. A machine
+    // without a network has no such address, so there is nothing to test.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
     let Ok(here) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else { return };
     let [port] = free_ports();
@@ -180,7 +181,7 @@ fn other_machines_reach_a_server_only_with_a_secret() {
     let mut server = server(&[]);
     server.env("RAFT_SECRET", "a secret that others know");
     let _server = Process::spawn(server, "the server", &test_dir.record("server"));
-    // This machine needs no secret, also at the address that the others use.
+    // A local client needs no secret, even if it connects to the external address.
     run(&test_dir, raft(["member", "init", "--endpoints", &address])).exits(0);
     run(&test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
 }
@@ -193,7 +194,7 @@ fn an_interrupted_client_reports_the_outcome() {
     let asked = listener.local_addr().expect("bound").to_string();
     let command = raft(["-C", "clientcommand", "-m", "beer", "-S", &asked]);
     let client = Process::spawn(command, "the client", &test_dir.record("client"));
-    // At the second attempt, the client is certainly waiting.
+    // Wait for the second connection attempt, to be sure that the client is in its retry loop.
     for _ in 0..2 {
         assert!(readable(&listener, TIMEOUT), "the client does not connect");
         drop(listener.accept().expect("a connection"));
@@ -332,8 +333,8 @@ fn errors_use_the_output_format_of_the_environment() {
     };
     let object: serde_json::Value = serde_json::from_str(&told("json", &["apend"])).expect("JSON");
     assert_eq!(object["error"]["exit"], 2);
-    // The format in the arguments has priority. An invalid format is less important than the wrong
-    // command.
+    // A format in the arguments overrides the environment. If both the format and the command are
+    // invalid, the error is about the command.
     for (format, args) in [("json", &["apend", "-o", "table"][..]), ("xml", &["apend"])] {
         let told = told(format, args);
         assert!(told.starts_with("error: ") && told.contains("apend"), "{told}");

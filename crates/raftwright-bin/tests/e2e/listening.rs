@@ -1,4 +1,4 @@
-//! Tests of listening: `--bind`, `--listen`, host names, and the errors of each.
+//! Tests of listen addresses: `--bind`, `--listen`, host names, and the related errors.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -9,7 +9,7 @@ use raftwright_testkit::e2e::{Ended, Process, TestDir, append, free_ports, raft,
 /// An address that no machine has (RFC 5737).
 const NOBODYS: &str = "198.51.100.7";
 
-/// A server with its own data directory.
+/// Returns the command for a server with its own data directory.
 fn server(test_dir: &TestDir, list: &str, own: &str, more: &[&str]) -> Command {
     let dir = test_dir.join(format!("data-{}", own.replace(':', "-")));
     let dir = dir.to_str().expect("text");

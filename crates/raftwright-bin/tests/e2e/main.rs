@@ -1,8 +1,9 @@
-//! End-to-end tests of the binary, with real processes, disks and sockets. They need nothing but Rust.
+//! End-to-end tests of the binary, with real processes, disks and sockets. They need only a Rust
+//! toolchain.
 //!
-//! Each test waits for a specific event, such as a line, an exit or an answer, for at most
-//! `TIMEOUT`. The tests do not check speed. A failed test keeps its folder, with the
-//! data and the output of every server, and prints its path.
+//! Each test waits for specific events, such as a line of output, a process exit or a response, for
+//! at most `TIMEOUT`. The tests do not check performance. A failed test keeps its directory, which
+//! contains the data and the output of every server, and prints the path.
 
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 

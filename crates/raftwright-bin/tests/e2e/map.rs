@@ -1,4 +1,4 @@
-//! Tests of the commands for keys and values.
+//! Tests of the key-value commands.
 
 use std::fs;
 
@@ -48,7 +48,7 @@ fn a_value_is_readable_at_every_server() {
     let record = &found["records"][0];
     assert_eq!((&found["stale"], &found["revision"]), (&false.into(), &5.into()));
     assert_eq!((&record["value"], &record["version"]), (&"two words".into(), &4.into()));
-    // The output contains even characters that a terminal would interpret.
+    // The JSON output preserves even control characters that a terminal would interpret.
     let odd = "a\u{7f}b\u{1b}[1m";
     asked(&cluster, 0, &["put", "odd", odd]).exits(0);
     for format in ["json", "jsonl"] {

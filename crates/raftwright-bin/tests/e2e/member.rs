@@ -1,5 +1,5 @@
-//! Tests of members with an unexpected identity: without their data, from another cluster, or with
-//! another list of members.
+//! Tests of members with an unexpected identity: they have lost their data, belong to another
+//! cluster, or have a different list of initial members.
 
 use std::fs;
 
@@ -26,11 +26,11 @@ fn a_member_without_data_cannot_vote_and_prints_the_remedy() {
         server.process().wait_err(&format!("raft member replace {name}"));
     }
 
-    // The other members are a majority.
+    // The other two members still form a quorum.
     let rest: Vec<_> =
         cluster.running().into_iter().filter(|&at| at != cluster.port(wiped)).collect();
     append(&cluster.test_dir, "still-here", rest[0]);
-    // A single member is not a majority. The vote of the empty server does not count.
+    // A single member is not a quorum, and the vote of the wiped server does not count.
     let other = cluster
         .servers
         .iter()
@@ -64,7 +64,8 @@ fn members_with_different_lists_do_not_form_a_cluster() {
     let named = |text: &str| lists.iter().all(|list| list.split(',').all(|at| text.contains(at)));
     let mut stopped = 0;
     for server in &cluster.servers {
-        // One server may end before the other one receives its list. Then the other one waits.
+        // One server may exit before the other has received its list. In that case, the other
+        // server keeps waiting.
         let process = server.process();
         let both = process.wait("both lists, or that it waits", |seen| {
             let all = seen.err.join("\n");
@@ -106,7 +107,7 @@ fn a_member_of_another_cluster_is_refused() {
     let unknown_peer = cluster.follower();
     let port = cluster.port(unknown_peer);
     cluster.servers[unknown_peer].kill();
-    // A cluster of one member, at the address of a member of the first cluster.
+    // Start a separate single-member cluster at the address of the killed member.
     let dir = cluster.test_dir.join("unknown_peer");
     let mut other = Server::with_dir(&format!(":{port}"), port, &dir);
     other.start(&cluster.test_dir);
@@ -128,7 +129,7 @@ fn a_blocked_reader_does_not_stop_the_server() {
         let mut command = server.command();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().expect("the server starts");
-        // The reader is either blocked or has ended.
+        // Either keep the pipe open without reading it, or close it.
         let pipe = child.stdout.take().filter(|_| stalled);
         append(&cluster.test_dir, "x".repeat(100_000), server.port);
         for _ in 0..3 {
@@ -143,7 +144,7 @@ fn a_blocked_reader_does_not_stop_the_server() {
     }
 }
 
-/// All addresses in the log are wrong, and changing them requires the members.
+/// After the move, all addresses in the log are out of date, but updating them requires a quorum.
 #[test]
 fn all_members_can_move_at_the_same_time() {
     let mut cluster = Cluster::start(3);
@@ -164,7 +165,7 @@ fn all_members_can_move_at_the_same_time() {
         let err = server.terminate().err.join("\n");
         assert!(!err.contains("start it there"), "{err}");
     }
-    // From now on, the logs have the new addresses.
+    // The logs now contain the new addresses.
     cluster.servers = ports.iter().zip(&dirs).map(at).collect();
     cluster.start_all();
     append(&cluster.test_dir, "again", ports[1]);

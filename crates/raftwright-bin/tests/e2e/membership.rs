@@ -81,8 +81,8 @@ fn a_removed_leader_transfers_leadership_and_can_be_added_again() {
     }
     append(&cluster.test_dir, "count", rest[0]);
 
-    // The removed server continues to run and prints the command that adds it again, also after a
-    // restart.
+    // The removed server keeps running, and clients are told how to add it again. The same is true
+    // after a restart.
     let asks = |cluster: &Cluster| {
         let args = ["-C", "clientcommand", "-m", "lost", "-S", &address, "--timeout", "20s"];
         run(&cluster.test_dir, raft(args)).exits(1).shows_nothing().says(["addserver", &address]);
@@ -117,7 +117,7 @@ fn a_cluster_grows_from_one_to_three_and_shrinks_again() {
     append(&cluster.test_dir, "first", cluster.port(0));
     let second = grow(&mut cluster);
     let third = grow(&mut cluster);
-    // Any two of the three voters are a majority.
+    // Any two of the three voters form a quorum.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
     append(&cluster.test_dir, "second", cluster.running()[0]);
@@ -162,7 +162,7 @@ fn status_reports_members_with_problems() {
     };
     // A member that has handled a message knows the leader.
     cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
-    // A slow disk is reported too, and is possible on a busy machine.
+    // `raft status` also reports slow disks, which can occur on a busy machine.
     let well = status(&cluster);
     assert!(well.code == Some(0) || well.out.contains("slow disk"), "{well:?}");
     for server in &cluster.servers {
@@ -199,7 +199,8 @@ fn members_change_under_load_while_leaders_are_killed() {
     cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
     for verb in ["addserver", "removeserver"] {
         load.wait_for_more(50);
-        // The new server can be an endpoint, or the leader, only after it was added.
+        // The new server can be used as an endpoint, or be the leader, only after it has been
+        // added.
         let members = if verb == "addserver" { 3 } else { 4 };
         let leader = cluster.leader_among(&cluster.running()[..members]);
         let command = raft(["-C", verb, "-m", &address, "-S", &cluster.list]);

@@ -1,4 +1,5 @@
-//! Tests that the mistakes of somebody who knows etcd get their cause and their remedy.
+//! Tests of mistakes that etcd users are likely to make. Each error must explain the cause and the
+//! fix.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -16,9 +17,9 @@ fn addresses_may_be_urls() {
     command.args(["--http", &http, "--data-dir"]).arg(test_dir.join("data"));
     command.env("RAFT_HEALTH", health);
     let server = Process::spawn(command, "the server", &test_dir.record("server"));
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let added = run(&test_dir, raft(["member", "add", &own, "--endpoints", &own])).exits(0);
-    assert_eq!(added.out, format!("127.0.0.1:{} is already member 1\n", ports[0]));
+    assert_eq!(added.out, format!("127.0.0.1:{} is already member n1\n", ports[0]));
     assert_eq!([get(ports[1], "/livez").0, get(ports[2], "/livez").0], [200, 200]);
     for wrong in ["http://a", "http://9990", "http://a:9990/v3", "a=http://a:9990", "ftp://a:1"] {
         let asked = run(&test_dir, raft(["status", "--endpoints", wrong]));
@@ -30,7 +31,7 @@ fn addresses_may_be_urls() {
 fn clients_at_each_others_ports_are_sent_to_the_right_one() {
     let test_dir = TestDir::new();
     let (server, http) = start_raft(&test_dir);
-    // With a secret, a client begins with TLS.
+    // Try both cases, because a client that has a secret starts with a TLS handshake.
     for secret in ["", "the secret of this cluster"] {
         let ask = |verb: &[&str]| {
             let mut command = raft(verb);
@@ -68,10 +69,10 @@ fn variables_that_a_server_ignores_are_named() {
     let mut command = server.command();
     command.envs([("RAFT_HTPP", ":2379"), ("RAFT_COLOUR", "red"), ("ETCD_NAME", "a")]);
     command.env("RAFT_BACKUP_DIR", "/mnt");
-    // These are read by the server, and by clients.
+    // These variables cause no warning, because either the server or the clients read them.
     command.envs([("RAFT_NAME", "a"), ("RAFT_SECRET", ""), ("RAFT_ENDPOINTS", ":1")]);
     let process = server.start_as(command, &test_dir);
-    process.wait_err("this server leads");
+    process.wait_err("this server is the leader");
     let lines = process.seen().err;
     let warnings = [
         "ETCD_NAME is ignored: to use etcd's variables and flags, run raft etcd",

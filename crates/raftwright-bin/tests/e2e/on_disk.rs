@@ -24,20 +24,21 @@ fn on_disk(members: usize) -> Cluster {
     for server in &mut cluster.servers {
         server.add_arguments(&["--cache", "64KiB", "--client-memory", "16MiB"]);
         server.add_arguments(&["--history", "manual"]);
-        // An election would end a write that is under way.
+        // An election would fail a write that is in flight.
         server.set_election_timeout(if members == 1 { "100ms" } else { "1s" });
     }
     cluster
 }
 
-/// Returns keys with values of about this size, which differ in their letter and their length.
+/// Returns key-value pairs whose values consist of `letter`, and are a little longer than `bytes`.
+/// The lengths vary.
 fn pairs(numbers: Range<usize>, letter: &str, bytes: usize) -> Pairs {
     let pair =
         |at| (format!("key/{at:05}"), format!("<{letter}{at}>") + &letter.repeat(bytes + at % 200));
     numbers.map(pair).collect()
 }
 
-/// Writes keys with a lease, or 0. Returns the last revision.
+/// Writes the pairs, attached to `lease` (0 for none). Returns the last revision.
 fn put_all(port: u16, pairs: &[(String, String)], lease: u64) -> String {
     let mut revision = String::new();
     for some in pairs.chunks((500_000 / pairs[0].1.len()).min(128)) {
@@ -58,7 +59,7 @@ fn pair_of(record: &Value) -> (String, String) {
     (text("key"), text("value"))
 }
 
-/// Returns the answer to a range over all keys, with these options.
+/// Sends a range request for all keys with these options, and returns the response.
 fn ask_range(port: u16, options: Value) -> Value {
     let mut request = json!({ "key": "key/", "range_end": "key0" });
     request
@@ -91,7 +92,8 @@ fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
     found
 }
 
-/// Returns the records in a gRPC response. `path` has the numbers of the fields that lead to them.
+/// Returns the records in a gRPC response. `path` lists the numbers of the nested fields that
+/// contain them.
 fn records(mut response: &[u8], path: &[usize]) -> Pairs {
     let mut all = Vec::new();
     while let Some(([_, length @ ..], after)) = response.split_first_chunk::<5>() {
@@ -110,7 +112,7 @@ fn all_keys() -> Vec<u8> {
     [field(1, "key/"), field(2, "key0")].concat()
 }
 
-/// Runs a command in the folder of the test.
+/// Runs a command in the test directory.
 fn command(cluster: &Cluster, line: &str) -> Ended {
     let mut command = raft(line.split(' '));
     command.current_dir(cluster.test_dir.path());
@@ -130,7 +132,7 @@ fn restart(cluster: &mut Cluster, member: usize, port: u16) {
     wait_until("it serves", || ask(port, "kv/range", r#"{"key":"a"}"#)["error"].is_null());
 }
 
-/// Changes a byte wherever a file has this text. Returns `true` if it has.
+/// Corrupts the first occurrence of `text` in a file. Returns `true` if it changed the file.
 fn damage(file: &Path, text: &str) -> bool {
     let Ok(bytes) = fs::read(file) else { return false };
     let Some(at) = bytes.windows(text.len()).position(|it| it == text.as_bytes()) else {
@@ -159,7 +161,8 @@ fn a_range_streams_more_than_the_memory_for_clients() {
     let txn = [field(2, field(1, &limited)), field(2, field(1, all_keys()))].concat();
     assert!(records(&client.ask("KV/Txn", &txn), &[3, 1, 2]) == [&all[..120], &all].concat());
 
-    // JSON is converted as a whole. A sorted range reads only the values that it returns.
+    // A JSON response is not streamed, so it must fit in memory. A sorted range reads only the
+    // values that it returns.
     assert!(list(port, json!({ "limit": 70 })) == all[..70]);
     assert_eq!(ask_range(port, json!({}))["error"], "etcdserver: too many requests");
     assert!(list(port, json!({ "limit": 1, "sort_order": "DESCEND" })) == all[899..]);
@@ -177,7 +180,7 @@ fn pages_and_watches_read_the_past_from_files() {
     let revision = put_all(port, &old, 0);
     let new = pairs(0..100, "b", 1);
     put_all(port, &new, 0);
-    // Whole batches of the list have no key then.
+    // After this delete, entire batches of a range scan contain no live key.
     ask(port, "kv/deleterange", r#"{"key":"key/00100","range_end":"key/04990"}"#);
     restart(&mut cluster, 0, port);
 
@@ -246,13 +249,14 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
             fs::remove_dir_all(&dir).expect("removed");
         }
         command(&cluster, &line).exits(0);
-        cluster.servers[0].start(&cluster.test_dir).wait_err("this server leads");
+        cluster.servers[0].start(&cluster.test_dir).wait_err("this server is the leader");
         assert!(list(port, json!({})) == *expected, "{line}");
         cluster.servers[0].kill();
     }
 
     command(&cluster, "backup inspect own.snap").exits(0);
-    // No read needs this value, which fills a page. So only a check of all bytes finds its damage.
+    // This value fills a page and is never read, so only a check of the whole file can detect that
+    // it is corrupt.
     assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
     command(&cluster, "backup inspect own.snap").exits(7);
     command(&cluster, "backup restore own.snap --data-dir other --listen :1").exits(7);
@@ -262,7 +266,8 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
 fn offline_commands_open_more_files_than_the_soft_limit_allows() {
     let mut cluster = on_disk(1);
     let port = start(&mut cluster)[0];
-    // A segment has at most 256 KiB here.
+    // With this cache size, a value-log file holds at most 256 KiB, so these values need many
+    // files.
     put_all(port, &pairs(0..600, "a", 20_000), 0);
     at_member(&cluster, 0, "backup snapshot").exits(0);
     cluster.servers[0].kill();

@@ -1,4 +1,5 @@
-//! Tests of a member that can dial the others, while nothing listens at the address that they know.
+//! Tests of one-way connectivity: a member can connect to the others, but nothing listens at its
+//! advertised address.
 
 use raftwright_testkit::e2e::{Cluster, free_ports, raft, run};
 

@@ -1,4 +1,5 @@
-//! Tests of peer URLs with etcd's flags: several, changed ones, and the names of members that are down.
+//! Tests of peer URLs with etcd's flags: multiple URLs, changed URLs, and the names of members that
+//! are down.
 
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ fn urls(ports: &[u16]) -> Vec<String> {
     urls
 }
 
-/// Starts a server that listens for members at these ports.
+/// Starts a server that listens for peers on the ports in `listen`.
 fn spawn(test_dir: &TestDir, name: &str, client: u16, listen: &[u16], more: &str) -> Process {
     let flags = format!(
         "--name {name} --listen-client-urls {0} --advertise-client-urls {0} --listen-peer-urls {1} {more}",
@@ -46,7 +47,8 @@ fn listed(client: u16, name: &str) -> Value {
     }
 }
 
-/// Changes the members. A leader refuses that at the beginning of its term.
+/// Sends a membership change, and retries until it succeeds. A leader rejects changes at the
+/// beginning of its term.
 fn change(client: u16, verb: &str, request: &Value) -> Value {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -63,7 +65,7 @@ fn a_member_is_reachable_at_any_of_its_peer_urls() {
     let (test_dir, clients) = (TestDir::new(), free_ports::<3>());
     let [a1, a2, b1, b2, c1, c2] = free_ports();
     let members: [(&str, &[u16]); 3] = [("a", &[a1, a2]), ("b", &[b1, b2]), ("c", &[c1, c2])];
-    // Nobody listens at the first URL of `a`, and at the second of `b`.
+    // Nothing listens at one URL of each member: the first URL of `a`, and the second URL of `b`.
     let a = spawn(&test_dir, "a", clients[0], &[a1.max(a2)], &initial(&[a1, a2], &members[..2]));
     let _b = spawn(&test_dir, "b", clients[1], &[b1.min(b2)], &initial(&[b1, b2], &members[..2]));
     a.wait_err(READY);
@@ -103,7 +105,8 @@ fn a_member_that_is_down_keeps_its_name_and_can_get_another_address() {
     let member = listed(clients[0], "c");
     assert_eq!(member["clientURLs"], json!(urls(&clients[2..])));
 
-    // Until the update, this server could run on a copy. A second start changes nothing about that.
+    // Until its address is updated, the server must wait, because it could be running on a copy of
+    // the data directory. Restarting it does not change that.
     let moved = || {
         spawn(&test_dir, "c", clients[2], &ports[3..], &initial(&ports[3..], &[("c", &ports[3..])]))
     };

@@ -1,4 +1,5 @@
-//! Tests of members that trust everybody, as etcd's do with http:// peer URLs.
+//! Tests of members that do not authenticate their peers, like etcd members with `http://` peer
+//! URLs.
 
 use std::time::Instant;
 
@@ -19,7 +20,7 @@ fn the_port_of_the_members_serves_only_clients_with_the_secret() {
     let options = format!("{NEW} --insecure --local-users all --secret-file secret");
     let server = a.start(&test_dir, "a", &[a], &options);
     server.wait_err("can act as a member");
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let client = |args: &str, secret: &str| {
         let mut command = raft(args.split(' '));
         command.env("RAFT_ENDPOINTS", a.address()).env("RAFT_SECRET", secret);
@@ -37,7 +38,7 @@ fn the_port_of_the_members_serves_only_clients_with_the_secret() {
 fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let first = a.start(&test_dir, "a", &[a], NEW);
-    first.wait_err("this server leads");
+    first.wait_err("this server is the leader");
     assert!(get(a.http, "/metrics").body.contains("raft_insecure 1"));
     let urls = json!([format!("http://{}", b.address())]);
     let added = a.call("cluster/member/add", json!({ "peerURLs": urls, "isLearner": true }));
@@ -48,7 +49,7 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
     a.call("kv/put", json!({ "key": "beer", "value": "cold" }));
 
     let second = b.start(&test_dir, "b", &[a, b], EXISTING);
-    second.wait_err("leads in term");
+    second.wait_err("is the leader in term");
     assert_eq!(a.wait_listed(id, |member| member["name"] == "b")["isLearner"], true);
     let until = Instant::now() + TIMEOUT;
     while b.call("kv/range", json!({ "key": "beer", "serializable": true }))["count"] != "1" {
@@ -69,10 +70,10 @@ fn a_learner_keeps_its_id_and_serves_few_calls_until_it_is_promoted() {
 fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
     let (test_dir, a, b) = (TestDir::new(), Peer::reserve(), Peer::reserve());
     let first = a.start(&test_dir, "a", &[a], NEW);
-    first.wait_err("this server leads");
+    first.wait_err("this server is the leader");
     a.call("cluster/member/add", json!({ "peerURLs": [format!("http://{}", b.address())] }));
     let second = b.start(&test_dir, "b", &[a, b], EXISTING);
-    second.wait_err("leads in term");
+    second.wait_err("is the leader in term");
     first.kill();
     let again = a.start(&test_dir, "empty", &[a], NEW);
     again.wait_err("this server stops serving");
@@ -85,7 +86,7 @@ fn a_first_server_that_lost_its_data_stops_serving_when_a_former_peer_dials() {
 fn a_member_of_etcd_is_told_why_it_is_refused() {
     let (test_dir, a) = (TestDir::new(), Peer::reserve());
     let server = a.start(&test_dir, "a", &[a], NEW);
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let stream = "GET /raft/stream/message/1 HTTP/1.1\r\nX-Etcd-Cluster-Id: c1\r\n";
     for answer in [get(a.port, "/members"), get(a.port, "/version"), send(a.port, stream, "")] {
         assert_eq!(answer.status, 412);

@@ -1,13 +1,15 @@
-//! Tests of the examples in the documents: each command is run, and its output is compared.
+//! Runs the examples in the documentation, and compares their output with what the documents show.
 //!
-//! A block marked `console` is a separate terminal. After `$ ` follows a command, and below it its
-//! complete standard output. A server keeps running when the next block begins. If it is started
-//! again, it was stopped with Ctrl-C before. In a block marked `text`, every server must print each
-//! line with a time stamp; in the guides, such blocks may also contain other text.
+//! - Each `console` block is a separate terminal. A line that starts with `$ ` is a command, and
+//!   the lines below it are its complete standard output.
+//! - A server keeps running when the next block begins. If the document starts the same server
+//!   again, the test first stops it with Ctrl-C.
+//! - In a `text` block, each line that has a timestamp must be printed by every server. In the
+//!   guides, these blocks may also contain other lines.
 //!
-//! Ports are replaced with free ones. Time stamps, indexes and terms are not compared. Of the
-//! tables of `raft status` and `raft member list`, only the columns are compared, because the
-//! leader and the measurements differ.
+//! Ports are replaced with free ones. Timestamps, indexes and terms are not compared. For
+//! `raft status` and `raft member list`, only the column headers are compared, because the leader
+//! and the measurements vary.
 
 use raftwright_testkit::e2e::documents::{follow, follow_in_order, follow_without};
 

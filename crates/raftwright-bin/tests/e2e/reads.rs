@@ -1,4 +1,4 @@
-//! Tests of reads: complete answers although a member hangs, values with any bytes, and helpful
+//! Tests of reads: complete results for long lists, values with arbitrary bytes, and helpful
 //! errors.
 
 use std::fs;
@@ -12,7 +12,7 @@ fn asked(cluster: &Cluster, endpoints: &str, words: &[&str]) -> Ended {
     run(&cluster.test_dir, raft(words.iter().copied().chain(["--endpoints", endpoints])))
 }
 
-/// Runs a line in a shell, with this cluster as the default for `raft`.
+/// Runs a shell command in which `raft` uses this cluster by default.
 fn typed(cluster: &Cluster, line: &str) -> Ended {
     let mut command = shell(line);
     command.current_dir(cluster.test_dir.path()).env("RAFT_ENDPOINTS", &cluster.list);
@@ -22,7 +22,7 @@ fn typed(cluster: &Cluster, line: &str) -> Ended {
 #[test]
 fn long_lists_are_complete() {
     let cluster = Cluster::start(1);
-    // Two of these values fill an answer.
+    // Only two values of this size fit in one response.
     fs::write(cluster.test_dir.join("large"), vec![b'x'; 6 << 20]).expect("written");
     for key in ["a", "b", "c"] {
         typed(&cluster, &format!("$RAFT put {key} --file large")).exits(0);
@@ -36,7 +36,7 @@ fn long_lists_are_complete() {
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let records = document["records"].as_array().expect("records").len();
     assert_eq!((records, &document["count"], &document["more"]), (3, &3.into(), &false.into()));
-    // A transaction has a single answer, which may not have space for all keys.
+    // A transaction has a single response, which may be too small for all keys.
     fs::write(cluster.test_dir.join("txn"), "then get '' --prefix\n").expect("written");
     let told = typed(&cluster, "$RAFT txn txn -o plain >part").exits(8);
     told.says(["the transaction was applied, but only 2 of 3 keys are shown", "--rev 4"]);

@@ -1,5 +1,6 @@
-//! Tests of recovery: a saved snapshot, or the last member of a cluster that lost its majority,
-//! starts a new cluster. Servers of the old and the new cluster refuse each other.
+//! Tests of disaster recovery. A new cluster is started from a saved snapshot, or from the last
+//! member of a cluster that lost its quorum. Servers of the old and the new cluster must reject
+//! each other.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,15 +20,16 @@ fn json(test_dir: &TestDir, args: &[&str]) -> Value {
     serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"))
 }
 
-/// The reason with which servers of the two clusters refuse each other.
+/// The hint that is logged when servers of the two clusters reject each other.
 const REFUSED: &str = "stop the servers of one of these clusters";
 
-/// The id of the cluster in a data directory.
+/// Returns the cluster ID stored in a data directory.
 fn cluster_of(test_dir: &TestDir, dir: &Path) -> Value {
     json(test_dir, &["log", "stat", text(dir)])["cluster"].clone()
 }
 
-/// Saves a snapshot that contains some messages and a key. One more message is appended after it.
+/// Saves a snapshot that contains three messages and a key, and returns its path. A fourth message
+/// is appended too late to be included.
 fn saved(cluster: &Cluster) -> PathBuf {
     for message in ["one", "two", "three"] {
         append(&cluster.test_dir, message, cluster.port(0));
@@ -79,7 +81,7 @@ fn a_saved_snapshot_can_start_a_new_cluster() {
     let mut server = start(&cluster.test_dir, port, &new);
     let index = append(&cluster.test_dir, "count", port).index();
     assert!(Some(index) > seen["index"].as_u64(), "indexes continue: {index}");
-    // Three messages of the snapshot, and this one.
+    // The count includes the three messages from the snapshot and this one.
     server.wait_shown("Count 4");
     let got = run(&cluster.test_dir, raft(["get", "beer", "--endpoints", &listen])).exits(0);
     assert_eq!(got.out, "cold\n");
@@ -99,7 +101,8 @@ fn a_saved_snapshot_can_start_a_new_cluster() {
     cluster.servers[place].wait_shown("Count 6");
 }
 
-/// Returns a member with two keys, of which revision 4 has deleted one and revision 5 has changed the other.
+/// Returns a single-member cluster in which two keys were written. Revision 4 then deleted one of
+/// them, and revision 5 changed the other.
 fn after_a_wrong_delete() -> Cluster {
     let cluster = Cluster::start(1);
     for line in ["put beer cold", "put tea hot", "del beer", "put tea cold"] {
@@ -165,7 +168,7 @@ fn a_member_of_the_old_cluster_is_refused() {
     cluster.servers[0].kill();
     let new = cluster.test_dir.join("new");
     restore(&cluster.test_dir, &file, &new, &["--listen", &format!(":{port}")]).exits(0);
-    // The other members of the old cluster continue, and dial the address of the lost one.
+    // The other members of the old cluster keep running, and connect to the lost member's address.
     let server = start(&cluster.test_dir, port, &new);
     cluster.servers[1].process().wait_err(REFUSED);
     append(&cluster.test_dir, "count", port);
@@ -195,7 +198,7 @@ fn members_restored_with_the_same_token_form_one_cluster() {
     append(&cluster.test_dir, "count", ports[2]);
     servers.iter().for_each(|server| drop(server.wait_shown("Count 5")));
 
-    // A different token results in a different cluster, so the server is refused.
+    // A different token produces a different cluster ID, so this server is rejected.
     servers.remove(2).kill();
     let (listen, other) = (format!(":{}", ports[2]), cluster.test_dir.join("other"));
     let more = ["--listen", &listen, "--cluster", &list, "--token", "winter"];
@@ -245,7 +248,8 @@ fn errors_of_save_and_restore_name_the_cause() {
     assert!(!new.exists(), "no file remains after a failed restore");
 }
 
-/// Runs `raft backup recover`, which must succeed. Returns the path of the old directory too.
+/// Runs `raft backup recover`, which must succeed. Returns its output and the path where the old
+/// data was kept.
 fn recover(test_dir: &TestDir, dir: &Path) -> (Ended, PathBuf) {
     let args = ["backup", "recover", text(dir), "--force-new-cluster", "--yes", "-o", "json"];
     let ended = run(test_dir, raft(args)).exits(0);
@@ -279,11 +283,11 @@ fn the_last_member_of_a_lost_cluster_can_start_a_new_one() {
     cluster.servers[0].wait_shown("Count 5");
     assert_ne!(cluster_of(&cluster.test_dir, &dir), cluster_of(&cluster.test_dir, &kept));
 
-    // An old member that returns is refused.
+    // A member of the old cluster is rejected when it comes back.
     cluster.servers[1].start(&cluster.test_dir).wait_err(REFUSED);
     cluster.servers[1].kill();
 
-    // With an empty directory it can be added.
+    // The server can be added once its data directory is empty.
     fs::remove_dir_all(cluster.servers[1].dir()).expect("removed");
     cluster.servers[1].start(&cluster.test_dir).wait_err("listening at");
     add(&cluster.test_dir, cluster.port(1), cluster.port(0)).exits(0);
@@ -304,7 +308,7 @@ fn recovery_includes_the_entries_after_the_snapshot() {
     let dir = cluster.servers[0].dir().to_owned();
     let old = cluster_of(&cluster.test_dir, &dir);
     recover(&cluster.test_dir, &dir);
-    // A second recovery before the first start keeps the first copy.
+    // A second recovery before the next startup keeps the copy that the first recovery made.
     let (_, second) = recover(&cluster.test_dir, &dir);
     assert_eq!(cluster_of(&cluster.test_dir, &second.join("before-recovery")), old);
     cluster.servers[0].start(&cluster.test_dir);

@@ -1,5 +1,5 @@
-//! Tests of `raft log result`, which reports the result of a message whose answer was lost. A proxy
-//! between client and server holds back single frames.
+//! Tests of `raft log result`, which reports the outcome of a write whose response was lost. A
+//! proxy between the client and the server delays individual frames.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -18,20 +18,20 @@ const HEADER_BYTES: usize = 24;
 /// Number of frames that a client sends before its message: the hello and the registration.
 const BEFORE_THE_MESSAGE: usize = 2;
 
-/// A proxy for one connection, which holds back one frame.
+/// A proxy for one connection that delays one frame until it is released.
 struct Way {
     port: u16,
     release: Sender<()>,
-    /// Receives a value when the frame was forwarded.
+    /// Receives a value when the delayed frame has been forwarded.
     gone: Receiver<()>,
 }
 
-/// The frame that the proxy holds back.
+/// The frame that the proxy delays.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Held {
-    /// The third frame of the client, which is the message.
+    /// The client's third frame, which is the message.
     Message,
-    /// The third frame of the server, which is the answer.
+    /// The server's third frame, which is the response.
     Answer,
 }
 
@@ -60,15 +60,15 @@ impl Way {
         Self { port, release, gone }
     }
 
-    /// Forwards the frame that was held back.
+    /// Releases the delayed frame, and waits until it has been forwarded.
     fn let_go(&self) {
         self.release.send(()).expect("the proxy waits");
         self.gone.recv().expect("the frame was forwarded");
     }
 }
 
-/// Forwards frames one by one. With `wait`, the third frame waits for its release. Frames that a
-/// client sent before it closed the connection are still forwarded.
+/// Forwards frames one by one. If `wait` is set, the third frame is delayed until it is released.
+/// Frames that the client sent before closing the connection are still forwarded.
 fn pass(mut from: TcpStream, mut to: TcpStream, wait: Option<Receiver<()>>, went: &Sender<()>) {
     let mut count = 0;
     while let Some(frame) = frame(&mut from) {
@@ -81,14 +81,14 @@ fn pass(mut from: TcpStream, mut to: TcpStream, wait: Option<Receiver<()>>, went
         }
         let written = to.write_all(&frame);
         if held.is_some() {
-            // The test may have ended.
+            // The test may already have finished.
             let _told = went.send(());
         }
         if written.is_err() {
             return;
         }
     }
-    // The connection stays open while a frame is held back.
+    // In the direction with the delayed frame, keep the connection open.
     if wait.is_none() {
         let _closed = to.shutdown(Shutdown::Write);
     }
@@ -104,13 +104,13 @@ fn frame(from: &mut TcpStream) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Appends a message through the proxy without getting an answer. Returns the name of the request
-/// from the hint.
+/// Appends a message through the proxy, which makes the command time out. Returns the request name
+/// from the command's hint.
 fn append_in_vain(cluster: &Cluster, way: &Way) -> String {
     let address = format!(":{}", way.port);
     let args = ["log", "append", "lost", "--timeout", "2s", "--endpoints", &address];
     let mut command = raft(args);
-    // With a local secret, it would begin with TLS, which the proxy cannot read.
+    // Hide any local secret. The client would otherwise use TLS, which the proxy cannot parse.
     command.env("HOME", cluster.test_dir.path());
     let ended = run(&cluster.test_dir, command).exits(5);
     let hint = ended.err.lines().find(|line| line.contains("raft log result ")).unwrap_or_default();
@@ -120,7 +120,7 @@ fn append_in_vain(cluster: &Cluster, way: &Way) -> String {
     name.to_owned()
 }
 
-/// The name of a request without the secret that proves its owner.
+/// Returns a request name without the secret part that proves ownership.
 fn public(name: &str) -> &str {
     name.rsplit_once('/').expect("a secret").0
 }
@@ -160,11 +160,11 @@ fn a_message_reported_as_never_applied_is_refused_later() {
     let never = format!("{} was not applied and never will be", public(&name));
     assert!(told.out.starts_with(&never), "{told:?}");
     way.let_go();
-    // This message is applied after the one that was held back.
+    // This message is applied after the delayed one.
     append(&cluster.test_dir, "later", cluster.port(leader));
     let again = result(&cluster, &name, &cluster.running()).exits(1);
     assert_eq!(again.out, told.out, "the answer stays the same");
-    // The message did arrive, and its entry is in the log.
+    // The delayed message did arrive, and its entry is in the log.
     let dir = cluster.servers[leader].dir().display().to_string();
     let dump = run(&cluster.test_dir, raft(["log", "dump", &dir])).exits(0);
     let is_it = |line: &str| line.contains(public(&name)) && line.contains("lost");
@@ -180,7 +180,8 @@ fn results_of_expired_sessions_are_reported_as_unknown() {
     // The first entry is a no-op, not a session.
     let told = result(&cluster, "1/1", &cluster.running()).exits(5);
     assert!(told.out.contains("session 1 no longer exists"), "{told:?}");
-    // Nothing is known about requests that may be sent later, or that belong to another cluster.
+    // The outcome is unknown for a request that may still be sent, or that belongs to another
+    // cluster.
     let unasked = result(&cluster, "7000/1", &cluster.running()).exits(5);
     unasked.shows_nothing().says(["7000/1 is still unknown", "no session of that number"]);
     let wrong = run(&cluster.test_dir, raft(["log", "result", "7000"]));

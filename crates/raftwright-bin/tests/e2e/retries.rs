@@ -1,5 +1,5 @@
-//! Tests of retries: clients send each write many times, to all servers, while leaders are killed.
-//! Each write must be applied once, and every answer must be equal to the first one.
+//! Tests of retries. Clients send each write many times, to all servers, while leaders are killed.
+//! Each write must be applied exactly once, and every response to it must equal the first one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const WINDOW: u64 = 16;
 /// Minimum number of times that each write is sent.
 const ATTEMPTS: u32 = 6;
 
-/// A client that repeats its writes even after they were answered.
+/// A client that resends its writes even after it has received a response.
 struct Doubter {
     name: usize,
     ports: Vec<u16>,
@@ -35,20 +35,20 @@ struct Doubter {
     /// The sequence number of the next write.
     next: u64,
     requests: u64,
-    /// The requests on this connection, with the sequence numbers of their writes.
+    /// Maps the ID of each pending request on this connection to the sequence number of its write.
     asked: BTreeMap<u64, u64>,
-    /// The first answer to each write.
+    /// The first response to each write.
     answers: BTreeMap<u64, (LogId, Bytes)>,
     report: Doubts,
 }
 
-/// Counts of the attempts after the first answer, by their result.
+/// Counts the outcomes of the attempts that followed the first response.
 #[derive(Clone, Copy, Debug, Default)]
 struct Doubts {
     writes: u64,
-    /// The answer was equal to the first one.
+    /// The response was equal to the first one.
     same: u64,
-    /// The client did not wait for the answer.
+    /// The client did not wait for the response.
     unheard: u64,
     /// The outcome was unknown.
     unknown: u64,
@@ -168,7 +168,8 @@ impl Doubter {
         })
     }
 
-    /// Sends several writes until all are answered, and then some more times.
+    /// Sends a window of writes repeatedly, until each has a response and has been sent at least
+    /// [`ATTEMPTS`] times.
     fn write_a_window(&mut self) {
         let (first, end) = (self.next, self.next + WINDOW);
         self.next = end;
@@ -185,7 +186,8 @@ impl Doubter {
             let writes: Vec<_> = (first..end).map(write).collect();
             self.say(&writes, first);
             match self.rng.below(6) {
-                // The request was sent, but the client does not wait for the answer.
+                // The requests were sent, but the client disconnects without waiting for the
+                // responses.
                 0 | 1 => self.hang_up(),
                 2 => {}
                 _ => self.listen(),
@@ -193,7 +195,7 @@ impl Doubter {
         }
     }
 
-    /// Sends these requests to a random server. They belong to the writes from `first` on.
+    /// Sends these requests to a random server. Their sequence numbers start at `first`.
     fn say(&mut self, requests: &[Request], first: u64) {
         if self.wire.is_none() || self.rng.below(3) == 0 {
             self.hang_up();
@@ -212,7 +214,7 @@ impl Doubter {
         }
     }
 
-    /// Receives answers until all requests are answered, or the server stops answering.
+    /// Receives responses until no request is pending, or until the server stops responding.
     fn listen(&mut self) {
         const TIMEOUT: Duration = Duration::from_secs(2);
         let until = Instant::now() + TIMEOUT;
@@ -262,7 +264,7 @@ impl Doubter {
     }
 }
 
-/// Waits a moment, because no server is available.
+/// Backs off briefly when no server is available.
 fn rest() {
     thread::park_timeout(Duration::from_millis(20));
 }

@@ -1,4 +1,5 @@
-//! Tests of what clients see after `raft backup restore` and `raft backup recover`: revisions never go back.
+//! Tests of what clients see after `raft backup restore` and `raft backup recover`. Revisions must
+//! never go backward.
 
 use std::fs;
 use std::io::{BufRead, Read};
@@ -15,9 +16,9 @@ use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, ra
 struct Disaster {
     cluster: Cluster,
     http: Vec<u16>,
-    /// Revision in the backup.
+    /// The revision of the backup.
     saved: u64,
-    /// Last revision that a client has seen.
+    /// The last revision that a client has seen.
     seen: u64,
 }
 
@@ -29,7 +30,7 @@ impl Disaster {
         cluster.leader();
         let mut disaster = Self { cluster, http, saved: 0, seen: 0 };
         disaster.saved = disaster.put("saved");
-        // This member has applied the write once it has answered the read.
+        // A linearizable read ensures that this member has applied the write.
         disaster.ask("get config").exits(0);
         disaster.ask("backup snapshot").exits(0);
         disaster.run(&format!("backup save {} backup", disaster.dir(0))).exits(0);
@@ -61,7 +62,7 @@ impl Disaster {
         serde_json::from_str::<Value>(&out).expect("JSON")["revision"].as_u64().expect("a revision")
     }
 
-    /// Replaces the data directory of a member, which must not run, by the backup.
+    /// Replaces the data directory of a stopped member with the backup.
     fn restore(&self, member: usize, options: &str) -> Ended {
         fs::remove_dir_all(self.cluster.servers[member].dir()).expect("removed");
         let (dir, port) = (self.dir(member), self.cluster.port(member));
@@ -77,7 +78,7 @@ impl Disaster {
         ended
     }
 
-    /// Returns the options that restore a member of a cluster with all the old addresses.
+    /// Returns the restore options for a cluster that uses all of the old addresses.
     fn all_members(&self) -> String {
         let ports: Vec<u16> =
             (0..self.http.len()).map(|member| self.cluster.port(member)).collect();
@@ -90,13 +91,14 @@ impl Disaster {
         server.process()
     }
 
-    /// Returns the revision in the header of etcd's API.
+    /// Returns the revision from the header of an etcd API response.
     fn revision(&self, member: usize) -> u64 {
         let response = ask(self.http[member], "kv/range", r#"{"key":"config"}"#);
         number(&response["header"]["revision"])
     }
 
-    /// Returns the first response of a watch of etcd's API, after the one that confirms it.
+    /// Starts a watch through etcd's API, and returns the first response after the `created`
+    /// response.
     fn watch(&self, start: u64) -> Value {
         let request = json!({ "create_request": { "key": "config", "start_revision": start } });
         let lines = open(self.http[0], "watch", &request.to_string()).lines();
@@ -108,7 +110,7 @@ impl Disaster {
     }
 }
 
-/// Parses a number of etcd's API, which is a string in JSON.
+/// Parses an integer from etcd's JSON API, which encodes it as a string.
 fn number(value: &Value) -> u64 {
     value
         .as_str()
@@ -140,7 +142,7 @@ fn watchers_are_told_of_a_restore() {
         assert_eq!(number(&disaster.watch(start)["events"][0]["kv"]["mod_revision"]), bumped + 1);
     }
 
-    // A restart keeps the revision. Another restore of the same file continues above it.
+    // A restart keeps the revision. Restoring the same file again continues at a higher revision.
     disaster.ask("backup snapshot").exits(0);
     disaster.cluster.kill_all();
     disaster.cluster.start_all();
@@ -212,7 +214,8 @@ fn recovery_bumps_the_revision_unless_it_is_kept() {
         disaster.put("new")
     };
     assert_eq!(recover(&mut disaster, &["--keep-revisions"]), disaster.seen + 1);
-    // The bump of the first recovery is still due after the second.
+    // The revision bump from the first recovery still applies, although the second recovery keeps
+    // revisions.
     assert!(recover(&mut disaster, &["", "--keep-revisions"]) > disaster.seen + 1_000_000_000);
 }
 
@@ -225,7 +228,8 @@ fn a_client_whose_session_was_lost_continues() {
     let put = || client.write(Command::from(Txn::put("config", "mine")).encode()).wait();
     put().expect("written");
     disaster.restart_from_backup("");
-    // A write that is sent before the client notices the restart has an unknown outcome.
+    // Read first, because a write that is sent before the client notices the restart has an unknown
+    // outcome.
     client.read(Query::Count.encode(), Consistency::Linearizable).wait().expect("read");
     put().expect("written in a new session");
 }

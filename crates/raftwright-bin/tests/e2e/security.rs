@@ -1,5 +1,5 @@
-//! Tests of who may use a server: other machines, other users of this machine, and programs that
-//! pretend to be a member.
+//! Tests of access control against other machines, other local users, and processes that
+//! impersonate a member.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,10 +9,10 @@ use raftwright_protocol::hello::{PeerIdentity, Role};
 
 use raftwright_testkit::e2e::{Cluster, Process, TIMEOUT, Wire, append, raft, run};
 
-/// The secret of the cluster.
+/// The cluster secret.
 const SECRET: &str = "the secret of this cluster";
 
-/// With `--local-users none`, loopback needs the secret like another machine.
+/// With `--local-users none`, loopback connections need the cluster secret just as remote ones do.
 #[test]
 fn a_changed_secret_file_counts_without_a_restart_and_ends_old_connections() {
     const NEW: &str = "the new secret of this cluster";
@@ -77,7 +77,8 @@ fn nobody_can_pretend_to_be_a_member() {
     append(&cluster.test_dir, "still there", cluster.port(0));
 }
 
-/// A connection that begins like TLS, but is none, must not get any answer with data in it.
+/// A connection that starts with a malformed TLS handshake must not receive any data other than a
+/// TLS alert.
 #[test]
 fn nonsense_instead_of_a_handshake_gets_no_data() {
     let cluster = Cluster::start(1);
@@ -87,7 +88,7 @@ fn nonsense_instead_of_a_handshake_gets_no_data() {
     let mut answer = Vec::new();
     // The server may close the connection before it has read everything.
     let _end = stream.read_to_end(&mut answer);
-    // A TLS alert: its kind, the version, a length of two, and two bytes.
+    // A TLS alert has 7 bytes: the record type (21), the version, the length, and a 2-byte body.
     assert!(answer.is_empty() || (answer[0] == 21 && answer.len() == 7), "{answer:?}");
     let _silent = TcpStream::connect(("127.0.0.1", cluster.port(0))).expect("a connection");
     append(&cluster.test_dir, "meanwhile", cluster.port(0));

@@ -2,7 +2,8 @@
 
 use raftwright_testkit::e2e::{Cluster, append, messages_at_the_end, raft, run};
 
-/// Appends at every server: with all servers, without a minority, and after its return.
+/// Appends a message at every running server in three situations: with all servers up, with a
+/// minority down, and after the minority has returned.
 fn serves(size: usize) {
     let mut cluster = Cluster::start(size);
     let mut expected = Vec::new();

@@ -6,7 +6,7 @@ use serde_json::Value;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Load, agree, append, raft, run};
 
-/// A cluster that compacts its log every few hundred messages.
+/// Starts a cluster that compacts its log every few hundred messages.
 fn cluster(size: usize) -> Cluster {
     let mut cluster = Cluster::new(size);
     for server in &mut cluster.servers {
@@ -17,13 +17,13 @@ fn cluster(size: usize) -> Cluster {
     cluster
 }
 
-/// A load of large messages, which fill segments of the log quickly.
+/// Starts a load of large messages, which quickly fill the log's segments.
 fn load(cluster: &Cluster) -> Load {
     let large = |client, count| format!("m{client}-{count}-{}", "x".repeat(16 * 1024));
     Load::of(&cluster.running(), 4, large)
 }
 
-/// The row of one server in `raft status`.
+/// Returns one server's row from `raft status`.
 fn status(cluster: &Cluster, server: usize) -> Value {
     let address = cluster.servers[server].address();
     let ended = run(&cluster.test_dir, raft(["status", "-o", "json", "--endpoints", &address]));
@@ -74,8 +74,8 @@ fn a_member_that_lacks_compacted_entries_receives_a_snapshot() {
     let away = cluster.follower();
     cluster.servers[away].kill();
     let load = load(&cluster);
-    // Segments double in size, starting at 1 MiB. After this number of messages, the first ones are
-    // removed.
+    // Segments double in size, starting at 1 MiB. After 700 messages, log compaction has removed
+    // the first segments.
     load.wait_for_more(700);
     cluster.servers[away].start(&cluster.test_dir);
     cluster.servers[away]

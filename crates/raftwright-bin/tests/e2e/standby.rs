@@ -1,4 +1,5 @@
-//! Tests of a standby whose source is a cluster of this program, and of its promotion.
+//! Tests of a standby cluster that replicates another cluster of this server, called its source,
+//! and of the cutover that promotes the standby.
 
 use std::io::BufRead;
 use std::net::{TcpListener, TcpStream};
@@ -22,7 +23,7 @@ use crate::etcd_logins::require_logins;
 const FENCED: &str = "etcdserver: corrupt cluster";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// The servers of a source, and after them those of its standby.
+/// A source cluster and its standby. In `cluster.servers`, the source's servers come first.
 struct Pair {
     cluster: Cluster,
     /// The HTTP port of each server.
@@ -34,7 +35,9 @@ struct Pair {
 }
 
 impl Pair {
-    /// Starts only the source. The first server of the standby also waits for the HTTP address of the source's first.
+    /// Creates both clusters, but starts only the source. The first standby server is also
+    /// configured with the HTTP address of the first source server, which it takes over in a
+    /// cutover.
     fn new(sources: usize, standbys: usize) -> Self {
         let mut cluster = Cluster::new(sources);
         let mut http = cluster.add_http_addresses();
@@ -54,7 +57,7 @@ impl Pair {
         Self { cluster, http, source, standby }
     }
 
-    /// A command of `raft` for the cluster with these peer ports.
+    /// Returns a `raft` command for the cluster with these peer ports.
     fn command(ports: &[u16], line: &str) -> Command {
         let mut command = raft(line.split_whitespace());
         command.args(["--endpoints", &address_list(ports)]);
@@ -77,7 +80,7 @@ impl Pair {
         self.at_standby(&self.cutover_line(options))
     }
 
-    /// Starts a cutover, and returns when it waits for the end of the source.
+    /// Starts a cutover, and returns once it is waiting for the source to be stopped.
     fn begin_cutover(&self) -> Process {
         let command = Self::command(&self.standby, &self.cutover_line("-o plain"));
         let process = Process::spawn(command, "cutover", &self.cluster.test_dir.record("cutover"));
@@ -85,7 +88,7 @@ impl Pair {
         process
     }
 
-    /// Waits until a field of the standby's status contains a text, and returns that status.
+    /// Waits until a field of the standby's status contains `text`, and returns the status.
     fn wait_status(&self, field: &str, text: &str) -> Value {
         let mut status = Value::Null;
         wait_until(&format!("the {field} of the standby has `{text}`"), || {
@@ -96,7 +99,8 @@ impl Pair {
         status
     }
 
-    /// Kills the leader of the cluster with these peer ports, and waits for the next one.
+    /// Kills the leader of the cluster with these peer ports. Waits for a new leader, and returns
+    /// its position.
     fn kill_leader(&mut self, ports: &[u16]) -> usize {
         let leader = self.cluster.leader_among(ports);
         self.cluster.servers[leader].kill();
@@ -119,7 +123,7 @@ fn accepts(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
-/// A client of etcd's API at one server.
+/// An etcd API client for one server.
 struct Caller {
     port: u16,
     token: String,
@@ -138,7 +142,7 @@ impl Caller {
         ask(self.port, &self.token, path, &request.to_string())
     }
 
-    /// Makes a call that must succeed. Returns the revision in its answer.
+    /// Sends a request that must succeed, and returns the revision from its response.
     #[track_caller]
     fn done(&self, path: &str, request: &Value) -> u64 {
         let answer = self.ask(path, request);
@@ -154,7 +158,8 @@ impl Caller {
         self.ask("kv/put", &json!({ "key": "refused" }))["error"].take()
     }
 
-    /// Makes four revisions with every kind of change, and a lease with a key. Returns the last revision.
+    /// Creates four revisions that cover every kind of change, including a lease with a key.
+    /// Returns the last revision.
     fn change(&self, lease: u64) -> u64 {
         self.done("lease/grant", &json!({ "ID": lease, "TTL": 1000 + lease }));
         self.put("b/often");
@@ -164,14 +169,15 @@ impl Caller {
         self.done("kv/deleterange", &json!({ "key": "t/", "range_end": "t0" }))
     }
 
-    /// Returns the answer to a read of all keys at a revision; 0 is the newest.
+    /// Reads all keys at a revision, and returns the response. Revision 0 means the latest.
     fn keys(&self, revision: u64) -> Value {
         let all =
             json!({ "key": "a", "range_end": "z", "revision": revision, "serializable": true });
         self.ask("kv/range", &all)
     }
 
-    /// Returns the keys at each revision, or the error, and the leases with their keys.
+    /// Returns the keys (or the error) at each revision up to `last`, followed by the leases and
+    /// their keys.
     fn state(&self, last: u64) -> Vec<Value> {
         let mut state: Vec<Value> = (0..=last).map(|revision| self.keys(revision)).collect();
         let leases = self.ask("lease/leases", &json!({}));
@@ -183,13 +189,14 @@ impl Caller {
         state
     }
 
-    /// Waits until this server has the state of another one, whose newest revision is `last`.
+    /// Waits until this server has the same state as `source`, whose latest revision is `last`.
     fn wait_equal(&self, source: &Self, last: u64) {
         source.wait_for(last);
         self.wait_state(&source.state(last), last);
     }
 
-    /// The same after an import, which lacks the revision of the source's last compaction.
+    /// Like [`Self::wait_equal`], for a standby that has just imported a snapshot. The revision at
+    /// which the source was last compacted is not readable on such a standby.
     fn wait_imported(&self, source: &Self, last: u64, compacted: u64) {
         let mut wanted = source.state(last);
         wanted[usize::try_from(compacted).expect("small")] = source.keys(compacted - 1);
@@ -238,7 +245,8 @@ fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
     pair.start_all();
     callers[3].wait_imported(source, last, 3);
 
-    // Leases without keys and compactions make no events.
+    // Neither leases without keys nor compactions produce watch events, but both must be
+    // replicated.
     source.done("lease/grant", &json!({ "ID": 99, "TTL": 999 }));
     source.done("kv/compaction", &json!({ "revision": 5 }));
     let last = source.done("lease/revoke", &json!({ "ID": 1 }));
@@ -254,7 +262,7 @@ fn a_standby_equals_its_source_through_new_leaders_restarts_and_compactions() {
     let source = &callers[pair.cluster.leader_among(&sources)];
     callers[5].wait_equal(source, source.change(5));
 
-    // The source compacts what the standby lacks.
+    // While the standby is down, the source compacts revisions that the standby has not received.
     let running = &mut pair.cluster.servers[3..];
     running.iter_mut().for_each(Server::kill);
     let compacted = source.change(6);
@@ -277,7 +285,8 @@ fn a_standby_that_is_thousands_of_revisions_behind_needs_no_import() {
     pair.start_all();
     standby.wait_for(source.put("a"));
     pair.cluster.servers[1].kill();
-    // The second slice of a thousand revisions is much larger than the first, so it is cut short.
+    // The standby catches up in slices of 1,000 revisions. The second slice has far more bytes than
+    // the first, so it is cut short.
     for (puts, bytes) in [(1200, 1), (16, 400_000), (1200, 1)] {
         let put = &json!({ "key": "a", "value": "v".repeat(bytes) });
         thread::scope(|scope| {
@@ -300,7 +309,7 @@ fn a_reader_does_not_throttle_the_import_of_a_standby() {
     let put = json!({ "key": "large", "value": "v".repeat(1_000_000) });
     (0..12).for_each(|_| _ = source.done("kv/put", &put));
     pair.start_all();
-    // This reads all the time, as a client with little work.
+    // `wait_for` polls the standby continuously, so it acts as a client with a light load.
     standby.wait_for(source.put("a"));
     assert_eq!(metric(standby.port, "raft_client_requests_delayed_total"), Some(0.0));
 }
@@ -334,7 +343,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
         let answer = standby.ask(path, &request).to_string();
         assert!(answer.contains("this cluster is a standby"), "{path}: {answer}");
     }
-    // The error of a stream is an object. This code is `FailedPrecondition`.
+    // A streaming call reports its error as an object. Code 9 is `FailedPrecondition`.
     assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
     for line in ["put a b", "log append beer", "standby fence"] {
         pair.at_standby(line).exits(1).says(["this cluster is a standby"]);
@@ -343,7 +352,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
     assert_eq!(http::get(standby.port, "/readyz").status, 503);
     assert_eq!(standby.state(last), source.state(last));
 
-    // The deletion of these keys takes 17 MiB.
+    // The revision that deletes these keys has a size of 17 MiB.
     for number in 0..12 {
         let key = format!("~{number}{}", "k".repeat(1450 * 1024));
         let put = source.ask("kv/put", &json!({ "key": key }));
@@ -382,7 +391,8 @@ fn no_lease_ends_at_a_fenced_source_or_at_its_standby() {
     pair.start_all();
     standby.wait_equal(&source, last);
 
-    // A longer lease in a third cluster shows that the time has passed.
+    // Use a longer lease in a third cluster as a clock. When it expires, the TTL of the first lease
+    // has passed.
     Caller::at(clock).done("lease/grant", &json!({ "ID": 7, "TTL": TTL.as_secs() + 1 }));
     Caller::at(clock).done("kv/put", &json!({ "key": "clock", "lease": 7 }));
     assert_eq!(source.put_error(), FENCED);
@@ -445,7 +455,7 @@ fn a_cutover_under_load_keeps_the_address_and_every_acknowledged_write() {
 
     assert_eq!(pair.cutover("").exits(0).out, "this cluster has already been promoted\n");
     pair.cutover("--abort").exits(1).says(["this cluster has already been promoted"]);
-    // With the same arguments, the server serves the address again.
+    // After a restart with the same arguments, the server serves the source's address again.
     pair.cluster.servers[1].kill();
     pair.cluster.servers[1].start(&pair.cluster.test_dir).wait_err("this server now serves");
     pair.cluster.leader_among(&pair.standby);
@@ -467,13 +477,15 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
     assert!(pair.cutover("--abort").exits(0).out.contains("the source accepts writes again"));
     standby.wait_equal(&client, client.change(1));
 
-    // The fence does not protect the users, so a change of them aborts the cutover.
+    // The fence blocks writes to keys, but not changes to users and roles. Such a change must abort
+    // the cutover.
     let command = pair.begin_cutover();
     client.done("auth/role/add", &json!({ "name": "late" }));
     Ended::new("cutover".into(), &command.wait_end()).exits(1).says(["aborted"]);
     client.put("again");
 
-    // An abort after the end of the source gives the address back.
+    // If the cutover is aborted after the source has stopped, the standby releases the source's
+    // address.
     pair.begin_cutover().kill();
     pair.cluster.servers[0].kill();
     wait_until("the standby has the address", || accepts(client.port));
@@ -485,7 +497,8 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
     pair.cutover("--abort").exits(0);
     let last = client.change(2);
 
-    // A stop command that fails leaves the fence. Then another program takes the peer address.
+    // If the stop command fails, the source stays fenced. Afterwards, another process occupies the
+    // source's peer address.
     pair.cutover("--stop false").exits(1).says(["to stop the source failed"]);
     assert_eq!(client.put_error(), FENCED);
     pair.cluster.servers[0].kill();
@@ -530,7 +543,7 @@ fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_a
     pair.cutover("").exits(10).says(["but this standby is a copy of"]);
     source.put("not fenced");
 
-    // An old copy of the source has the right id.
+    // An old copy of the source has the right cluster ID, but an earlier revision.
     pair.cluster.servers[0].kill();
     fs::remove_dir_all(&dir).and_then(|()| fs::rename(&old, &dir)).expect("replaced");
     pair.start_all();
@@ -568,7 +581,8 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
     };
     let mut old_watch = watch();
 
-    // The permission ends with the attempt, and does not wait for the next source.
+    // The permission to reimport is valid for one attempt only. It must not apply to a source that
+    // appears later.
     pair.cluster.servers[0].kill();
     pair.wait_status("problem", "cannot use the source");
     pair.at_standby("standby reimport --yes").exits(1).says(["has kept its old copy"]);

@@ -1,5 +1,6 @@
-//! Tests of the program with the data and the servers of another state machine. Each command either
-//! works without understanding the data, or refuses it by name and changes nothing.
+//! Tests of the `raft` binary with the data and the servers of an application's own state machine.
+//! Each command must either work without interpreting the data, or fail with the state machine's
+//! name and change nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +17,8 @@ use raftwright_testkit::e2e::{
     Cluster, Ended, Server, TIMEOUT, TestDir, add, free_ports, raft, run,
 };
 
-/// The command 1 of this state machine is also a command of the built-in store.
+/// A state machine that sums its commands. The encoding of its command `1` is also a valid command
+/// of the built-in store.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -46,7 +48,7 @@ fn address(port: u16) -> Address {
     format!(":{port}").parse().expect("an address")
 }
 
-/// Starts a counter that is the only member of its cluster, and adds one. Returns the sum too.
+/// Starts a single-member cluster with a counter, and adds 1. Returns the node and the new sum.
 fn count(dir: &Path, port: u16) -> (Node<Counter>, u64) {
     let builder = raftwright::node(dir).listen(address(port)).cluster([address(port)]);
     let node = builder.start(Counter::default).expect("a node").with_timeout(TIMEOUT);
@@ -114,7 +116,7 @@ fn a_node_refuses_the_directory_of_another_state_machine() {
 fn commands_of_the_store_are_not_sent_to_another_state_machine() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let (node, _) = count(&test_dir.join("counter"), port);
-    // This message has the length of a command of the counter.
+    // This message is encoded with the same length as a counter command.
     for line in ["log append 1234567", "log count", "put a b", "del a", "get a", "watch a"] {
         let ended = run_line(&test_dir, &format!("{line} --endpoints :{port}"));
         ended.exits(1).says(["\"counter\"", "only with the built-in store"]);

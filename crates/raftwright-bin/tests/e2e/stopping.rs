@@ -1,5 +1,5 @@
-//! Tests of stopping: a server ends when it receives a signal, although its output or its disk
-//! hangs.
+//! Tests of shutdown. A server must exit when it receives a signal, even if writes to its output
+//! block.
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use raftwright_testkit::e2e::{Cluster, Pidfd, Signal, TIMEOUT, append};
 
-/// A full pipe that no process reads.
+/// Returns a full pipe that nothing reads.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = io::pipe().expect("a pipe");
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -23,14 +23,14 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-/// Starts a command whose output no process reads.
+/// Starts a command whose output goes to a full pipe.
 fn unread(mut command: Command) -> (Child, PipeReader) {
     let (reader, writer) = full_pipe();
     command.stdin(Stdio::null()).stdout(writer.try_clone().expect("a copy")).stderr(writer);
     (command.spawn().expect("it starts"), reader)
 }
 
-/// Waits until the process ends, and returns its exit code.
+/// Waits until the process exits, and returns its exit code.
 #[track_caller]
 fn code(child: &mut Child) -> Option<i32> {
     let pidfd = Pidfd::of(child.id()).expect("a child that is not reaped yet");
@@ -52,7 +52,7 @@ fn a_server_works_and_stops_although_its_output_is_not_read() {
     assert_eq!(code(&mut child), Some(0));
 }
 
-/// Without a hand-over, the other members would wait for their election timeout.
+/// Without a leadership transfer, the other members would have to wait for their election timeout.
 #[test]
 fn a_leader_hands_over_when_it_is_stopped() {
     let mut cluster = Cluster::start(3);
@@ -61,7 +61,7 @@ fn a_leader_hands_over_when_it_is_stopped() {
         cluster.servers[at].terminate();
         cluster.servers[at].set_election_timeout("60s");
         cluster.servers[at].start(&cluster.test_dir);
-        cluster.servers[at].process().wait_err(" leads in term ");
+        cluster.servers[at].process().wait_err(" is the leader in term ");
     }
     assert_eq!(cluster.servers[leader].terminate().code(), Some(0));
     assert_ne!(cluster.leader(), leader);

@@ -1,4 +1,4 @@
-//! Tests of snapshots in etcd's format at a member that has lost its quorum.
+//! Tests of saving a snapshot in etcd's format from the surviving member after quorum loss.
 
 use std::fs;
 
@@ -20,7 +20,7 @@ fn start() -> (Cluster, u16) {
     (cluster, port)
 }
 
-/// Makes the last write of the cluster, and waits until this member has applied it.
+/// Writes the cluster's last key, and waits until this member has applied the write.
 fn put(port: u16, token: &str) {
     assert_eq!(ask(port, token, "kv/put", r#"{"key":"beer"}"#)["header"]["revision"], "2");
     assert_eq!(ask(port, token, "kv/range", r#"{"key":"beer"}"#)["count"], "1");
@@ -63,7 +63,8 @@ fn a_survivor_saves_its_own_state_also_after_a_restart_but_exports_nothing() {
     snapshot_command(&cluster, &format!("export all.db {endpoints}")).exits(1).says(["exists"]);
 
     lose_quorum(&mut cluster);
-    // The member may still believe in a leader, so only its read can fail.
+    // The member may not have noticed yet that the leader is gone, so check only that the read
+    // fails.
     snapshot_command(&cluster, &format!("export none.db {endpoints}")).exits(4);
     check_saves_own_state(&cluster, port, "");
     restart_survivor(&mut cluster);
@@ -101,7 +102,7 @@ fn an_administrator_logs_in_at_a_survivor_after_a_removal_has_ended_all_tokens()
     let own = format!(":{}", cluster.port(0));
     let remove = ["member", "remove", &cluster.servers[2].address(), "--endpoints", &own];
     run(&cluster.test_dir, raft(remove)).exits(0);
-    // A linearizable read at the survivor.
+    // A linearizable read ensures that the survivor has applied the removal.
     run(&cluster.test_dir, raft(["get", "beer", "--endpoints", &own])).exits(0);
     lose_quorum(&mut cluster);
     restart_survivor(&mut cluster);

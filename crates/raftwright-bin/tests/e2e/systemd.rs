@@ -1,4 +1,4 @@
-//! Tests of `Type=notify`: a server reports to systemd when it is ready, its role, and its end.
+//! Tests of systemd's `Type=notify`. A server reports its readiness, its role and its shutdown.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -6,7 +6,7 @@ use std::process;
 
 use raftwright_testkit::e2e::{Cluster, Server, TIMEOUT};
 
-/// The service manager of one server.
+/// Stands in for systemd, and receives the notifications of one server.
 struct Manager(UnixDatagram);
 
 impl Manager {
@@ -19,14 +19,14 @@ impl Manager {
         Self(socket)
     }
 
-    /// The next report.
+    /// Returns the next notification.
     fn next(&self) -> String {
         let mut bytes = [0; 4096];
         let size = self.0.recv(&mut bytes).expect("a report");
         String::from_utf8(bytes[..size].to_vec()).expect("text")
     }
 
-    /// Waits for a report that contains the text.
+    /// Waits for a notification that contains `text`.
     fn wait_for(&self, text: &str) -> String {
         loop {
             let report = self.next();
@@ -40,12 +40,13 @@ impl Manager {
 #[test]
 fn a_server_reports_its_state_to_systemd() {
     let mut cluster = Cluster::new(2);
-    // The path of a socket has at most 107 bytes, which a build folder may exceed.
+    // A socket path is limited to 107 bytes, which a path in the build directory may exceed.
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("a socket");
     let first = Manager::start(&mut cluster, 0, socket, path.to_str().expect("text"));
-    // It is ready although there is no cluster yet: systemd must not wait for the other machines.
+    // The server reports readiness before the cluster exists, because systemd must not wait for the
+    // other machines.
     assert_eq!(first.next(), "READY=1\nSTATUS=waiting to become a member of a cluster");
 
     let name = format!("raft-e2e-notify-{}-{}", process::id(), cluster.port(1));

@@ -1,4 +1,4 @@
-//! Tests of the limit on the text log.
+//! Tests of the size limit of the message log (`--text-log-max`).
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ fn appended(cluster: &Cluster, number: usize) -> (String, Ended) {
     (message, ended)
 }
 
-/// Appends nine messages. The tenth must be refused.
+/// Appends nine messages, and checks that the tenth is rejected.
 fn refuses_the_tenth(cluster: &Cluster, first: usize, report: &mut Report) {
     for number in first..first + 9 {
         let (message, ended) = appended(cluster, number);
@@ -53,7 +53,8 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
         let problem = "text log nearly full: using 909 of 1009 bytes";
         assert!(row["problems"].to_string().contains(problem), "{row}");
     }
-    // The next leader has not seen the refusal, but refuses the message too, also after a restart.
+    // A new leader has not seen the earlier rejection, but must also reject the message. The same
+    // applies after a restart.
     let leader = cluster.leader();
     cluster.servers[leader].kill();
     refuses(&cluster, 10, &mut report);
@@ -63,7 +64,7 @@ fn a_full_text_log_refuses_messages_until_its_limit_is_raised() {
     }
     cluster.start_all();
     refuses_the_tenth(&cluster, 11, &mut report);
-    // Short messages still fit. `agree` needs some.
+    // Short messages still fit. `agree` needs to append a few.
     append(&cluster.test_dir, "short", cluster.port(0));
     agree(&cluster, &report);
 }

@@ -1,4 +1,5 @@
-//! Tests of `raft top` against loads with known shares, and of the causes that `raft why` names.
+//! Tests of `raft top` with workloads of known composition, and of the causes that `raft why`
+//! reports.
 
 use std::io::{BufRead, Read};
 use std::time::Instant;
@@ -42,7 +43,7 @@ fn start_with(test_dir: &TestDir, arguments: &[&str]) -> (Server, u16) {
     let mut server = Server::new(test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}")]);
     server.add_arguments(arguments);
-    server.start(test_dir).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server is the leader");
     (server, http)
 }
 
@@ -64,7 +65,7 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     for _ in 0..10 {
         client.ask("KV/Txn", &field(2, field(2, put("/registry/leases/a", 10))));
     }
-    // `L3JlZ2lzdHJ5L2xlYXNlcy9h` is the key of that lease.
+    // `L3JlZ2lzdHJ5L2xlYXNlcy9h` is `/registry/leases/a` in base64.
     let head = "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nUser-Agent: curl/8\r\n";
     for _ in 0..5 {
         assert_eq!(http::send(ports[1], head, r#"{"key":"L3JlZ2lzdHJ5L2xlYXNlcy9h"}"#).status, 200);
@@ -86,7 +87,8 @@ fn the_calls_of_all_members_and_protocols_are_counted_exactly() {
     let prefixes = ["/registry/leases/ 15", "/registry/pods/ 60", "order- 2"];
     assert_eq!(columns(&all["prefixes"], &["prefix", "calls"]), prefixes);
     assert_eq!(all["prefixes"][0]["received_bytes"], 60 * put("/registry/pods/ns0/p00", 100).len());
-    // A record has 36 bytes, its key and its value. The lease was replaced nine times.
+    // A record's size is 36 bytes plus its key and value. `/registry/leases/a` was overwritten nine
+    // times.
     let sizes = ["/registry/leases/ 1 64 576", "/registry/pods/ 60 9480 0", "order- 1 48 0"];
     assert_eq!(
         columns(&all["sizes"]["prefixes"], &["prefix", "keys", "bytes", "history_bytes"]),
@@ -137,7 +139,7 @@ fn a_watcher_that_does_not_read_lags() {
     slow.wait_for(raftwright_testkit::e2e::http2::DATA);
     let mut writer = Http2::open(port, 1 << 20);
     (0..100).for_each(|_| drop(writer.ask("KV/Put", &put("busy/a", 10_000))));
-    // The watchers learn of a change a moment after its writer.
+    // Poll, because watchers learn of a change slightly later than the writer does.
     let mut looks = (0..1000).map(|_| top(&test_dir, &server.address(), &[])["watchers"].take());
     let watchers = looks.find(|it| it[0]["lag_revisions"].as_u64() > Some(50)).expect("a lag");
     assert_eq!(columns(&watchers, &["prefix", "watchers"]), ["busy/ 1", "quiet/ 1"]);

@@ -1,4 +1,5 @@
-//! Tests of a rolling upgrade to the next version, and of the data of versions whose format is no longer read.
+//! Tests of a rolling upgrade to the next version, and of data in old formats that are no longer
+//! supported.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +12,8 @@ use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Server, TestDir, append, free_ports, raft, refused, run};
 use raftwright_testkit::in_project;
 
-/// Runs a member with the next version, which exists only here: the store, with a higher version of its commands.
+/// Starts a member with a simulated next version, which is the built-in store with a higher
+/// commands version.
 fn start_next_version(server: &Server) -> Node<Store> {
     let address: Address = server.address().parse().expect("an address");
     let builder = raftwright::node(server.dir()).listen(address);
@@ -30,7 +32,8 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     cluster.servers[0].terminate();
     let next = start_next_version(&cluster.servers[0]);
     append(&cluster.test_dir, "with two versions", port);
-    // A leader with the old version sees nothing to finish, and one with the next version refuses.
+    // The upgrade must not finish. A leader on the old version sees nothing to finish, and a leader
+    // on the next version rejects the request.
     ask(&cluster.test_dir, "member finish-upgrade");
     assert_eq!(block_on(next.commands_version()).expect("a version"), COMMANDS_VERSION);
     block_on(next.shutdown()).expect("a clean stop");
@@ -53,16 +56,17 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     refused(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
 }
 
-/// Puts a file that version 0.4.0 has written at this path.
+/// Copies a file written by version 0.4.0 to this path.
 fn place_old_file(fixture: &str, path: &Path) {
     fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
     let fixtures = in_project("crates/raftwright-bin/tests/old-format");
     fs::copy(fixtures.join(fixture), path).expect("copied");
-    // A start would make a file with this mode private.
+    // A normal startup would make this file private, so the mode reveals whether the server touched
+    // it.
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("a mode");
 }
 
-/// Returns the path, the mode and the contents of everything below a folder.
+/// Returns the path, the mode and the contents of everything under a directory.
 fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     let mode = fs::metadata(dir).expect("metadata").permissions().mode();
     if !dir.is_dir() {
@@ -76,7 +80,8 @@ fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     all
 }
 
-/// Runs commands in the folder `old`. Each must refuse the data there, say how to move it, and change nothing.
+/// Runs commands in the directory `old`. Each must reject the data there, explain how to migrate
+/// it, and change nothing.
 fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
     let dir = test_dir.join("old");
     let before = tree(&dir);
@@ -90,7 +95,8 @@ fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
 
 #[test]
 fn an_older_data_directory_is_refused_unchanged() {
-    // The layouts of 0.4.0 and of 0.3.0, and those during a change of the layout, a recovery and an import.
+    // These are the locations of `NODE` in 0.4.0, in 0.3.0, and during a layout migration, a
+    // recovery and an import.
     for place in ["member", "", "member.moving", "member.swapping", "member.new"] {
         let test_dir = TestDir::new();
         place_old_file("NODE", &test_dir.join("old/data").join(place).join("NODE"));
@@ -109,7 +115,7 @@ fn an_older_data_directory_is_refused_unchanged() {
     }
 }
 
-/// The name of a manifest is part of its checksum.
+/// The manifest must keep its original name, because its checksum covers the name.
 const OLD_MANIFEST: &str = "42506f2b076133e9/checkpoints/0000000001";
 
 #[test]

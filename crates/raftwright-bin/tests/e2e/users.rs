@@ -1,4 +1,4 @@
-//! Tests of users with few rights, who log in with a join token or a certificate.
+//! Tests of users with limited permissions, who authenticate with a join token or a certificate.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -22,7 +22,7 @@ fn a_user_may_do_what_the_roles_allow() {
     }
     cluster.start_all();
     let test_dir = &cluster.test_dir;
-    // Her requests go to a follower, which forwards them.
+    // Send the requests to a follower, so that they are forwarded to the leader.
     let endpoint = cluster.servers[cluster.follower()].address();
     let home = test_dir.join("alice");
     fs::create_dir(&home).expect("a folder");
@@ -56,7 +56,7 @@ fn a_user_may_do_what_the_roles_allow() {
     alice(&["get", "app/color"]).exits(6);
     root(&["auth", "user", "delete", "alice"]).exits(0);
     alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
-    // Another user with the same name does not get the login of the first one.
+    // The deleted user's credentials do not work for a new user with the same name.
     root(&["auth", "user", "set", "alice", "--role", "reader"]).exits(0);
     alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
 

@@ -12,7 +12,8 @@ use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Ended, TIMEOUT, TestDir, append, free_ports, raft, run};
 
-/// A state machine that begins with another number on some members.
+/// A state machine that holds one number. Tests make members diverge by starting them with
+/// different numbers.
 struct Number(u64);
 
 impl StateMachine for Number {
@@ -34,7 +35,8 @@ impl StateMachine for Number {
     }
 }
 
-/// Repeats a command until its output shows the awaited state, because members learn of changes one after the other.
+/// Repeats a command until its output satisfies `is_awaited`, because members learn of changes at
+/// different times.
 fn run_until(test_dir: &TestDir, line: &str, is_awaited: impl Fn(&Ended) -> bool) -> Ended {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -96,7 +98,8 @@ fn verify_status_and_why_name_an_outvoted_member_and_its_remedy() {
     let stopped =
         format!("error: {wrong} stopped serving: state hash differs from the majority's\n");
     let silent = format!("hint: {wrong}: this server has diverged from the other members");
-    // If the leader changes, the command asks again, and may see only the second result.
+    // If the leader changes, the command retries. By then, the diverged member may already have
+    // stopped responding.
     let found = ask("verify", &|it| it.err.contains(&stopped) || it.err.contains(&silent)).exits(3);
     if found.err.contains(&stopped) {
         assert_eq!(cell(&found, wrong, 2), Some("outvoted"), "{found:?}");
@@ -141,7 +144,7 @@ fn an_outvoted_member_shows_no_page_because_its_users_may_be_old() {
         builder.commands_version(COMMANDS_VERSION).start(with_a_lease).expect("a node")
     });
     cluster.servers[0].add_arguments(&["--http", &format!(":{http}")]);
-    cluster.servers[0].start(&cluster.test_dir).wait_err("leads in term");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("is the leader in term");
     wait_until("the page answers", || get(http, "/v1/status").0 == 200);
     let verify = format!("verify --endpoints {}", addresses[1]);
     run_until(&cluster.test_dir, &verify, |it| it.err.contains("has diverged"));

@@ -13,7 +13,7 @@ fn why(cluster: &Cluster) -> Ended {
     run(&cluster.test_dir, raft(["why", "--timeout", "5s", "--endpoints", &list]))
 }
 
-/// Repeats the command until the answer fulfils the condition, because servers need a moment to
+/// Repeats `raft why` until its output satisfies `is_wanted`, because servers need a moment to
 /// notice changes.
 fn why_until(cluster: &Cluster, is_wanted: impl Fn(&Ended) -> bool) -> Ended {
     let deadline = Instant::now() + TIMEOUT;
@@ -37,7 +37,7 @@ fn why_names_the_leader_of_a_working_cluster() {
     cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
     let well = why(&cluster);
     let leader = cluster.servers[cluster.leader()].address();
-    // A slow disk is reported too, and is possible on a busy machine.
+    // `raft why` also reports slow disks, which can occur on a busy machine.
     let slow = well.out.contains("slow disk");
     assert!(
         slow || first_line(&well).contains(&format!("no problems found: {leader} is the leader")),
@@ -98,7 +98,8 @@ fn why_reports_the_reason_of_a_refused_change() {
     let leader = cluster.leader();
     let (gone, removed) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.servers[gone].kill();
-    // One of the two remaining members does not answer. The leader must notice this first.
+    // The removal would leave two members, one of which is down. Wait until the leader has noticed
+    // that it is down.
     let silent = format!("has no connection to {}", cluster.servers[gone].address());
     why_until(&cluster, |asked| asked.out.contains(&silent) && has_been_silent(&cluster, leader));
     let (port, via) = (cluster.port(removed), cluster.port(leader));

@@ -1,4 +1,4 @@
-//! Tests of the continuous backup to S3, with SeaweedFS as its server.
+//! Tests of the continuous backup to S3, with SeaweedFS as the S3 server.
 
 use std::fs;
 use std::process::Command;
@@ -14,10 +14,11 @@ use raftwright_testkit::e2e::{
 const TARGET: &str = "s3://backups/cluster";
 const LOGIN: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "raft"), ("AWS_SECRET_ACCESS_KEY", "beer")];
 
-/// The age of the oldest acknowledged write that a backup may lack.
+/// The recovery point objective: the maximum age of an acknowledged write that is missing from the
+/// backup.
 const LOSS_MAX: Duration = Duration::from_secs(5);
 
-/// A server of S3 with one bucket.
+/// An S3 server with one bucket.
 struct S3 {
     process: Process,
     ports: [u16; 8],
@@ -47,20 +48,21 @@ impl S3 {
         Self { process, ports }
     }
 
-    /// Gives a command the endpoint and the login.
+    /// Adds the S3 endpoint and credentials to a command's environment.
     fn connect(&self, mut command: Command) -> Command {
         command.envs(LOGIN).env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.ports[0]));
         command
     }
 
-    /// Starts a member with its backup here.
+    /// Starts a member that backs up to this S3 server.
     fn start_member(&self, cluster: &mut Cluster, at: usize, variables: &[(&str, &str)]) {
         let mut command = self.connect(cluster.servers[at].command());
         command.env("RAFT_BACKUP", TARGET).envs(variables.iter().copied());
         cluster.servers[at].start_as(command, &cluster.test_dir);
     }
 
-    /// Replaces a cluster that does not run by a restored one at other addresses, and returns its messages.
+    /// Restores the backup of a stopped cluster into a new cluster with different addresses, and
+    /// returns its messages.
     fn restore(self, old: Cluster) -> Vec<String> {
         let mut cluster = Cluster::in_dir(old.test_dir, old.servers.len());
         for server in &cluster.servers {
@@ -77,7 +79,8 @@ impl S3 {
 }
 
 impl Drop for S3 {
-    /// SeaweedFS puts a socket for each of its ports there, whatever `TMPDIR` says.
+    /// Removes the socket files that SeaweedFS creates in `/tmp`, one for each port, regardless of
+    /// `TMPDIR`.
     fn drop(&mut self) {
         for file in fs::read_dir("/tmp").into_iter().flatten().flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
@@ -98,7 +101,8 @@ fn the_loss_of_all_members_costs_only_the_last_seconds() {
     wait_for_index(&cluster, append(&cluster.test_dir, "first", leader).index());
 
     let load = Load::start(&cluster.running(), 4);
-    // Messages between those of the load, with the times at which they were acknowledged.
+    // Marker messages that are interleaved with the load, with the times at which they were
+    // acknowledged.
     let mut marks: Vec<(String, Instant)> = Vec::new();
     for seconds in [2, 1, 3, 2] {
         let killed = cluster.leader();

@@ -1,5 +1,6 @@
-//! Tests with failing system calls: each call that changes the disk fails once, or the server is
-//! killed in it, during the start and while clients write. Acknowledged data must survive.
+//! Injects faults into system calls, during startup and while clients write. Each call that
+//! modifies the disk either fails once, or the server is killed during it. Acknowledged data must
+//! survive.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ const WRITES: &str = "pwritev,pwrite64";
 const SYNCS: &str = "fdatasync,fsync";
 const NAMES: &str = "renameat,renameat2,unlinkat,mkdirat";
 
-/// Limit for the calls of one kind. A start and a short load need far fewer.
+/// An upper bound on the number of calls of one kind. A startup and a short load need far fewer.
 const CALLS_MAX: u32 = 300;
 
 /// Number of messages in a short load.
@@ -25,7 +26,7 @@ const MESSAGES: u64 = 12;
 enum Made {
     /// The server was killed.
     Killed,
-    /// The server ended with exit code 8 because of the disk.
+    /// The server exited with code 8 because of a disk error.
     Ended,
     /// The server continued.
     WentOn,
@@ -50,7 +51,8 @@ fn a_server_is_killed_at_every_rename_or_removal() {
 fn every_call_fails() {
     for calls in [WRITES, SYNCS, NAMES] {
         let made = sweep(calls, "error=EIO");
-        // If the log fails, the server ends. If a new file fails, the server creates it again.
+        // If a write to the log fails, the server exits. If creating a new file fails, the server
+        // retries.
         assert!(!made.contains(&Made::Killed), "{calls}: {made:?}");
         assert!(calls == NAMES || made.is_empty() || made.contains(&Made::Ended), "{calls}");
     }
@@ -78,8 +80,9 @@ fn killed_everywhere(calls: &str) {
     assert!(made.iter().rev().skip(1).all(|made| *made == Made::Killed), "{calls}: {made:?}");
 }
 
-/// Starts a server again and again in one directory, under load. In each run, the next call of
-/// these kinds fails, until there is no further call. Returns the effects.
+/// Restarts a server repeatedly on the same data directory, under load. Run N injects the fault
+/// into the Nth of these calls, until a run makes fewer than N calls. Returns the effect of each
+/// fault.
 fn sweep(calls: &str, fault: &str) -> Vec<Made> {
     let mut made = Vec::new();
     require(&["strace"]);
@@ -116,8 +119,8 @@ fn sweep(calls: &str, fault: &str) -> Vec<Made> {
     made
 }
 
-/// Starts new clusters of one server. Each is killed at the next call of these kinds during its
-/// first start. The next start in the same directory must succeed.
+/// Kills new single-member clusters during their first startup, the Nth cluster at the Nth of these
+/// calls. Restarting on the same data directory must succeed.
 fn first_starts(calls: &str) {
     require(&["strace"]);
     let test_dir = TestDir::new();
@@ -128,7 +131,8 @@ fn first_starts(calls: &str) {
         let fault = format!("{calls}:signal=KILL:when={number}");
         let command = Tracer::command(&server, &fault, &test_dir.record("strace"));
         let process = server.start_as(command, &test_dir);
-        let leads = |seen: &Seen| seen.err.iter().any(|line| line.contains(" leads in term "));
+        let leads =
+            |seen: &Seen| seen.err.iter().any(|line| line.contains(" is the leader in term "));
         let ended = ended_before(process, || leads(&process.seen()));
         let is_over = ended.is_none();
         let seen = ended.unwrap_or_else(|| process.kill());
@@ -143,7 +147,8 @@ fn first_starts(calls: &str) {
     }
 }
 
-/// Waits until a process has ended or the condition is true.
+/// Waits until the process exits or `other` returns `true`. Returns the process's output if it
+/// exited.
 fn ended_before(process: &Process, other: impl Fn() -> bool) -> Option<Seen> {
     let deadline = Instant::now() + TIMEOUT;
     while !other() {

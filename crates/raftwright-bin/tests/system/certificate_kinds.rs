@@ -1,6 +1,7 @@
-//! Tests of the certificates that etcd accepts and the public web does not.
+//! Tests of certificates that etcd accepts, but that are invalid under the rules of the public web
+//! PKI.
 //!
-//! Each case has a server of its own, because a log leaves out a reason that it has given before.
+//! Each case uses its own server, because a server does not log the same rejection reason twice.
 
 use std::io::{self, Read};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -21,7 +22,7 @@ use raftwright_testkit::e2e::{
     Ca, Ended, Process, TIMEOUT, TestDir, raft, readable, require, run, shell,
 };
 
-/// A kind of certificate is given by its extensions.
+/// The kinds of certificates, each defined by its X.509 extensions.
 const VERSION_1: &str = "";
 const CA_TRUE: &str = "subjectAltName=IP:127.0.0.1,DNS:localhost\nbasicConstraints=CA:TRUE";
 const ANY_USAGE: &str =
@@ -29,8 +30,8 @@ const ANY_USAGE: &str =
 const USUAL: &str = "subjectAltName=IP:127.0.0.1,DNS:localhost";
 const KINDS: [&str; 3] = [VERSION_1, CA_TRUE, ANY_USAGE];
 
-/// Shell functions. `issue NAME ISSUER EXTENSIONS OPTIONS` creates `NAME.key`, and `NAME.pem` with the whole chain.
-/// The serial number has its highest bit set, which adds a byte to its encoding.
+/// Shell functions. `issue NAME ISSUER EXTENSIONS OPTIONS` creates `NAME.key`, and `NAME.pem` with
+/// the whole chain. The serial number has its highest bit set, which adds a byte to its encoding.
 const FUNCTIONS: &str = r#"
 set -e
 key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
@@ -47,28 +48,30 @@ printf '[ca]\ndefault_ca=own\n[own]\ndatabase=index\ncrlnumber=number\n' >ca.con
 touch index; echo 01 >number; trust ca; list ca
 "#;
 
-/// Commands that create a certificate for root that is accepted.
+/// Commands that create a valid certificate for the user root.
 const ISSUED: &str = r#"issue root ca "$KIND""#;
 const SELF_SIGNED: &str = r#"rm trusted.pem; self_sign root "$KIND"; trust root"#;
 
 const NOT_DIRECT: &str = "not signed directly by a trusted CA";
 
-/// Commands that create a certificate for root with one flaw, and the reason in the log.
+/// Commands that create a certificate for root with one flaw, each with the rejection reason that
+/// the server must log.
 const FLAWS: &[(&str, &str)] = &[
     (r#"issue root ca "$KIND" '-days -1'"#, "Expired"),
     (r#"self_sign root "$KIND" '-days -1'; trust root"#, "Expired"),
-    // Foreign.
+    // Issued by a CA that is not itself trusted.
     (r#"self_sign other "$CA"; issue root other "$KIND""#, NOT_DIRECT),
     (r#"issue other ca "$CA"; issue root other "$KIND""#, NOT_DIRECT),
     // Forged, with the name of the CA or of a trusted certificate.
     (r#"(cn=Company; self_sign other "$CA"); issue root other "$KIND""#, "BadSignature"),
     (r#"self_sign root "$KIND"; trust root; self_sign root "$KIND""#, "BadSignature"),
-    // Shown without its key.
+    // Presented without the matching private key.
     (r#"issue root ca "$KIND"; request root"#, "BadSignature"),
     (r#"self_sign root "$KIND"; trust root; request root"#, "BadSignature"),
 ];
 
-/// The same for flaws that are tried only with clients. Peers have the same checks, but no revocation lists.
+/// Like [`FLAWS`], but tested only with clients. Peers are subject to the same checks, except for
+/// revocation lists.
 const MORE_FLAWS: &[(&str, &str)] = &[
     (r#"issue root ca "$KIND"; revoke"#, "Revoked"),
     (r#"issue root ca "$KIND"; trust root; revoke"#, "Revoked"),
@@ -166,7 +169,7 @@ fn members_share_one_certificate() {
             let case = Case::new(kind, commands);
             let peers = [case.ports, Peer::reserve()];
             for server in &peers.map(|peer| case.member(peer, &peers, "root", "")) {
-                server.wait_err("leads in term");
+                server.wait_err("is the leader in term");
             }
         }
     }
@@ -180,7 +183,8 @@ fn a_peer_with_a_flawed_certificate_is_refused_in_both_directions() {
             let other = Peer::reserve();
             let listener = TcpListener::bind(other.address()).expect("a free port");
             let server = case.member(case.ports, &[case.ports, other], "server", "");
-            // On a busy machine, the server may give up a dial before it gets the certificate.
+            // Retry, because on a busy machine the server may abandon a connection attempt before
+            // it receives the certificate.
             assert!((0..20).any(|_| case.answer_dial(&listener).is_err_and(|it| is_alert(&it))));
             logs(
                 &server,
@@ -203,7 +207,8 @@ fn a_peer_needs_the_right_name_in_each_kind() {
         };
         let mut rows =
             vec![("", as_dialler), (" --peer-allowed-name bob", "none of the allowed names")];
-        // An allowed common name does not make up for the address of another machine.
+        // A certificate for another machine's address is rejected even if its common name is
+        // allowed.
         rows.extend((kind != VERSION_1).then_some((" --peer-allowed-name root", as_dialler)));
         for (options, reason) in rows {
             let case = Case::new(&far, ISSUED);
@@ -223,13 +228,15 @@ fn a_member_dials_with_version_1_and_an_allowed_common_name() {
     let start =
         |at: usize, name| case.member(peers[at], &peers, name, " --peer-allowed-name root,server");
     let (_first, second) = (start(0, "server"), start(1, "server"));
-    second.wait_err("leads in term");
+    second.wait_err("is the leader in term");
     drop(second);
-    // It cannot be dialled any more, so all traffic takes the connections that it opens.
-    start(1, "root").wait_err("leads in term");
+    // A version 1 certificate contains no host name, so the other member can no longer connect to
+    // this one. All traffic uses the connections that this member opens.
+    start(1, "root").wait_err("is the leader in term");
 }
 
-/// A directory with a CA, a usual certificate for a server, and the certificate of root that is tried.
+/// A directory with a CA, an ordinary server certificate, and the certificate under test, which is
+/// for the user root.
 struct Case {
     test_dir: TestDir,
     ports: Peer,
@@ -254,7 +261,7 @@ impl Case {
         run(&self.test_dir, command)
     }
 
-    /// Starts a server that shows the certificate with this name to its clients.
+    /// Starts a server that presents the certificate `name` to its clients.
     fn serve_clients(&self, name: &str) -> Process {
         let Peer { port, http } = self.ports;
         let args = format!(
@@ -264,11 +271,11 @@ impl Case {
         let mut command = raft(args.split(' '));
         command.current_dir(self.test_dir.path());
         let server = Process::spawn(command, "the server", &self.test_dir.record("server"));
-        server.wait_err("this server leads");
+        server.wait_err("this server is the leader");
         server
     }
 
-    /// Starts a server that shows the certificate with this name to its peers.
+    /// Starts a server that presents the certificate `name` to its peers.
     fn member(&self, own: Peer, all: &[Peer], name: &str, more: &str) -> Process {
         let files = format!("--peer-cert {name}.pem --peer-key {name}.key --peer-ca trusted.pem");
         let options = format!("{files} --cluster-state new{more}");
@@ -280,14 +287,16 @@ impl Case {
         found.and_then(Iterator::collect).expect("certificates")
     }
 
-    /// Returns the chain and the key of root. Unlike other programs, it does not mind if they do not match.
+    /// Returns root's certificate chain and key. Unlike ordinary TLS clients, it does not check
+    /// that they match.
     fn shown(&self) -> Arc<SingleCertAndKey> {
         let key = PrivateKeyDer::from_pem_file(self.test_dir.join("root.key")).expect("a key");
         let key = any_supported_type(&key).expect("a known kind of key");
         Arc::new(CertifiedKey::new(self.certificates("root.pem"), key).into())
     }
 
-    /// Tries each way in which a client can show a certificate.
+    /// Presents the certificate in each of the three ways that a client can. Returns whether each
+    /// attempt was rejected.
     fn refusals_of_client(&self) -> [bool; 3] {
         let Peer { port, http } = self.ports;
         [(http, &TLS12, "http/1.1"), (http, &TLS13, "http/1.1"), (port, &TLS13, "raft-certificate")]
@@ -313,7 +322,8 @@ impl Case {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
         socket.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let outcome = tls.complete_io(&mut socket).and_then(|_| {
-            // In TLS 1.3, a refusal follows the handshake. Otherwise this makes the server close the connection.
+            // In TLS 1.3, a rejection arrives after the handshake, so a read is needed to see it.
+            // If the certificate was accepted, this shutdown makes the server close the connection.
             let _may_be_closed = socket.shutdown(Shutdown::Write);
             Stream::new(&mut tls, &mut socket).read(&mut [0])
         });
@@ -337,7 +347,7 @@ fn is_alert(error: &io::Error) -> bool {
     matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(Error::AlertReceived(_)))
 }
 
-/// Waits for a line with an event and its reason.
+/// Waits for a log line that contains both `event` and `reason`.
 fn logs(server: &Process, event: &str, reason: &str) {
     server.wait(&format!("`{event}` with `{reason}`"), |seen| {
         seen.err.iter().any(|line| line.contains(event) && line.contains(reason)).then_some(())

@@ -1,4 +1,5 @@
-//! Tests of `--client-ca` at the HTTP address. They use loopback, where it must hold like anywhere else.
+//! Tests of `--client-ca` on the HTTP address. They connect over loopback, where the option must be
+//! enforced just as it is for remote clients.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -11,7 +12,7 @@ use raftwright_testkit::e2e::{Ca, Ended, Process, TestDir, clean, free_ports, ra
 const PUT: &[u8] = b"\x0a\x01a";
 const FUTURE_READ: &[u8] = b"\x0a\x01a\x20\x63";
 
-/// Makes a gRPC call. Returns the code and the text of its status.
+/// Makes a gRPC call, and returns the status code and message.
 fn grpc(test_dir: &TestDir, options: &str, url: &str, request: &[u8]) -> (u8, String) {
     let (file, length) = (test_dir.record("request"), request.len() as u32);
     fs::write(&file, [&[0][..], &length.to_be_bytes(), request].concat()).expect("written");
@@ -27,7 +28,7 @@ fn grpc(test_dir: &TestDir, options: &str, url: &str, request: &[u8]) -> (u8, St
     (code, header("grpc-message: ").unwrap_or_default().to_owned())
 }
 
-/// A server that requires certificates of the ca.
+/// A server that requires client certificates issued by the test CA.
 struct Server<'a> {
     test_dir: &'a TestDir,
     process: Process,
@@ -35,7 +36,7 @@ struct Server<'a> {
     http: u16,
 }
 
-/// Creates a ca with certificates for the server, root and bob.
+/// Creates a CA, and issues certificates for the server, root and bob.
 fn ca(test_dir: &TestDir) -> Ca<'_> {
     let ca = Ca::create(test_dir);
     for name in ["server", "root", "bob"] {
@@ -53,7 +54,7 @@ impl<'a> Server<'a> {
         Self::start_at(test_dir, free_ports(), options)
     }
 
-    /// Ends the server, and starts it again at the same ports.
+    /// Kills the server, and starts it again on the same ports.
     fn restart(self, options: &str) -> Self {
         self.process.kill();
         Self::start_at(self.test_dir, [self.own, self.http], options)
@@ -65,7 +66,7 @@ impl<'a> Server<'a> {
         let mut server = raft(args.split_whitespace());
         server.current_dir(test_dir.path());
         let process = Process::spawn(server, "the server", &test_dir.record("server"));
-        process.wait_err("this server leads");
+        process.wait_err("this server is the leader");
         Self { test_dir, process, own, http }
     }
 
@@ -81,7 +82,7 @@ impl<'a> Server<'a> {
         curl
     }
 
-    /// Makes a JSON call with the certificate that has this name.
+    /// Sends a JSON request with the client certificate `name`.
     fn call(&self, name: &str, path: &str, body: &str) -> String {
         let options = format!("{} -d {body}", login(name));
         run(self.test_dir, self.curl("https", &options, &format!("/v3/{path}"))).out
@@ -92,7 +93,8 @@ impl<'a> Server<'a> {
         grpc(self.test_dir, &login(name), &url, request)
     }
 
-    /// Sends the headers of a request as bob, and its body only after `meanwhile`. Returns the answer.
+    /// Sends the headers of a request as bob, runs `meanwhile`, and only then sends the body.
+    /// Returns the response.
     fn hold_back(&self, path: &str, body: &str, meanwhile: impl FnOnce()) -> String {
         let headers = "-H expect:100-continue -H content-type:application/octet-stream";
         let options = format!("{} --http1.1 -v -X POST -T - {headers}", login("bob"));
@@ -239,7 +241,7 @@ fn a_connection_without_a_certificate_is_sent_away() {
     let mut stranger = Http2::open(server.http, 1 << 20);
     stranger.call("KV/Put", PUT);
     stranger.wait_for(GOAWAY);
-    // Pings do not keep it open.
+    // Pings must not keep the connection open.
     while stranger.read().is_some() {
         stranger.frame(PING, 0, 0, &[0; 8]);
     }

@@ -1,4 +1,4 @@
-//! Tests of the port for etcd clients with other programs: `strace` and nginx.
+//! Tests of the etcd client port that need `strace` or nginx.
 
 use std::fs;
 
@@ -84,14 +84,15 @@ fn the_example_for_nginx_works() {
     for (example, port) in
         [12379, 12380, 2379, 2381, 2383].into_iter().zip([json, grpc].iter().chain(&members))
     {
-        // A new port may begin with the digits of an example.
+        // Mark replaced ports with `@`, because a new port may begin with the digits of a port that
+        // is replaced later.
         text = text.replace(&format!(":{example}"), &format!(":@{port}"));
     }
     text = text.replace(":@", ":");
     let test_dir = &cluster.test_dir;
     fs::write(test_dir.join("nginx.conf"), text).expect("written");
     let mut nginx = clean("nginx");
-    // Without a master process, it keeps running as this user.
+    // Without a master process, nginx keeps running as the current user.
     let options = "daemon off; master_process off; pid pid; error_log stderr notice;";
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-g", options, "-p"]).arg(test_dir.path());
     let nginx = Process::spawn(nginx, "nginx", &test_dir.record("nginx"));

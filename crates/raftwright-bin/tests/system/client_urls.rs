@@ -1,4 +1,4 @@
-//! The commands of `raft` through a client URL with TLS.
+//! Tests of `raft` commands that connect through a client URL with TLS.
 
 use raftwright_testkit::e2e::{Ca, TestDir, as_etcd, clean, free_ports, raft, run};
 

@@ -1,4 +1,4 @@
-//! A cutover from a real etcd, and the way back.
+//! Tests of a cutover from a real etcd, and of the rollback to etcd.
 
 use std::fs;
 use std::process::Command;
@@ -9,11 +9,12 @@ use raftwright_testkit::e2e::{
 
 use crate::etcd_snapshot::{add_users, etcdctl, etcdutl, fill, state};
 
-/// A client of the https URL, with a certificate and a password.
+/// The `etcdctl` flags for the https URL, with a client certificate and a password.
 const CLIENT: &str = "--cacert ca.pem --cert client.pem --key client.key --user root:pw \
                       --dial-timeout 60s --command-timeout 60s --write-out json";
 
-/// Flags that etcd and its successor share, except for the directory and the peer port.
+/// Returns the flags for etcd or for the standby that replaces it. The two differ only in the data
+/// directory and the peer port.
 fn flags(dir: &str, peer: u16, [secure, plain]: [u16; 2]) -> String {
     let urls = format!("https://127.0.0.1:{secure},http://127.0.0.1:{plain}");
     let peer = format!("https://127.0.0.1:{peer}");
@@ -72,7 +73,7 @@ fn clients_with_tls_and_passwords_keep_everything_in_a_cutover_and_on_the_way_ba
     let command = configured(as_etcd::command(&test_dir, &flags("new", new_peer, [secure, plain])));
     let new = Process::spawn(command, "standby", &test_dir.record("standby"));
     own(&["standby", "cutover", "--dry-run"]).exits(0).says(["compared 3922 keys"]);
-    // These reach the standby after its import.
+    // These changes reach the standby after its initial import.
     add_users(&test_dir, plain);
     put_gets(66);
     own(&["standby", "cutover", "--source-password-file", "wrong"])
@@ -120,7 +121,8 @@ fn an_etcd_that_was_restored_with_a_bumped_revision_does_not_overwrite_its_stand
     .exits(0);
     old.kill();
 
-    // The same member and token give the same cluster id, and the revision is higher.
+    // Restoring with the same member and token produces the same cluster ID, but with a higher
+    // revision.
     let url = &*format!("https://127.0.0.1:{peer}");
     let member = ["--name", "a", "--initial-advertise-peer-urls", url];
     let cluster = ["--initial-cluster", &format!("a={url}"), "--data-dir", restored];

@@ -1,4 +1,5 @@
-//! What a cutover from a real etcd checks before its irreversible steps, and the bounds of its pause.
+//! Tests of the checks that a cutover from a real etcd performs before its irreversible steps, and
+//! of the limit on its write pause.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -18,7 +19,7 @@ use raftwright_testkit::e2e::{
 const SERVER: &str = "--cert-file server.pem --key-file server.key";
 const CLIENTS: &str = "--trusted-ca-file ca.pem --client-cert-auth";
 
-/// An etcd, and the settings of a standby on its machine.
+/// A running etcd, and the settings for a standby on the same machine.
 struct Fixture {
     etcd: Process,
     test_dir: TestDir,
@@ -45,7 +46,8 @@ fn member_flags(peer: u16, all: &[u16]) -> String {
 }
 
 impl Fixture {
-    /// With `https`, etcd demands client certificates. The files `other*` are of another CA with the same name.
+    /// Starts etcd. If `scheme` is `https`, etcd requires client certificates. The `other*` files
+    /// belong to a different CA with the same name.
     fn new(scheme: &str, members: usize) -> Self {
         require(&["etcd", "etcdctl"]);
         let test_dir = TestDir::new();
@@ -133,7 +135,8 @@ impl Fixture {
         }
     }
 
-    /// Returns a URL that leads to etcd. In both directions, data waits until `pass` has returned.
+    /// Starts a proxy to etcd, and returns its URL. The proxy calls `pass` before it forwards each
+    /// piece of data, in either direction.
     fn link(&self, pass: impl Fn() + Clone + Send + 'static) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("an address"));
@@ -242,7 +245,7 @@ fn a_source_that_answers_with_an_error_is_not_lost() {
             .exits(1)
             .says(["responds to this command, with an error"]);
         ended(&fixture.begin(&["--source-lost"], None)).exits(1).says(["responds to member"]);
-        // The system still accepts its connections.
+        // While etcd is paused, the kernel still accepts connections to it, but nothing responds.
         fixture.etcd.signal(Signal::STOP);
         fixture.cutover(&["--source-lost"]).exits(0);
     }
@@ -261,7 +264,8 @@ fn a_stop_command_that_hangs_does_not_delay_the_promotion() {
 fn a_source_is_not_fenced_while_the_lag_is_too_large_for_the_maximum_pause() {
     let fixture = Fixture::new("http", 1);
     let _member = fixture.start_member(0, &fixture.url, "", &fixture.url);
-    // Each message of the command takes as long as a whole etcdctl.
+    // Delay each message of the cutover command by one run of `etcdctl put`, so that the source
+    // keeps changing.
     let url = fixture.url.clone();
     let slow = fixture.link(move || {
         let _written = clean("etcdctl").args(["put", "beer", "cold", "--endpoints", &url]).output();
@@ -289,7 +293,7 @@ fn the_maximum_pause_holds_even_if_the_standby_freezes_after_the_fence() {
     member.signal(Signal::CONT);
     ended(&command).exits(1).says(["aborted", "maximum pause of 3000 ms"]);
 
-    // From the phase stopping on, the maximum does not count.
+    // Once the cutover has reached the `Stopping` phase, the maximum pause no longer applies.
     let command = fixture.begin(&["--max-pause", "3s"], Some(&fixture.url));
     command.wait_err("now disable and kill");
     assert!(command.ends_within(Duration::from_secs(4)).is_none() && is_fenced(port));

@@ -1,4 +1,4 @@
-//! Tests of data directories: their default location, permissions, and errors at the start.
+//! Tests of data directories on read-only file systems.
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ fn a_server_whose_disk_becomes_read_only_ends() {
     let leader = cluster.leader();
     let load = Load::start(&cluster.running(), 4);
     load.wait_for_more(20);
-    // ext4 does this when it finds an error in its own data.
+    // ext4 becomes read-only when it detects an error in its own metadata.
     cluster.images[leader].find_an_error();
     let seen = cluster.servers[leader].process().wait_end();
     assert_eq!(seen.code(), Some(8), "{}", seen.story());

@@ -1,5 +1,5 @@
-//! Tests with disks that fail, hang or are slow: the server loses leadership or ends, and no
-//! acknowledged data is lost.
+//! Tests with disks that fail, hang or are slow. A server whose disk fails or hangs must lose
+//! leadership or exit, and no acknowledged data may be lost.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use raftwright_testkit::e2e::{
     Cluster, Image, Load, Rng, TIMEOUT, TestDir, Tracer, address_list, agree, raft, require, run,
 };
 
-/// Longer than any test.
+/// A fault that makes `fdatasync` hang for longer than any test runs.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 #[test]
@@ -23,7 +23,7 @@ fn a_failed_sync_ends_a_server_and_nothing_is_lost() {
         load.wait_for_more(10);
         let victim = if round % 2 == 0 { cluster.leader() } else { cluster.follower() };
         cluster.servers[victim].terminate();
-        // The first syncs belong to the start.
+        // The first few syncs happen during startup, so the fault may also hit there.
         let fault = format!("fdatasync,fsync:error=EIO:when={}", 1 + rng.below(40));
         let record = cluster.test_dir.record("strace");
         let command = Tracer::command(&cluster.servers[victim], &fault, &record);
@@ -34,8 +34,8 @@ fn a_failed_sync_ends_a_server_and_nothing_is_lost() {
         let said = seen.err.iter().any(|line| line.contains("os error 5"));
         assert!(said, "{fault}: the error was not printed: {}", seen.story());
         cluster.servers[victim].ended(seen);
-        // The page cache may contain data that is not on disk. The restarted server must have
-        // written it again.
+        // After a failed fsync, the page cache may contain data that is not on disk. The power
+        // failure below checks that the restarted server has rewritten that data.
         cluster.start_all();
         load.wait_for_more(rng.below(20));
         Image::cut([&cluster.images[victim]], rng.below(20_000));
@@ -81,7 +81,8 @@ fn slow_disks_cause_no_election() {
     let load = Load::start(&cluster.running(), 4);
     load.wait_for_more(20);
     let before = term(&cluster);
-    // A write that waits for the one before it takes longer than the election timeout.
+    // A write that is queued behind another one waits for two syncs, which exceeds the election
+    // timeout.
     let slow = "fdatasync:delay_enter=1700ms";
     let tracers: Vec<_> = cluster
         .servers
@@ -101,7 +102,7 @@ fn a_follower_with_a_hanging_disk_causes_no_election() {
     let cluster = patient_cluster();
     let (follower, before) = (cluster.follower(), term(&cluster));
     let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[follower], FOR_EVER);
-    // More data than the leader sends without an acknowledgement.
+    // Write more data than the leader sends to a follower without an acknowledgment.
     let large = |client: usize, count: u64| format!("m{client}-{count}-{}", "x".repeat(200_000));
     let load = Load::of(&cluster.running(), 8, large);
     load.wait_for_more(200);
@@ -110,7 +111,7 @@ fn a_follower_with_a_hanging_disk_causes_no_election() {
     load.finish();
 }
 
-/// A cluster with a long election timeout, so that a busy machine causes no elections.
+/// Starts a cluster with a long election timeout, so that a busy machine causes no elections.
 fn patient_cluster() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("3s"));

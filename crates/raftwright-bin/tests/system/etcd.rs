@@ -1,4 +1,5 @@
-//! Tests of etcd's API. `compat/go/cmd/matrix` compares its answers with those of a real etcd.
+//! Tests of etcd's API with real etcd clients. In addition, `compat/go/cmd/matrix` compares the
+//! responses with those of a real etcd.
 
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use raftwright_testkit::e2e::{Cluster, Process, TIMEOUT, TestDir, clean, require
 /// Version 3.4 of `etcdctl`, in Debian 12.
 const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
 
-/// Folder of the Python library for etcd.
+/// The directory of the Python client library for etcd.
 const PYTHON_LIBRARY: &str = "/usr/lib/python3/dist-packages/etcd3";
 
 /// Python program that uses a watch, a lease, a lock and a transaction.
@@ -40,14 +41,14 @@ fn etcdctl_works_with_every_member() {
     let done = |member, args| run(test_dir, etcdctl(member, args)).exits(0).out;
     assert_eq!(done(0, "put beer cold"), "OK\n");
     assert_eq!(done(1, "get beer --print-value-only"), "cold\n");
-    // It is the same store that the other commands use.
+    // The `raft` commands use the same store.
     let mut get = raftwright_testkit::e2e::raft(["get", "beer", "--endpoints"]);
     get.arg(cluster.servers[2].address());
     assert_eq!(run(test_dir, get).exits(0).out, "cold\n");
     let watcher = Process::spawn(etcdctl(2, "watch beer"), "etcdctl", &test_dir.record("watch"));
     let until = Instant::now() + TIMEOUT;
     while watcher.seen().out.len() < 3 {
-        // The watch may begin after a change.
+        // Keep writing, because the watch may start after the first put.
         assert!(Instant::now() < until, "the watch shows no change");
         done(1, "put beer warm");
     }
@@ -59,7 +60,8 @@ fn etcdctl_works_with_every_member() {
     assert_eq!(done(2, "lock work echo done"), "done\n");
 }
 
-/// Version 3.4 names the server in a wrong way when it asks a single member.
+/// When `etcdctl` 3.4 queries a single member, it sends an invalid server name in the `:authority`
+/// header.
 #[test]
 fn the_old_etcdctl_of_debian_works() {
     require(&[OLD_ETCDCTL]);

@@ -1,4 +1,4 @@
-//! Tests of etcd's flags for TLS, and of its rules of access.
+//! Tests of etcd's TLS flags and access rules.
 
 use std::fs;
 
@@ -7,14 +7,14 @@ use raftwright_testkit::e2e::{Ca, Process, TestDir, clean, free_ports, http, raf
 
 const PUT: &str = r#"{"key":"YQ=="}"#;
 
-/// The calls that create the user root, and require logins.
+/// The requests that create the user root and enable authentication.
 const ROOT: [(&str, &str); 3] = [
     ("auth/user/add", r#"{"name":"root","password":"pw"}"#),
     ("auth/user/grant", r#"{"user":"root","role":"root"}"#),
     ("auth/enable", "{}"),
 ];
 
-/// Makes a call as JSON. Returns the answer, which is empty if there is none.
+/// Sends a JSON request with curl. Returns the response, or an empty string if there is none.
 fn call(test_dir: &TestDir, options: &str, url: &str, path: &str, request: &str) -> String {
     let mut curl = clean("curl");
     curl.args(options.split_whitespace()).args(["-s", "-d", request, &format!("{url}/v3/{path}")]);
@@ -66,7 +66,8 @@ fn with_the_flags_of_kubeadm_a_certificate_is_needed_and_suffices() {
     assert!(can_put(&test_dir, &kubernetes, &url));
     assert!(!can_put(&test_dir, "--cacert ca.pem", &url));
     assert!(!can_put(&test_dir, "", &url.replace("https", "http")));
-    // A pod in the network of its node is root on the server's machine.
+    // Local root must not be trusted, because a pod that uses the host network looks like root on
+    // the server's machine.
     let endpoint = format!("127.0.0.1:{peer}");
     let local =
         run(&test_dir, raft(["put", "a", "b", "--timeout", "2s", "--endpoints", &endpoint]));
@@ -97,7 +98,7 @@ fn each_url_has_the_rules_of_its_scheme() {
         let options = format!("{root} --tls-max 1.2 --ciphers ECDHE-ECDSA-{suite}");
         assert_eq!(can_put(&test_dir, &options, &https(secure)), is_allowed, "{suite}");
     }
-    // Without --client-cert-auth, a certificate names no user.
+    // Without `--client-cert-auth`, a certificate does not identify a user.
     enable_auth(&test_dir, &https(secure));
     assert!(!can_put(&test_dir, &root, &https(secure)) && !can_put(&test_dir, "", &http(plain)));
 }
@@ -153,7 +154,8 @@ fn json_web_tokens_work_with_each_kind_of_key() {
     for (path, request) in ROOT {
         assert_eq!(post(path, request).status, 200);
     }
-    // Everybody who knows the public key of RSA could have made this one.
+    // This token uses the RSA public key as its HMAC secret, so anyone could have forged it. The
+    // servers below must reject it.
     let mut other = log_in()["token"].as_str().expect("a token").to_owned();
     assert!(accepts(&other));
     server.kill();

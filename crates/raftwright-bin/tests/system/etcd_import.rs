@@ -1,4 +1,5 @@
-//! Starts on the data directories of a real etcd, with its flags.
+//! Tests of the in-place import: the server starts on the data directories of a real etcd, with the
+//! same flags.
 
 use std::fs;
 use std::process::Command;
@@ -8,10 +9,10 @@ use raftwright_testkit::e2e::{Process, Signal, TestDir, binary, clean, free_port
 
 use crate::etcd_snapshot::{add_users, etcdctl, fill, state};
 
-/// The ports and directories of a cluster, on which either program runs.
+/// The ports and directories of a cluster that can run either etcd or this server.
 struct Fixture {
     test_dir: TestDir,
-    /// For clients and for peers.
+    /// The client port and the peer port of each member.
     ports: Vec<[u16; 2]>,
 }
 
@@ -186,7 +187,8 @@ fn members_that_etcdutl_has_restored_compare_their_data_and_form_a_cluster() {
     assert!(put["header"]["revision"].as_u64() > Some(1000), "revisions jump: {put}");
 }
 
-/// Kills the second of two members at each fsync of its import, also on a file system that cannot exchange two names.
+/// Kills the second of two members at each fsync of its import. The test also makes `renameat2`
+/// fail, as on a file system that cannot exchange two names atomically.
 #[test]
 fn an_import_can_be_killed_at_any_step() {
     require(&["strace"]);
@@ -194,7 +196,7 @@ fn an_import_can_be_killed_at_any_step() {
     let etcd = fixture.start_all(Fixture::etcd);
     fixture.etcdctl(0, "put beer cold");
     stop(etcd);
-    // The space that etcd has allocated would only make each round slow.
+    // Remove the space that etcd has preallocated, because copying it would slow down each round.
     fixture
         .shell("rm -f m?/member/wal/*.tmp; truncate -s 1M m?/member/wal/*; mkdir kept; mv m? kept");
     for fsync in 1.. {

@@ -1,5 +1,6 @@
-//! Tests of leases and alarms while the cluster cannot take writes: holders that keep trying keep their
-//! leases, the others lose them, and every member reports why writes fail.
+//! Tests of leases and alarms while full or stalled disks keep the cluster from accepting writes.
+//! Clients that keep renewing their leases must keep them, other leases must expire, and every
+//! member must report why writes fail.
 
 use std::time::Instant;
 
@@ -31,7 +32,7 @@ fn leases_outlast_full_disks_and_every_member_has_the_alarm() {
 fn leases_outlast_stalled_disks() {
     require(&["strace"]);
     let mut cluster = Cluster::new(3);
-    // The leader stays throughout.
+    // Use a long election timeout, so that the leader does not change.
     cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("5s"));
     let ports = start(&mut cluster);
     let leader = cluster.leader();

@@ -14,7 +14,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let (mut server, port) = start_raft(&test_dir);
     let etcdctl = |user: &str, args: &str| -> Ended {
         let mut command = clean("etcdctl");
-        // The login must end within the time for dialling, and hashes are slow.
+        // Authentication must finish within the dial timeout, and password hashing is slow.
         command.args(args.split(' ')).args(["--dial-timeout", "60s", "--command-timeout", "60s"]);
         command.args(["--endpoints", &format!("127.0.0.1:{port}")]);
         if !user.is_empty() {
@@ -43,7 +43,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     etcdctl("alice:pw", "user list").exits(1).says(["permission denied"]);
     etcdctl("alice:wrong", &value("app/color")).exits(2).says(["authentication failed"]);
     etcdctl("", &value("app/color")).exits(1).says(["user name is empty"]);
-    // The page itself has no data.
+    // The console page itself is public, because it contains no data.
     let page = |path: &str| {
         let mut command = clean("curl");
         command.args(["--silent", "--fail", &format!("http://127.0.0.1:{port}{path}")]);
@@ -56,13 +56,13 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"app/color"}"#);
     let token = log_in(port, "alice");
     server.kill();
-    server.start(&test_dir).wait_err("this server leads");
+    server.start(&test_dir).wait_err("this server is the leader");
     assert_eq!(read(&token)["count"], "1", "the token is valid after a restart");
     let create = r#"{"create_request":{"key":"app/color"}}"#;
     let mut watch = post(port, &token, "watch", create).lines().map(|line| line.expect("a line"));
     assert!(watch.any(|line| line.contains("created")));
 
-    // The same users are those of `raft auth user`, which can also give root a new password.
+    // `raft auth user` manages the same users, and can also change root's password.
     let raft = |args: &str| {
         let mut command = raft(args.split(' '));
         command.args(["--endpoints", &server.address()]).stdin(Stdio::piped());

@@ -23,7 +23,7 @@ fn etcdctl_changes_members_and_the_leader() {
         assert!(failed.err.contains(text), "{failed:?}");
     };
 
-    // A server is added when it runs.
+    // Add a server that is already running.
     let url = format!("--peer-urls=http://127.0.0.1:{}", cluster.port(newcomer));
     let add = format!("member add n4 {url}");
     cluster.servers[newcomer].start(&cluster.test_dir).wait_err(" to be added");
@@ -32,7 +32,8 @@ fn etcdctl_changes_members_and_the_leader() {
     let id = format!("{:x}", cluster.id_of(cluster.port(newcomer)).expect("a member"));
     fails(&cluster, &format!("member promote {id}"), "can only promote a learner member");
 
-    // A learner gets its vote back. Other members may not know it yet.
+    // Demote the member and promote it again. List the members at the leader, because followers may
+    // not have applied the change yet.
     let list = |cluster: &Cluster| {
         let leader = cluster.leader();
         run(&cluster.test_dir, etcdctl(&http[leader..=leader], "member list")).exits(0).out
@@ -44,7 +45,7 @@ fn etcdctl_changes_members_and_the_leader() {
     assert!(done(&cluster, &format!("member promote {id}")).contains("promoted in cluster"));
     assert!(!list(&cluster).contains(", true"));
 
-    // The address of a member changes, and then it is removed.
+    // Change a member's address, and then remove the member.
     fails(&cluster, &format!("member update 99 {url}"), "member not found");
     let taken = format!("member update {id} --peer-urls=http://localhost:{}", cluster.port(0));
     fails(&cluster, &taken, "Peer URLs already exists");
@@ -56,14 +57,14 @@ fn etcdctl_changes_members_and_the_leader() {
     fails(&cluster, &format!("member remove {id}"), "member not found");
     assert_eq!(list(&cluster).lines().count(), 3);
 
-    // The leader hands over.
+    // Transfer leadership.
     let follower = cluster.follower();
     let id = format!("{:x}", cluster.id_of(cluster.port(follower)).expect("a member"));
     assert!(done(&cluster, &format!("move-leader {id}")).contains("Leadership transferred"));
     assert_eq!(cluster.leader(), follower);
     fails(&cluster, "move-leader 99", "bad leader transferee");
 
-    // All members have the same hash, and another one after a change.
+    // All members have the same hash, and the hash changes after a write.
     let hash = |cluster: &Cluster| {
         let hashes = done(cluster, "endpoint hashkv");
         let mut hashes = hashes.lines().map(|line| line.split_once(", ").expect("a hash").1);
@@ -84,7 +85,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     let http = cluster.add_http_addresses();
     cluster.start_all();
     let leader = cluster.leader();
-    // An empty message. The response is in the headers and trailers.
+    // The request is an empty gRPC message. The status is in the response's headers and trailers.
     std::fs::write(cluster.test_dir.join("empty"), [0; 5]).expect("written");
     let call = |method: &str, header: &str| {
         let mut command = clean("curl");
@@ -99,7 +100,7 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     };
     let health = "grpc.health.v1.Health/Check";
     assert_eq!(call(health, "hasleader: true").1, [0, 0, 0, 0, 2, 8, 1]);
-    // Until it has had a leader, a server answers no such call.
+    // A server responds to this call only after it has seen a leader.
     let leases = "etcdserverpb.Lease/LeaseLeases";
     assert!(call(leases, "x: y").0.contains("grpc-status: 0"));
     cluster.servers[leader].process().kill();
@@ -114,7 +115,8 @@ fn a_call_can_require_a_leader_and_has_a_time_limit() {
     let (headers, _) = call(leases, "x: y");
     assert!(headers.contains("raft-reason: "), "{headers}");
 
-    // After a start, too, only such a call gets `no leader`: it ends a watch of the Go client for good.
+    // Even right after startup, only calls with `hasleader` may get the `no leader` error, because
+    // that error permanently cancels a watch in the Go client.
     cluster.servers[1 - leader].kill();
     cluster.servers[1 - leader].start(&cluster.test_dir).wait_err("listening at");
     let (headers, _) = call("etcdserverpb.Watch/Watch", "x: y");

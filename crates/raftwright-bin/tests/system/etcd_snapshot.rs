@@ -1,4 +1,4 @@
-//! Moves between a server and a real etcd, in both directions.
+//! Tests of migrating data between this server and a real etcd with snapshots, in both directions.
 
 use std::fs;
 use std::io::BufRead;
@@ -12,7 +12,7 @@ use raftwright_testkit::e2e::{
     Process, Server, Signal, TestDir, clean, free_ports, raft, require, run,
 };
 
-/// Writes keys with values from nothing to 1 MiB, a lease, and a history that is compacted in part.
+/// Writes keys with values from 0 bytes to 1 MiB, a lease, and a partly compacted history.
 pub(crate) fn fill(port: u16) {
     ask(port, "lease/grant", r#"{"ID":"7","TTL":"1000"}"#);
     for part in 0..40 {
@@ -30,7 +30,7 @@ pub(crate) fn fill(port: u16) {
     ask(port, "kv/put", &json!({ "key": "long".repeat(100_000) }).to_string());
     ask(port, "kv/compaction", r#"{"revision":"30"}"#);
     ask(port, "kv/put", r#"{"key":"0/0","value":"again"}"#);
-    // No key has the newest revision then.
+    // End with a delete, so that no live key has the latest revision.
     ask(port, "kv/deleterange", r#"{"key":"1/","range_end":"10"}"#);
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn etcdutl(test_dir: &TestDir, args: &[&str]) {
     run(test_dir, command).exits(0);
 }
 
-/// Starts a real etcd. Returns its port for clients.
+/// Starts a real etcd. Returns the process and its client port.
 fn start_etcd(test_dir: &TestDir) -> (Process, u16) {
     let [port, peers] = free_ports();
     let (url, peer) = (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{peers}"));
@@ -62,7 +62,8 @@ fn start_etcd(test_dir: &TestDir) -> (Process, u16) {
     (etcd, port)
 }
 
-/// Creates root, and alice who may read the keys below `2/`, and requires logins.
+/// Creates the users root and alice, and enables authentication. alice may read the keys under
+/// `2/`.
 pub(crate) fn add_users(test_dir: &TestDir, port: u16) {
     for line in [
         "user add root:pw",
@@ -76,7 +77,7 @@ pub(crate) fn add_users(test_dir: &TestDir, port: u16) {
     }
 }
 
-/// Returns what clients see of keys, history, the lease and permissions.
+/// Returns the keys, the history, the lease and the permissions, as clients see them.
 pub(crate) fn state(test_dir: &TestDir, port: u16) -> Vec<Value> {
     let ask = |line: &str| {
         let args: Vec<&str> = line.split(' ').chain(["--write-out", "json"]).collect();
@@ -85,7 +86,7 @@ pub(crate) fn state(test_dir: &TestDir, port: u16) -> Vec<Value> {
     let all = ask("--user root:pw get 0 z");
     assert_eq!(all["count"], 3922);
     let lease = ask("--user root:pw lease timetolive 7 --keys");
-    // etcd returns them in any order.
+    // etcd returns the keys of a lease in arbitrary order.
     let mut leased = lease["keys"].as_array().cloned().expect("keys");
     leased.sort_by_key(Value::to_string);
     let mut state = vec![all["header"]["revision"].clone(), all["kvs"].clone(), leased.into()];
@@ -102,7 +103,7 @@ pub(crate) fn state(test_dir: &TestDir, port: u16) -> Vec<Value> {
     state
 }
 
-/// Checks that both servers have the same state, and give the next change the same revision.
+/// Checks that both servers have the same state, and assign the same revision to the next write.
 fn check_same(test_dir: &TestDir, ports: [u16; 2]) {
     assert!(state(test_dir, ports[0]) == state(test_dir, ports[1]), "the states differ");
     let put = ["--user", "root:pw", "put", "~", "next", "--write-out", "json"];
@@ -111,7 +112,7 @@ fn check_same(test_dir: &TestDir, ports: [u16; 2]) {
     }
 }
 
-/// Starts a server from a file of etcd. Returns its HTTP port.
+/// Restores a server from an etcd file, and starts it. Returns the server and its HTTP port.
 fn restore(test_dir: &TestDir, file: &str) -> (Server, u16) {
     let [port, http] = free_ports();
     let mut server = Server::new(test_dir, &format!(":{port}"), port);
@@ -119,7 +120,7 @@ fn restore(test_dir: &TestDir, file: &str) -> (Server, u16) {
     command.arg(server.address()).arg("--data-dir").arg(server.dir());
     run(test_dir, command).exits(0);
     server.add_arguments(&["--http", &format!(":{http}")]);
-    server.start(test_dir).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server is the leader");
     (server, http)
 }
 
@@ -133,7 +134,7 @@ fn a_real_etcd_continues_from_a_snapshot() {
     let (file, dir) = (test_dir.join("snapshot.db"), test_dir.join("etcd"));
     let (file, dir) = (file.to_str().expect("text"), dir.to_str().expect("text"));
     etcdctl(&test_dir, port, &["--user", "root:pw", "snapshot", "save", file]);
-    // This also checks the pages of the file.
+    // `snapshot status` also checks the pages of the database file.
     etcdutl(&test_dir, &["snapshot", "status", file]);
     etcdutl(&test_dir, &["snapshot", "restore", file, "--data-dir", dir]);
     let (_etcd, etcd) = start_etcd(&test_dir);

@@ -1,5 +1,5 @@
-//! Tests of full disks: refused writes are never applied, a minority with full disks does not stop
-//! the cluster, and the cluster continues by itself when there is space again.
+//! Tests of full disks. Rejected writes are never applied, a minority with full disks does not stop
+//! the cluster, and the cluster recovers automatically when space is freed.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use raftwright_testkit::e2e::{
 /// Exit code of a command whose outcome is unknown.
 const UNKNOWN: i32 = 5;
 
-/// Three servers with separate disks.
+/// Starts three servers with separate disks.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::on_images(TestDir::new(), 3);
     cluster.start_all();
@@ -40,7 +40,7 @@ fn stops_nobody(cluster: &Cluster, full: usize) {
     wait_until_told(cluster, full);
     load.wait_for_more(100);
     assert_ne!(cluster.leader(), full, "the server with the full disk is still leader");
-    // Messages that were written before there is space increase the work of catching up.
+    // Stop the load before freeing space, because more messages would only make catching up slower.
     let report = load.finish();
     assert!(report.refused.is_empty() && report.unknown.is_empty(), "some messages were refused");
     cluster.images[full].make_room();
@@ -55,7 +55,7 @@ fn full_disks_of_a_majority_refuse_and_recover() {
     let full = [cluster.leader(), cluster.follower()];
     full.iter().for_each(|&at| cluster.images[at].fill());
     append_until_refused(&cluster, &mut report);
-    // Space on one disk is sufficient.
+    // Freeing space on one of the two disks restores the quorum.
     cluster.images[full[1]].make_room();
     append_again(&cluster, &mut report);
     cluster.images[full[0]].make_room();
@@ -83,12 +83,13 @@ fn full_disks_everywhere_still_elect_and_change_members() {
     agree(&cluster, &report);
 }
 
-/// Appends large messages until one is refused. It must be reported as not applied.
+/// Appends large messages until one is rejected. The error must say that the message was not
+/// applied.
 fn append_until_refused(cluster: &Cluster, report: &mut Report) {
     for _ in 0..400 {
         let ended = append_large(cluster, report);
-        // A message that is under way while the disks run full, or while the leader changes for that reason,
-        // may have an unknown outcome.
+        // A message may have an unknown outcome if it is in flight when the disks fill up, or
+        // during the resulting leader change.
         if !matches!(ended.code, Some(0 | UNKNOWN)) {
             ended.exits(1).shows_nothing().says(["disk"]);
             return;
@@ -98,7 +99,7 @@ fn append_until_refused(cluster: &Cluster, report: &mut Report) {
     panic!("all messages were accepted, although the disks are full");
 }
 
-/// Appends until it succeeds again. This must happen soon and without help.
+/// Retries an append until it succeeds. The cluster must recover promptly and without intervention.
 fn append_again(cluster: &Cluster, report: &mut Report) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -137,8 +138,8 @@ fn status_of(cluster: &Cluster, at: usize) -> Value {
     rows.iter().find(|row| row["address"] == address).expect("a row").clone()
 }
 
-/// Waits until the log has its second segment, of 2 MiB. Otherwise a server whose disk is full
-/// earlier would have less space than the others.
+/// Waits until the log has preallocated its second segment, of 2 MiB. A server whose disk filled up
+/// before then would have less log space than the others.
 fn wait_for_spare(cluster: &Cluster, at: usize) {
     let deadline = Instant::now() + TIMEOUT;
     while status_of(cluster, at)["stats"]["free_log_bytes"].as_u64() < Some(2_000_000) {
@@ -146,14 +147,15 @@ fn wait_for_spare(cluster: &Cluster, at: usize) {
     }
 }
 
-/// Waits until the prepared segments are full and `raft status` reports the full disk.
+/// Waits until the preallocated segments are full and `raft status` reports the full disk.
 fn wait_until_told(cluster: &Cluster, at: usize) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let row = status_of(cluster, at);
         let problems = row["problems"].as_array().expect("a list").iter();
         let is_told = problems.filter_map(Value::as_str).any(|text| text.contains("disk"));
-        // The next entries from a leader may need 256 KiB.
+        // The log counts as full below this limit, because the leader's next batch of entries may
+        // need 256 KiB.
         if is_told && row["stats"]["free_log_bytes"].as_u64() < Some(300_000) {
             return;
         }
@@ -161,7 +163,7 @@ fn wait_until_told(cluster: &Cluster, at: usize) {
     }
 }
 
-/// Waits until no server lacks space or entries. Slow disks are ignored, because they are
+/// Waits until no server has a full disk or lags behind. Slow disks are ignored, because they are
 /// normal on a busy machine.
 fn wait_until_well(cluster: &Cluster) {
     let deadline = Instant::now() + TIMEOUT;

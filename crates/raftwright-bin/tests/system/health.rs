@@ -4,7 +4,7 @@
 use raftwright_testkit::e2e::health::{Watched, names};
 use raftwright_testkit::e2e::{Tracer, append, require};
 
-/// Longer than any test.
+/// A fault that makes `fdatasync` hang for longer than any test runs.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 #[test]

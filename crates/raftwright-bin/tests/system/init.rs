@@ -1,5 +1,6 @@
-//! Tests that one cluster stays one cluster, on machines with a network between them: `raft member init`,
-//! a first server that loses its data, and two clusters with one address.
+//! Tests that a cluster is not accidentally created twice, on machines connected by a network. They
+//! cover `raft member init`, a first server that loses its data, and two clusters that share an
+//! address.
 
 use std::fs;
 use std::process::Command;
@@ -32,7 +33,7 @@ impl Fixture {
         Self { test_dir: TestDir::new(), machines: Machines::new(3) }
     }
 
-    /// Returns a shell command on a machine, in which `raft` is the program.
+    /// Returns a shell command for a machine, in which `raft` is the binary under test.
     fn command(&self, machine: usize, line: &str) -> Command {
         let home = self.test_dir.join(format!("home-{machine}"));
         fs::create_dir_all(&home).expect("a folder");
@@ -59,7 +60,8 @@ impl Fixture {
         }
     }
 
-    /// Starts the server of a machine, with the settings that stay in a file.
+    /// Starts a machine's server. Every startup uses the same settings, as if they came from a
+    /// configuration file.
     fn serve(&self, machine: usize, join_token: Option<&str>) -> Process {
         let own = format!("{}:9990", Machines::address(machine));
         let line = format!("raft server --listen {own} --http :2379 --data-dir data");
@@ -71,7 +73,8 @@ impl Fixture {
         server
     }
 
-    /// Creates a cluster at the first machine, which the other two join. Returns the join token, too.
+    /// Creates a cluster on the first machine, and lets the other two join. Returns the servers and
+    /// the join token.
     fn create_cluster(&self) -> ([Process; 3], String) {
         let first = self.serve(1, None);
         let created = self.run(1, "raft member init -o json").exits(0);
@@ -88,7 +91,7 @@ impl Fixture {
         fs::remove_dir_all(self.test_dir.join(format!("home-{machine}{path}"))).expect("removed");
     }
 
-    /// Checks that the server of a machine serves no client.
+    /// Checks that a machine's server rejects all client requests.
     fn serves_nobody(&self, machine: usize) {
         self.run(machine, "raft put primary a --timeout 3s").exits(4);
         let curl = "curl -s -w %{http_code} localhost:2379";
@@ -100,7 +103,7 @@ impl Fixture {
         }
     }
 
-    /// Runs the command at the end of a server's message.
+    /// Waits for a log line that contains `message`, and runs the command at the end of that line.
     fn follow(&self, machine: usize, server: &Process, message: &str) {
         let line = server.wait_err(message);
         self.run(machine, &line[line.rfind("raft ").expect("a command")..]).exits(0);
@@ -123,11 +126,12 @@ fn a_new_server_waits_until_it_creates_or_joins_a_cluster() {
     fixture.run(1, "raft put beer cold").exits(0);
     fixture.run(1, "raft member init").exits(1).says(["already belongs to a cluster"]);
 
-    // The second server has waited with a secret of its own.
+    // The second server has its own secret, so it cannot join until it is restarted with a join
+    // token.
     second.wait_err("restart this one with RAFT_JOIN=TOKEN");
     second.kill();
     let join_token = fixture.run(1, "raft member join-token").exits(0).out;
-    fixture.serve(2, Some(join_token.trim())).wait_err(" leads in term ");
+    fixture.serve(2, Some(join_token.trim())).wait_err(" is the leader in term ");
 }
 
 #[test]
@@ -143,7 +147,7 @@ fn a_server_that_lost_its_data_creates_no_second_cluster() {
     fixture.follow(1, &first, "waiting to be replaced");
     assert_eq!(fixture.run(1, "raft get primary").exits(0).out, "b\n");
 
-    // The used join token is still in the settings.
+    // The settings still contain the join token that was already used.
     second.kill();
     fixture.lose(2, Loss::Data);
     let second = fixture.serve(2, Some(&join_token));
@@ -217,7 +221,7 @@ fn commands_say_that_access_was_denied() {
     ];
     let mut lines: Vec<String> =
         verbs.iter().map(|verb| format!("{unknown_peer} raft {verb}")).collect();
-    // Without a login, only the server of this machine answers.
+    // Without credentials, only the local server responds.
     lines.extend(["HOME=/nowhere raft status".into(), "HOME=/nowhere raft why".into()]);
     for line in lines {
         let ended = fixture.run(2, &line).exits(6).says(["access denied"]);

@@ -1,6 +1,8 @@
-//! Test of `docs/operate/install.md`, and of the sections about the package on other pages: their commands run
-//! on newly installed machines with a network between them. The test does the work of the programs `apt`,
-//! `systemctl` and `scp`, copies the join tokens and ids, and causes the losses that the guide repairs.
+//! Tests `docs/operate/install.md`, and the sections of other pages that use the Debian package.
+//!
+//! The documented commands run on freshly installed machines that are connected by a network. The
+//! test emulates `apt`, `systemctl` and `scp`, fills in join tokens and IDs as a reader would, and
+//! causes the data losses that the guide recovers from.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +17,7 @@ use raftwright_testkit::in_project;
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const FIRST_SERVERS: [usize; 3] = [0, 1, 2];
 
-/// The machine of the client. It uses the programs of the test's machine, which a new system lacks.
+/// The client's machine. It uses the host's programs, because a fresh system does not have them.
 const CLIENT: usize = 3;
 
 /// The sections that continue the installation guide, in the order in which they run.
@@ -27,7 +29,7 @@ const SECTIONS: [(&str, &str); 5] = [
     ("docs/etcd/binary.md", "### On Debian"),
 ];
 
-/// The machines of the guide. Each server has a file system of its own.
+/// The machines in the guide. Each server has its own root file system.
 struct Guide<'a> {
     machines: Machines,
     test_dir: TestDir,
@@ -36,11 +38,12 @@ struct Guide<'a> {
     servers: [Option<Process>; NAMES.len()],
     /// The last join token that a command printed.
     join_token: String,
-    /// The id in the last row of `raft backup ls`.
+    /// The backup ID in the last row of `raft backup ls`.
     backup_id: String,
 }
 
-/// Runs the guide. `system` is a new system, and `package` the package of the program.
+/// Runs the commands in the guide. `system` is the root of a freshly installed system, and
+/// `package` is the Debian package under test.
 pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
     let mut guide = Guide {
         machines: Machines::new(NAMES.len()),
@@ -91,7 +94,7 @@ impl Guide<'_> {
         self.folder.join(NAMES[place])
     }
 
-    /// Returns a command on this machine.
+    /// Returns a command that runs as `user` on the machine `place`.
     fn command(&self, place: usize, user: &str, line: &[&str]) -> Command {
         let mut command = self.machines.command(place + 1, "unshare");
         command.args(["--uts", "sh", "-c", "hostname \"$0\" && exec chroot \"$@\"", NAMES[place]]);
@@ -104,7 +107,8 @@ impl Guide<'_> {
         run(&self.test_dir, self.command(place, "root", &["sh", "-ec", line]))
     }
 
-    /// Causes the loss that the section with this heading repairs. Returns `false` for other lines.
+    /// Causes the data loss that the section with this heading recovers from. Returns `false` if
+    /// the line is not such a heading.
     fn cause_loss(&mut self, heading: &str) -> bool {
         let (places, lost): (&[usize], _) = match heading {
             "### A new disk" => (&[0], "var/lib/raft"),
@@ -171,7 +175,7 @@ impl Guide<'_> {
         }
     }
 
-    /// Starts the server, and waits until it votes, or needs its operator.
+    /// Starts the server, and waits until it is a voter or needs an action from the operator.
     fn start_server(&self, place: usize) -> Process {
         let unit = self.unit(place, "raft.service");
         let server = Process::spawn(unit, NAMES[place], &self.test_dir.record("server"));
@@ -183,7 +187,7 @@ impl Guide<'_> {
                 "waiting to be replaced",
             ];
             let is_waiting = waits.into_iter().any(has);
-            (has(" leads in term ") || is_waiting).then_some(!is_waiting)
+            (has(" is the leader in term ") || is_waiting).then_some(!is_waiting)
         });
         let deadline = Instant::now() + TIMEOUT;
         while is_member && !self.is_voter(place) {
@@ -200,7 +204,7 @@ impl Guide<'_> {
             && !listed.err.contains("in progress")
     }
 
-    /// Returns the command of a unit, as systemd runs it.
+    /// Returns the command of a systemd unit, with the user and environment that systemd would use.
     fn unit(&self, place: usize, name: &str) -> Command {
         let root = self.root(place);
         let read = |path: &str| fs::read_to_string(root.join(path)).expect("a file");

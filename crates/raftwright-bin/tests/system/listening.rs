@@ -1,4 +1,4 @@
-//! Tests of listening: `--bind`, `--listen`, host names, and the errors of each.
+//! Tests of listen addresses: `--bind`, `--listen`, host names, and the related errors.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,14 +12,14 @@ use raftwright_testkit::e2e::{
 /// An address that no machine has (RFC 5737).
 const NOBODYS: &str = "198.51.100.7";
 
-/// A server with its own data directory.
+/// Returns the command for a server with its own data directory.
 fn server(test_dir: &TestDir, list: &str, own: &str, more: &[&str]) -> Command {
     let dir = test_dir.join(format!("data-{}", own.replace(':', "-")));
     let dir = dir.to_str().expect("text");
     raft(["-c", list, "-p", own, "--data-dir", dir].iter().chain(more))
 }
 
-/// A server in a network of its own, in which the machine has the address [`NOBODYS`].
+/// A server in its own network namespace, in which the machine has the address [`NOBODYS`].
 struct Isolated(Process);
 
 impl Isolated {
@@ -34,7 +34,7 @@ impl Isolated {
         Self(Process::spawn(started, "the server", &test_dir.record("server")))
     }
 
-    /// The answer to an HTTP request to [`NOBODYS`], and its status code.
+    /// Sends an HTTP request to [`NOBODYS`]. Returns the status code and the response.
     fn ask(&self, test_dir: &TestDir, port: u16, request: &str) -> (u16, String) {
         self.ask_at(test_dir, NOBODYS, port, request)
     }
@@ -77,7 +77,7 @@ fn other_machines_may_ask_for_health_and_nothing_else() {
     let command = server(&test_dir, &own, &own, &["--health", &address]);
     let server = Isolated::start(&test_dir, &command);
     server.0.wait_err(&format!("health checks and metrics are at http://{address}/"));
-    server.0.wait_err(" leads in term ");
+    server.0.wait_err(" is the leader in term ");
     for (path, text) in
         [("/livez", "ok"), ("/readyz?verbose", "[+]non_learner ok"), ("/metrics", "raft_term ")]
     {
@@ -91,13 +91,13 @@ fn other_machines_may_ask_for_health_and_nothing_else() {
     }
 }
 
-/// Host names that only some servers know.
+/// A private hosts file, which only the servers of this test use.
 struct Names {
     hosts: File,
 }
 
 impl Names {
-    /// Starts without host names and without a name server.
+    /// Creates an empty hosts file, and a `resolv.conf` without name servers.
     fn new(test_dir: &TestDir) -> Self {
         fs::write(test_dir.join("resolv.conf"), "").expect("written");
         Self { hosts: File::create(test_dir.join("hosts")).expect("made") }
@@ -109,7 +109,7 @@ impl Names {
     }
 }
 
-/// Starts a server that knows only these names.
+/// Starts a server that can resolve only the names in the private hosts file.
 fn start(test_dir: &TestDir, list: &str, own: &str) -> Process {
     let inner = server(test_dir, list, own, &["--insecure"]);
     let at = |name: &str| Path::display(&test_dir.join(name)).to_string();

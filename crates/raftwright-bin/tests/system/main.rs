@@ -1,7 +1,8 @@
-//! System tests: end-to-end tests that need root, a browser, Debian packages or other people's programs.
+//! System tests: end-to-end tests that need root, a browser, Debian packages or third-party
+//! programs.
 //!
-//! `cargo test --workspace --test system` runs them. A test fails if something is missing, and says what
-//! to install.
+//! Run them with `cargo test --workspace --test system`. If something is missing, a test fails and
+//! says what to install.
 
 #![allow(clippy::print_stderr, reason = "the output of a test is shown if it fails")]
 

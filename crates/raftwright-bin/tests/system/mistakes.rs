@@ -1,4 +1,4 @@
-//! Tests that mistakes with certificates get their cause and their remedy.
+//! Tests of common mistakes with certificates. Each error must explain the cause and the fix.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -42,7 +42,7 @@ fn a_command_at_an_address_for_https_is_asked_for_the_issuer() {
     let mut command = raft(line.split(' '));
     command.current_dir(test_dir.path());
     let server = Process::spawn(command, "the server", &test_dir.record("server"));
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let mut get = raft(["get", "beer", "--endpoints", &format!("https://localhost:{http}")]);
     get.env("RAFT_SECRET", "the secret of this cluster");
     run(&test_dir, get).exits(6).says(["UnknownIssuer", "--cacert"]);

@@ -1,4 +1,4 @@
-//! Tests of data directories that belong to another user than the process.
+//! Tests of data directories that are owned by a different user than the one running the command.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -26,7 +26,7 @@ fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
     let test_dir = TestDir::new();
     let [port] = free_ports();
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
-    server.start(&test_dir).wait_err("this server leads");
+    server.start(&test_dir).wait_err("this server is the leader");
     append(&test_dir, "precious", port);
     let succeeds = |line: &str| {
         let mut command = raft(line.split(' '));
@@ -39,7 +39,7 @@ fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
         fs::create_dir(test_dir.join(name)).expect("a new folder");
         chown(test_dir.join(name), Some(NOBODY), Some(NOBODY)).expect("allowed");
     }
-    // Only root may read the backup, and write next to the first directory.
+    // Only root can read the backup, or write to the parent of the first directory.
     for dir in ["empty", "parent/data"] {
         succeeds(&format!("backup restore backup --data-dir {dir} --listen :{port}"));
         assert_all_belongs_to_nobody(&test_dir.join(dir));
@@ -47,15 +47,16 @@ fn what_root_restores_and_recovers_belongs_to_the_owner_of_the_directory() {
         assert_all_belongs_to_nobody(&test_dir.join(dir));
     }
 
-    // A start by root leaves all to the owner, too.
+    // If root starts the server, all files still belong to the directory's owner.
     server.terminate();
     let mut restored = Server::with_dir(&format!(":{port}"), port, &test_dir.join("empty"));
-    restored.start(&test_dir).wait_err("this server leads");
+    restored.start(&test_dir).wait_err("this server is the leader");
     restored.terminate();
     assert_all_belongs_to_nobody(restored.dir());
 }
 
-/// The volume is a mount point that belongs to root. Before each start, the kubelet gives its group access to all files.
+/// Simulates a Kubernetes volume, which is a mount point owned by root. Before each startup, the
+/// kubelet gives the pod's group access to all files.
 #[test]
 fn users_of_the_group_of_a_volume_start_recover_and_restore_there() {
     require_root();
@@ -67,7 +68,7 @@ fn users_of_the_group_of_a_volume_start_recover_and_restore_there() {
     let as_user = |user: u32, line: &str| {
         let mut command = clean("sh");
         let as_pod = format!("setpriv --reuid {user} --regid 2000 --clear-groups");
-        // Its own mount namespace puts the volume at a path that the user can reach.
+        // Use a separate mount namespace to mount the volume at a path that the user can access.
         let mount = "chgrp -R 2000 .; chmod -R g+rwX .; mount --bind . /mnt";
         command.args([
             "-ec",
@@ -79,7 +80,7 @@ fn users_of_the_group_of_a_volume_start_recover_and_restore_there() {
     let serve = |user: u32, count: u32| {
         let line = format!("server --listen :{port} --data-dir /mnt");
         let server = Process::spawn(as_user(user, &line), "server", &test_dir.record("server"));
-        server.wait_err("this server leads");
+        server.wait_err("this server is the leader");
         append(&test_dir, "count", port);
         let shown = format!("Count {count}").into_bytes();
         server.wait("the count", |seen| {

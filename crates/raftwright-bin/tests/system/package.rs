@@ -1,4 +1,4 @@
-//! Tests of the Debian package: it is built, installed into a new system, and used there.
+//! Builds the Debian package, installs it on a fresh system, and uses it there.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,12 @@ pub(crate) fn done(command: &mut Command) -> String {
     out.trim_end().to_owned()
 }
 
-/// Builds the package of the tested program in this folder. Returns its path.
+/// Builds the package of the binary under test in `folder`. Returns the package's path.
 fn build(folder: &Path) -> PathBuf {
     done(Command::new(in_project("packaging/build-deb")).arg(binary()).arg(folder)).into()
 }
 
-/// Builds the files of a release in a new folder, and checks the archive and the checksums.
+/// Builds the release files in a new directory, and checks the archive and the checksums.
 fn build_release(folder: &Path) {
     done(Command::new(in_project("packaging/build-release")).arg(folder).arg(binary()));
     let shell = |line| done(Command::new("sh").args(["-c", line]).current_dir(folder));
@@ -38,7 +38,7 @@ fn build_release(folder: &Path) {
 struct System(TempDir);
 
 impl System {
-    /// Installs the release of this machine from the mirror that its apt uses.
+    /// Installs the same Debian release as the host, from the mirror that the host's apt uses.
     fn install() -> Self {
         let release = fs::read_to_string("/etc/os-release").expect("a Debian system");
         let name = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="));
@@ -58,7 +58,7 @@ impl System {
         self.0.path().join(path)
     }
 
-    /// A command that runs in this system as the user, with a clean environment.
+    /// Returns a command that runs in this system as `user`, with a clean environment.
     fn command(&self, user: &str, line: &[&str]) -> Command {
         let mut command = clean("chroot");
         command.arg(format!("--userspec={user}:{user}")).arg(self.0.path()).args(line);
@@ -80,7 +80,7 @@ fn the_package_works_in_a_new_system() {
     assert!(bytes(&package) == bytes(&again), "two packages of one program differ");
 
     let system = System::install();
-    // While it is still new.
+    // Follow the guide first, because it needs a system on which the package is not installed yet.
     follow_the_guide(system.0.path(), folder.path(), &package);
     fs::copy(&package, system.join("raft.deb")).expect("copied");
     done(&mut system.command("root", &["dpkg", "--install", "/raft.deb"]));
@@ -97,7 +97,7 @@ fn the_package_works_in_a_new_system() {
     assert!(!system.join("usr/bin/raft").exists() && system.join("var/lib/raft/data").exists());
 }
 
-/// Runs the command of the unit as its user, as systemd would.
+/// Runs the systemd unit's command as the unit's user, as systemd would.
 fn serve_and_back_up(system: &System) {
     let test_dir = TestDir::new();
     let [port] = free_ports();
@@ -120,7 +120,7 @@ fn serve_and_back_up(system: &System) {
         command
     };
     let server = Process::spawn(unit("raft.service"), "the server", &test_dir.record("server"));
-    server.wait_err("this server leads in term ");
+    server.wait_err("this server is the leader in term ");
     server.wait_err(" can be restored up to entry ");
     let verify = ["raft", "backup", "verify", "/var/lib/raft-backup"];
     run(&test_dir, system.command("raft", &verify)).exits(0);

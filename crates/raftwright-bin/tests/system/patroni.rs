@@ -1,4 +1,4 @@
-//! Test with Patroni, which keeps a PostgreSQL server alive with the help of etcd's API.
+//! Tests with Patroni, which uses etcd's API to manage PostgreSQL failover.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -65,7 +65,7 @@ postgresql:
         output.status.success().then_some(text)
     }
 
-    /// Repeats a statement until it returns this.
+    /// Repeats a statement until it returns `expected`.
     fn wait_for(&self, statement: &str, expected: &str) {
         let until = Instant::now() + TIMEOUT;
         while self.query(statement).as_deref() != Some(expected) {
@@ -90,7 +90,7 @@ impl Drop for Database<'_> {
     }
 }
 
-/// Creates the user of Patroni, and requires logins from then on.
+/// Creates a user for Patroni, and enables authentication.
 fn require_logins(port: u16) {
     for args in [
         "user add root:pw",
@@ -107,7 +107,8 @@ fn require_logins(port: u16) {
     }
 }
 
-/// The lease of the primary ends in time, although the leader of the cluster dies at the same moment.
+/// The PostgreSQL primary's lease must expire in time, even though the Raft leader dies at the same
+/// moment.
 #[test]
 fn a_database_fails_over_when_primary_and_leader_die() {
     require_root();
@@ -117,7 +118,7 @@ fn a_database_fails_over_when_primary_and_leader_die() {
     cluster.start_all();
     let leader = cluster.leader();
     require_logins(ports[leader]);
-    // A place that the other user can reach.
+    // Use a directory that the `postgres` user can access.
     let dir = TempDir::new().expect("a folder");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("allowed");
     done(clean("chown").arg("postgres").arg(dir.path()));

@@ -1,4 +1,4 @@
-//! Tests of members with certificates, and of a real etcd among them.
+//! Tests of members that use peer certificates, and of a real etcd that tries to peer with them.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use raftwright_testkit::e2e::as_etcd::{READY, command};
 use raftwright_testkit::e2e::peers::Peer;
 use raftwright_testkit::e2e::{Ca, Process, TestDir, clean, raft, require, run};
 
-/// Returns the options of a server with the certificate of this name.
+/// Returns the options for a server that uses the certificate `name`.
 fn with_certificate(name: &str, state: &str) -> String {
     format!("--peer-cert {name}.pem --peer-key {name}.key --peer-ca ca.pem --cluster-state {state}")
 }
@@ -20,10 +20,10 @@ fn a_cluster_with_peer_certificates_grows_and_its_port_serves_no_clients() {
     let login = ca.issue("peer", "IP:127.0.0.1,DNS:localhost", 9);
     let peers = [(); 3].map(|()| Peer::reserve());
     let a = peers[0];
-    // Even with these options, the port is for members only.
+    // Even with these options, the peer port accepts only members.
     let options = with_certificate("peer", "new") + " --insecure --local-users all";
     let mut servers = vec![a.start(&test_dir, "m0", &[a], &options)];
-    servers[0].wait_err("this server leads");
+    servers[0].wait_err("this server is the leader");
     for (at, peer) in peers.iter().enumerate().skip(1) {
         let (name, urls) = (format!("m{at}"), json!([format!("https://{}", peer.address())]));
         let added = a.call("cluster/member/add", json!({ "peerURLs": urls, "isLearner": true }));
@@ -64,11 +64,12 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     };
     copy(&elsewhere, "good", "foreign");
     let a = Peer::reserve();
-    // Neither list is compared with the other kind of name.
+    // The list of common names must not match a host, and the list of hosts must not match a common
+    // name.
     let names = " --peer-allowed-name good,far,127.0.0.1 --peer-allowed-host localhost,unlisted";
     let options = with_certificate("good", "new") + names;
     let server = a.start(&test_dir, "a", &[a], &options);
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let join = |name: &str| {
         let peer = Peer::reserve();
         a.call(
@@ -82,10 +83,12 @@ fn a_peer_certificate_needs_the_issuer_the_address_and_an_allowed_name() {
     join("unlisted").wait_err("none of the allowed names");
     let far = join("far");
     far.wait_err("neither the address 127.0.0.1 nor a name that resolves to it");
-    // A new certificate counts without a restart.
+    // A replaced certificate takes effect without a restart.
     copy(&test_dir, "good", "far");
-    far.wait_err("leads in term");
-    // Its name leads to the address from which it dials. But it is dialled by its IP address.
+    far.wait_err("is the leader in term");
+    // The host name in this certificate resolves to the peer's address, which is enough for the
+    // connections that the peer opens. Connections to the peer fail, because they use its IP
+    // address.
     let _named = join("named");
     server.wait_err("not valid for name");
 }
@@ -113,7 +116,7 @@ fn etcd_and_this_server_refuse_each_other() {
         let _etcd = Process::spawn(command, "etcd", &test_dir.record("etcd"));
         let server = ours.start(&test_dir, "r", &[ours, theirs], &options);
         server.wait_err("it is a member of the etcd cluster");
-        // Without TLS, etcd gives no answer by which it could be recognised.
+        // Without TLS, etcd sends no response that would identify it.
         if scheme == "https" {
             server.wait_err("or it is etcd");
         }
@@ -141,7 +144,7 @@ fn a_running_cluster_moves_from_http_to_https() {
         for at in [0, 1] {
             servers[at].kill();
             servers[at] = spawn(at, scheme, files);
-            // The majority needs both members.
+            // A quorum needs both members, so readiness shows that they can communicate.
             servers[at].wait_err(READY);
             let is_open =
                 servers[at].seen().err.iter().any(|line| line.contains("can act as a member"));

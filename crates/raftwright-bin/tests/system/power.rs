@@ -1,9 +1,9 @@
-//! Tests of power cuts: each server has its own disk, and one, two or all disks lose their power at
-//! any moment. All acknowledged messages must be there afterwards, once, in the same place on every
-//! server.
+//! Tests of power failures. Each server has its own disk, and one, two or all disks lose power at a
+//! random moment. Afterwards, every acknowledged message must be present exactly once, at the same
+//! position on every server.
 //!
-//! The disks are real file systems on devices that lose unflushed data. Other tests here check that
-//! they do.
+//! The disks are real file systems on devices that lose unflushed data. Some of the tests in this
+//! file verify that the devices do lose it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -44,7 +44,8 @@ fn a_power_cut_removes_only_unsynced_data() {
     assert!(!path("new-name").exists() && !path("new").exists(), "unsynced names are lost");
 }
 
-/// The log is written past the page cache. Stopping only the file system would not lose such data.
+/// The log is written with direct I/O, which bypasses the page cache. Merely shutting down the file
+/// system would not lose such data, so the device's cache must be discarded too.
 #[test]
 fn a_power_cut_removes_data_that_was_not_flushed() {
     let test_dir = TestDir::new();
@@ -68,8 +69,10 @@ fn a_power_cut_removes_data_that_was_not_flushed() {
     assert_eq!((second_page("synced"), second_page("written")), (1, 0));
 }
 
-/// Under heavy writes, most of a new segment is only allocated. Recovery takes zeros for unwritten sectors, so old bytes
-/// of the disk must not show there, and `fdatasync` must suffice for a write.
+/// Under heavy write load, most of a new segment is allocated but not filled with zeros. This is
+/// safe only if two things hold. The allocated space must read as zeros and not as old disk
+/// contents, because recovery treats zeros as unwritten sectors. And `fdatasync` must be enough to
+/// make a write to that space durable.
 #[test]
 fn allocated_space_keeps_synced_pages_and_is_zero_elsewhere_after_a_power_cut() {
     const BYTES: usize = 4 << 20;
@@ -101,7 +104,8 @@ fn allocated_space_keeps_synced_pages_and_is_zero_elsewhere_after_a_power_cut() 
     assert!(fs::read(data.join("segment")).unwrap() == expected);
 }
 
-/// If the syncs of a server do nothing, it loses acknowledged data on these disks.
+/// A control test: if a server's syncs are turned into no-ops, it does lose acknowledged data on
+/// these disks.
 #[test]
 fn a_server_without_syncs_loses_acknowledged_data() {
     let test_dir = TestDir::new();
@@ -138,10 +142,10 @@ fn a_power_cut_of_one_or_two_servers_loses_no_data() {
     });
 }
 
-/// Cuts the power of the servers that `choose` selects, `rounds` times, under load and during
-/// starts.
+/// Cuts the power to the servers that `choose` selects, `rounds` times, both under load and during
+/// startup.
 fn lose_power(rounds: u64, choose: fn(&mut Rng) -> Vec<usize>) {
-    // The disks are small and the log only grows, so more cuts need more clusters.
+    // The disks are small and the log only grows, so a long run has to use several clusters.
     let clusters = if raftwright_testkit::is_long() { 25 } else { 1 };
     let mut rng = Rng::new();
     for _ in 0..clusters {
@@ -162,7 +166,8 @@ fn lose_power_of(
     cluster.leader();
     let load = Load::start(&cluster.running(), 4);
     for _ in 0..rounds {
-        // One in four cuts happens while the servers start or recover from the last one.
+        // One in four power failures happens while the servers are starting or recovering from the
+        // previous one.
         if rng.below(4) > 0 {
             load.wait_for_more(1 + rng.below(40));
         }

@@ -35,10 +35,11 @@ const METRICS: [&str; 21] = [
     "process_resident_memory_bytes",
 ];
 
-/// The part of the alert for a member that is down which does not need Prometheus to reach that member.
+/// The part of the `etcdMembersDown` alert that relies on the peers' metrics, and so works without
+/// scraping the member that is down.
 const UNREACHABLE: &str = r#"count without (To) (sum without (instance) (rate(etcd_network_peer_sent_failures_total{job=~".*etcd.*"}[10s])) > 0.01)"#;
 
-/// Returns the conditions of etcd's alerts, with windows of ten seconds. They fire at once.
+/// Returns etcd's alerting rules, changed to use 10-second windows and to fire immediately.
 fn rules() -> String {
     let job = r#"{job=~".*etcd.*"}"#;
     let last = |name| format!("last_over_time({name}{job}[10s])");
@@ -75,7 +76,8 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts it with etcd's rules and those of the package. JSON is valid YAML.
+    /// Starts Prometheus with etcd's rules and the rules from our package. The configuration is
+    /// written as JSON, which is valid YAML.
     fn start(test_dir: &TestDir, ports: &[u16]) -> Self {
         let targets: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let config = json!({

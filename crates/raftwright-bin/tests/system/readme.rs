@@ -1,6 +1,7 @@
-//! Tests of the documents whose examples need etcd's programs. `e2e/readme.rs` describes the rules.
+//! Runs the documentation examples that need etcd's binaries. `e2e/readme.rs` describes the
+//! conventions.
 //!
-//! A command that ends with `& NAME=$!` runs in the background, until `kill $NAME; wait $NAME`.
+//! A command that ends with `& NAME=$!` runs in the background until `kill $NAME; wait $NAME`.
 
 use raftwright_testkit::e2e::documents::{follow, follow_in_order};
 use raftwright_testkit::e2e::require;

@@ -1,9 +1,8 @@
-//! Tests of reads: complete answers although a member hangs, values with any bytes, and helpful
-//! errors.
+//! Tests that reads and watches keep working while one member's disk hangs.
 
 use raftwright_testkit::e2e::{Cluster, Ended, Process, Tracer, raft, require, run};
 
-/// Longer than any test.
+/// A fault that makes `fdatasync` hang for longer than any test runs.
 const FOR_EVER: &str = "fdatasync:delay_enter=600s";
 
 /// Runs a command with these endpoints.
@@ -16,7 +15,7 @@ fn a_hanging_member_does_not_block_reads_or_a_watch() {
     require(&["strace"]);
     let cluster = Cluster::start(3);
     asked(&cluster, &cluster.list, &["put", "beer", "cold"]).exits(0);
-    // Without its disk, this member cannot follow the next leader.
+    // While its disk hangs, this member cannot replicate from the next leader.
     let hung = cluster.leader();
     let tracer = Tracer::attach(&cluster.test_dir, &cluster.servers[hung], FOR_EVER);
     let others: Vec<u16> =
@@ -25,7 +24,7 @@ fn a_hanging_member_does_not_block_reads_or_a_watch() {
     let all = format!(":{},{others}", cluster.port(hung));
     let watch = raft(["watch", "beer", "-o", "plain", "--endpoints", &all]);
     let watch = Process::spawn(watch, "watch", &cluster.test_dir.record("watch"));
-    // A new leader answers.
+    // This write succeeds once the other members have elected a new leader.
     asked(&cluster, &others, &["put", "beer", "warm"]).exits(0);
     for _ in 0..12 {
         let read = asked(&cluster, &all, &["get", "beer", "--timeout", "5s"]);

@@ -1,5 +1,7 @@
-//! This version reads the data directory and the backups of each release. The script `record` writes them, to a folder in
-//! `tests/released/` at each release. The test also records this version, so that the script keeps working.
+//! Tests that this version can read the data directory and the backups of every release.
+//!
+//! For each release, the `record` script writes these files to a directory in `tests/released/`.
+//! The test also runs the script on the current version, to make sure that it keeps working.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -14,7 +16,8 @@ use raftwright_testkit::e2e::{
 use raftwright_testkit::in_project;
 use raftwright_testkit::system::{require, search_path};
 
-/// Returns the folder of each release, and one that this version has just recorded.
+/// Returns the directory of each release, and a directory that was just recorded with the current
+/// version.
 fn releases(test_dir: &TestDir) -> Vec<PathBuf> {
     require(&["curl"]);
     let (released, own) =
@@ -29,7 +32,7 @@ fn releases(test_dir: &TestDir) -> Vec<PathBuf> {
     paths.filter(|path| path.is_dir()).chain([own]).collect()
 }
 
-/// Copies a data directory, and gives it the modes that git does not keep.
+/// Copies a data directory, and restores the file modes that git does not preserve.
 fn copy(from: &Path, to: &Path) {
     if from.is_dir() {
         DirBuilder::new().mode(0o700).create(to).expect("a new folder");
@@ -43,7 +46,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A server on the data of a release.
+/// A server that runs on the data of a release.
 struct Started<'a> {
     test_dir: &'a TestDir,
     server: Server,
@@ -60,9 +63,10 @@ impl<'a> Started<'a> {
         let mut server = Server::with_dir(&format!(":{recorded}"), recorded, dir);
         server.port = port;
         server.add_arguments(&["--bind", &server.address()]);
-        // The dates in the data get older, and the history must stay.
+        // Disable automatic history compaction, which would discard the recorded history as it
+        // ages.
         server.add_arguments(&["--http", &format!(":{http}"), "--history", "manual"]);
-        server.start(test_dir).wait_err("this server leads");
+        server.start(test_dir).wait_err("this server is the leader");
         Self { test_dir, server, http }
     }
 
@@ -71,7 +75,8 @@ impl<'a> Started<'a> {
         run(self.test_dir, raft(line.split(' ')))
     }
 
-    /// Checks all that `record` has written. Its first half is early, and its second half late.
+    /// Checks everything that `record` wrote. The script writes the same data twice, under the
+    /// names `early` and `late`.
     fn has_everything(&self) {
         self.has_half("early", 1, 2);
         self.has_half("late", 2, 7);
@@ -96,7 +101,7 @@ impl<'a> Started<'a> {
             json!(["second", first_revision, 2])
         );
 
-        // The user has a password, and a role that may read only its own half.
+        // The user has a password, and a role that may read only the keys under its own name.
         let token = log_in(self.http, name);
         let range = |token: &str, key: &str| {
             ask(self.http, token, "kv/range", &json!({ "key": key }).to_string())
@@ -129,7 +134,7 @@ fn continue_in_data_directory(release: &Path) {
     run(&test_dir, raft([Path::new("log"), Path::new("verify"), &dir])).exits(0);
     let started = Started::new(&test_dir, free_ports(), &dir);
     started.has_everything();
-    // The session of the first message is in the snapshot, with its owner.
+    // The snapshot contains the session of the first message, including the session's owner.
     started.run("log result 2/1").exits(5).says(["session 2 belongs to another client"]);
 }
 

@@ -1,4 +1,5 @@
-//! Each HTTP route, in each state of a member's life, behind each kind of gate: a client without a login gets nothing.
+//! Tests that an unauthenticated client gets no data from any HTTP route, in any state of a
+//! member's lifecycle, with any kind of access control.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +16,8 @@ use raftwright_testkit::e2e::{
     Ca, Cluster, Process, TIMEOUT, TestDir, clean, http, raft, remove, require, run, shell,
 };
 
-/// The files that name the routes, so that a new one is tested, too.
+/// The source files that define the routes. The test reads them so that new routes are covered
+/// automatically.
 const METHODS: &str = include_str!("../../../raftwright-etcd/src/method.rs");
 const PAGES: [&str; 3] = [
     include_str!("../../../raftwright-service/src/http/access.rs"),
@@ -23,11 +25,11 @@ const PAGES: [&str; 3] = [
     include_str!("../../../raftwright-cli/src/commands/server/api.rs"),
 ];
 
-/// What SECURITY.md names as open.
+/// The routes that `SECURITY.md` lists as public.
 const PUBLIC: &str = "/ /all.js /all.css /icon.svg /version /metrics /health /livez /readyz /v3/auth/status \
                       /v3/cluster/member/list /v3/maintenance/status";
 
-/// A key, in text and in base64, and a user.
+/// Strings that must not leak: a key, the same key in base64, and a user name.
 const SECRETS: [&str; 3] = ["s3cret", "czNjcmV0", "alice"];
 
 fn routes() -> BTreeSet<String> {
@@ -40,16 +42,17 @@ fn routes() -> BTreeSet<String> {
     all
 }
 
-/// Three members. The last one has the gate.
+/// A cluster of three members. The last member has the access control under test.
 struct Life {
     test_dir: TestDir,
     peers: [Peer; 3],
-    /// The options of `raft server` that make the gate, or nothing for etcd's flags.
+    /// The `raft server` options that configure the access control. If empty, the member uses
+    /// etcd's flags.
     gate: &'static str,
 }
 
 impl Life {
-    /// Starts a member of a cluster with these members.
+    /// Starts the server at `place`, with `members` as its member list.
     fn start(&self, place: usize, members: &[Peer], state: &str, source: Option<&str>) -> Process {
         let own = self.peers[place].address();
         let port = self.peers[place].http;
@@ -85,7 +88,7 @@ impl Life {
         wait_until("there is a leader", || http::get(self.peers[0].http, "/readyz").status == 200);
     }
 
-    /// Waits for an output of `raft status` at the last member.
+    /// Waits until the last member's `raft status` output satisfies `is_reached`.
     fn wait_for_status(&self, is_reached: impl Fn(&str) -> bool) {
         wait_until("the member is in its next state", || {
             let mut command =
@@ -95,14 +98,15 @@ impl Life {
         });
     }
 
-    /// Makes a call that must succeed, at a healthy member.
+    /// Sends a request to a healthy member. The request must succeed.
     fn call(&self, token: &str, path: &str, request: &Value) -> Value {
         let answer = ask(self.peers[0].http, token, path, &request.to_string());
         assert!(answer["error"].is_null(), "{path}: {answer}");
         answer
     }
 
-    /// Requests these routes at the last member. Returns the status and the body for each.
+    /// Requests these routes from the last member. Returns the status code and the response for
+    /// each.
     fn request(&self, routes: &[String]) -> Vec<(u16, String)> {
         let scheme = if self.gate.contains("--cert") { "https" } else { "http" };
         let mut command = clean("curl");
@@ -147,10 +151,10 @@ impl Life {
                 && route == "/v1/status"
                 && answer.contains(r#""cluster":null"#);
             let is_public = PUBLIC.split(' ').any(|public| public == route) || has_no_cluster;
-            // The error of a stream may be its first message.
+            // A streaming call may report its error as the first message.
             let is_refused =
                 status >= 400 && status != 404 || answer.contains("\r\n\r\n{\"error\":");
-            // A removed server ends its connections, also under a call that waits for long.
+            // A removed server closes its connections, even while a long-running call is waiting.
             let is_refused = is_refused || state == "removed" && answer.is_empty();
             let tells = SECRETS.iter().any(|secret| answer.contains(secret));
             if tells || !(is_refused || is_public && status == 200) {
@@ -216,7 +220,8 @@ fn live_behind(gate: &'static str) {
     life.wait_for_answer("/readyz/linearizable_read", "200 OK");
     life.shows_nothing("a learner");
 
-    // It never learns that logins are required again.
+    // Remove the member while authentication is disabled, so that it never learns that
+    // authentication was enabled again.
     life.call(&root, "auth/disable", &json!({}));
     life.call("", "cluster/member/remove", &json!({ "ID": added["member"]["ID"] }));
     life.call("", "auth/enable", &json!({}));
@@ -255,7 +260,7 @@ fn with_client_certificates_no_route_shows_anything_to_one_without_a_user() {
     live_behind("--cert server.pem --key server.key --client-ca ca.pem --http 0.0.0.0");
 }
 
-/// Returns the lines of the console's events.
+/// Returns the lines of the console's event stream.
 fn events(port: u16) -> impl Iterator<Item = String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a limit");
@@ -267,7 +272,8 @@ fn events(port: u16) -> impl Iterator<Item = String> {
 fn a_member_that_is_cut_off_shows_no_later_names_and_its_events_end_when_it_is_removed() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
-    // As in `raft dev`, a byte on its standard input cuts a server off from its peers, but not from clients.
+    // As in `raft dev`, a byte on standard input partitions the server from its peers, but not from
+    // clients.
     let pipe = cluster.test_dir.join("faults");
     run(&cluster.test_dir, shell(&format!("mkfifo {}", pipe.display()))).exits(0);
     let mut faults = fs::File::options().read(true).write(true).open(&pipe).expect("a pipe");

@@ -1,5 +1,4 @@
-//! Tests of who may use a server: other machines, other users of this machine, and programs that
-//! pretend to be a member.
+//! Tests of access control against other machines and other local users.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,10 +16,10 @@ use raftwright_testkit::e2e::{
 
 use crate::package::done;
 
-/// The secret of the cluster.
+/// The cluster secret.
 const SECRET: &str = "the secret of this cluster";
 
-/// Returns the program on this machine, with a secret if there is one.
+/// Returns a `raft` command that runs on this machine, optionally with a cluster secret.
 fn raft_on(machines: &Machines, machine: usize, secret: Option<&str>, args: &[&str]) -> Command {
     let mut command = machines.command(machine, binary());
     command.args(args).env("RAFT_TIMEOUT", "40s");
@@ -71,7 +70,8 @@ fn machines_with_the_secret_form_a_cluster_and_others_stay_out() {
     plain.env("RAFT_INSECURE", "true");
     run(&test_dir, plain).exits(6).says(["must encrypt their connections"]);
 
-    // A new secret, without an interruption: first every server accepts both.
+    // Rotate the secret without downtime. First, every server accepts both the old and the new
+    // secret.
     let both = format!("{SECRET}\nthe new secret of this cluster");
     for machine in 1..=3 {
         servers[machine - 1].kill();
@@ -105,9 +105,10 @@ fn three_machines_need_one_command_each() {
     let second = serve(2, &["--join", join_token]);
     let third = serve(3, &["--join", join_token]);
     for server in [&second, &third] {
-        server.wait_err(" leads in term ");
+        server.wait_err(" is the leader in term ");
     }
-    // The join token was for two. A restart with it does no harm.
+    // The join token allowed two uses, so a third is rejected. A server that has joined can still
+    // restart with the token.
     run(&test_dir, on(4, &["auth", "login", join_token])).exits(6).says(["raft member join-token"]);
     second.kill();
     let _second = serve(2, &["--join", join_token]);
@@ -116,7 +117,7 @@ fn three_machines_need_one_command_each() {
     let shown = run(&test_dir, on(3, &["member", "join-token", "--endpoints", &own])).exits(0).out;
     run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(0);
     run(&test_dir, on(4, &["auth", "login", shown.trim()])).exits(10).says(["already exists"]);
-    // The login has stored the addresses of the members, too.
+    // `raft auth login` also stored the members' addresses, so no endpoints are needed.
     run(&test_dir, on(4, &["log", "append", "I like beer."])).exits(0);
     first.kill();
     run(&test_dir, on(4, &["log", "append", "Me too."])).exits(0);
@@ -125,12 +126,12 @@ fn three_machines_need_one_command_each() {
     run(&test_dir, on(4, &["auth", "login", "nonsense", "--secret-file", file])).exits(2);
 }
 
-/// Copies a program to a folder that other users can reach.
+/// Copies a binary to a directory that other users can access.
 pub(crate) fn copy_for_all_users(program: &Path) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a folder");
     let copy = dir.path().join(program.file_name().expect("a name"));
-    // Another process writes the file. Else a child of a parallel test could inherit the open file, and the
-    // copy would fail to start with ETXTBSY.
+    // Let another process write the file. Otherwise, a child of a parallel test could inherit the
+    // open file, and executing the copy would fail with ETXTBSY.
     done(clean("install").arg("--mode=755").arg(program).arg(&copy));
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("allowed");
     (dir, copy)
@@ -174,7 +175,7 @@ fn other_users_of_this_machine_need_permission_for_http() {
     let [port, http] = free_ports();
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     server.add_arguments(&["--http", &format!(":{http}"), "--local-users", "nobody"]);
-    server.start(&test_dir).wait_err("this server leads");
+    server.start(&test_dir).wait_err("this server is the leader");
     let as_user = |user: u32, mut command: Command| {
         command.uid(user).gid(user).current_dir("/");
         run(&test_dir, command)

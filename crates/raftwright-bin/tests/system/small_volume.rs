@@ -1,5 +1,5 @@
-//! Tests of volumes that are smaller than the quota: updates go on, a full volume refuses new data, and the space of
-//! deleted keys comes back without help.
+//! Tests of volumes that are smaller than the quota. Updates must keep working, a full volume must
+//! reject new data, and the space of deleted keys must be reclaimed automatically.
 
 use std::fs;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
 
-/// Bytes of the values in one transaction.
+/// Total size of the values in one transaction, in bytes.
 const BATCH_BYTES: u64 = 64 << 10;
 
 struct Volumes {
@@ -43,7 +43,7 @@ impl Volumes {
         self.client = client_of(&self.cluster);
     }
 
-    /// Returns the answer to a command, or `None` if the disks are too full for it.
+    /// Returns the response to a command, or `None` if it is rejected because the disks are full.
     fn write(&self, command: impl Into<Command>) -> Option<Answer> {
         match self.client.write(command.into().encode()).wait() {
             Ok(written) => Some(Answer::decode(&written.response).expect("an answer")),
@@ -60,7 +60,7 @@ impl Volumes {
         self.write(Txn { success, ..Txn::default() }).is_some()
     }
 
-    /// Overwrites 1 MiB of keys again and again, with this many bytes in total.
+    /// Repeatedly overwrites the same 1 MiB of data, until `bytes` bytes have been written.
     fn update(&self, bytes: u64) {
         for number in 0..bytes / BATCH_BYTES {
             let is_put = self.put(number % (MIB / BATCH_BYTES));
@@ -68,7 +68,7 @@ impl Volumes {
         }
     }
 
-    /// Adds keys until that is refused. Their bytes must be within `expected`.
+    /// Adds keys until a write is rejected. The number of bytes written must be within `expected`.
     fn add_until_refused(&self, expected: Range<u64>) {
         let batches = (0..=expected.end / BATCH_BYTES).take_while(|batch| self.put(*batch)).count();
         let bytes = batches as u64 * BATCH_BYTES;
@@ -83,7 +83,8 @@ impl Volumes {
         self.write(Command::Compact(revision)).expect("room for a compaction");
     }
 
-    /// Waits until each member reports the true size of its directory, and that is at most `bytes_max`.
+    /// Waits until each member's data directory is at most `bytes_max` in size, and the member
+    /// reports that size correctly.
     fn wait_until_shrunk(&self, bytes_max: u64) {
         let deadline = Instant::now() + 2 * TIMEOUT;
         for server in &self.cluster.servers {
@@ -110,7 +111,8 @@ fn client_of(cluster: &Cluster) -> Client {
     Client::new(addresses, fill!(ClientOptions { timeout: TIMEOUT })).expect("a client")
 }
 
-/// Returns the size of a file, or of all files in a directory. A server may remove some meanwhile.
+/// Returns the size of a file, or of all files in a directory. Ignores files that the server
+/// removes during the scan.
 fn bytes_in(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| bytes_in(&entry.path())).sum(),
@@ -166,7 +168,8 @@ fn the_log_gives_up_its_spares_when_another_file_fills_the_volume() {
     volumes.add_until_refused(0..64 * MIB);
     volumes.restart();
     volumes.delete_and_compact();
-    // The newest segment has up to 8 MiB, those below the checkpoint 20, and the spares 16. The log had 50 or more.
+    // The limit allows 8 MiB for the newest segment, 20 MiB for the segments before the checkpoint,
+    // and 16 MiB for spare segments. Before, the log used at least 50 MiB.
     volumes.wait_until_shrunk(45 * MIB);
     volumes.update(20 * MIB);
 }
@@ -181,7 +184,8 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
     let volumes = Volumes { client: client_of(&cluster), cluster, value_bytes: BATCH_BYTES };
     let mut random = Rng::new();
     let noise = Vec::from_iter((0..4 * MIB).map(|_| random.below(256) as u8));
-    // The same few keys get more bytes than the volume has, which do not compress.
+    // Overwrite a few keys with incompressible data, until more has been written than fits on the
+    // volume.
     for (number, value) in noise.chunks(BATCH_BYTES as usize).cycle().take(5000).enumerate() {
         let put = Txn::put(format!("{}", number % 16), value.to_vec());
         assert!(volumes.write(put).is_some(), "refused after {number} puts");

@@ -1,4 +1,4 @@
-//! A standby of a real etcd that loses its past, or compacts it early.
+//! Tests of a standby whose source is a real etcd that loses its history, or compacts it too early.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use raftwright_testkit::e2e::{
 
 use crate::etcd_snapshot::etcdctl;
 
-/// The ports and files of one etcd, which always gets the same cluster id, and of its standby.
+/// The ports and files of one etcd and its standby. The etcd always gets the same cluster ID.
 struct Fixture {
     test_dir: TestDir,
     etcd: u16,
@@ -102,7 +102,7 @@ impl Fixture {
         });
     }
 
-    /// Returns the keys and leases that a client without a login gets from the standby.
+    /// Returns the keys and leases that an unauthenticated client can read from the standby.
     fn read(&self) -> [Value; 2] {
         let all = json!({ "key": "a", "range_end": "z", "serializable": true });
         [
@@ -112,7 +112,11 @@ impl Fixture {
     }
 }
 
-/// `replace` starts another etcd while the standby is down. That has revision 4 by then.
+/// Checks that a standby keeps its data when its source is replaced, until the operator runs
+/// `raft standby reimport`.
+///
+/// `replace` starts the new etcd while the standby is down. At that point, the standby is at
+/// revision 4.
 fn keeps_its_copy_until_the_command(replace: impl Fn(&Fixture) -> Process, problem: &str) {
     let fixture = Fixture::new();
     let etcd = fixture.start_etcd("old");
@@ -184,8 +188,8 @@ fn a_backup_from_before_auth_enable_does_not_open_the_standby() {
     }
 }
 
-/// Forwards connections to a port, and returns its own. After a megabyte of answers on a connection it calls `goes_on`, and
-/// cuts the connection if that says so.
+/// Starts a proxy to the port `target`, and returns the proxy's port. After 1 MB of response data
+/// on a connection, the proxy calls `goes_on`, and closes the connection if it returns `false`.
 fn link(target: u16, mut goes_on: impl FnMut() -> bool + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port();
@@ -212,7 +216,7 @@ fn link(target: u16, mut goes_on: impl FnMut() -> bool + Send + 'static) -> u16 
     port
 }
 
-/// Starts an etcd with two megabytes, at revision 21.
+/// Starts an etcd with 2 MB of data, at revision 21.
 fn start_large_etcd(fixture: &Fixture) -> Process {
     let etcd = fixture.start_etcd("old");
     (0..20).for_each(|key| fixture.etcdctl(&format!("put {key} {}", "x".repeat(100_000))));
@@ -223,7 +227,7 @@ fn start_large_etcd(fixture: &Fixture) -> Process {
 fn a_compaction_during_the_import_needs_no_second_one() {
     let fixture = Fixture::new();
     let _etcd = start_large_etcd(&fixture);
-    // The link waits until both of its messages are received.
+    // The proxy pauses the download until the test has received both of its messages.
     let (sender, download) = mpsc::sync_channel(0);
     let standby =
         fixture.start_standby(link(fixture.etcd, move || (0..2).all(|_| sender.send(()).is_ok())));

@@ -1,12 +1,11 @@
-//! Tests of stopping: a server ends when it receives a signal, although its output or its disk
-//! hangs.
+//! Tests of shutdown. A server must exit after a second signal, even if its disk hangs.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use raftwright_testkit::e2e::{Cluster, Process, Signal, TIMEOUT, Tracer, raft, require};
 
-/// Returns true if the main thread of a process has ended.
+/// Returns `true` if the main thread of a process has exited.
 fn has_exited(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(") ").next().is_none_or(|rest| rest.is_empty() || rest.starts_with('Z'))
@@ -32,8 +31,8 @@ fn a_second_signal_ends_a_server_whose_disk_hangs() {
         // Two signals in quick succession count as one.
         server.process().ends_within(Duration::from_millis(300));
     }
-    // Until the disk works again, the process is kept because of the hanging thread, and has no
-    // exit code.
+    // The thread that is stuck in `fdatasync` keeps the process alive. The exit code is available
+    // only after the disk works again.
     drop(tracer);
     let seen = server.process().wait_end();
     assert_eq!(seen.code(), Some(130), "{}", seen.story());

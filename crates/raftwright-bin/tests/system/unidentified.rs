@@ -1,4 +1,5 @@
-//! Tests of a system that does not tell which user connects, such as macOS. Here it is a Linux without netlink.
+//! Tests of systems that cannot identify the user of a local connection, such as macOS. The tests
+//! simulate this on Linux by disabling netlink.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -14,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::security::copy_for_all_users;
 
-/// Two users who are not root.
+/// The IDs of two unprivileged users.
 const STUDENT: u32 = 61_001;
 const STRANGER: u32 = 61_002;
 
@@ -73,11 +74,11 @@ fn the_classic_cluster_admits_only_its_own_user() {
     let append = format!("-C clientcommand -m beer -S :{first}");
     machine.run(STUDENT, &append).exits(0);
 
-    // First without a local secret, then with the stranger's own.
+    // The other user is rejected, first without a local secret, and then with their own.
     let why = "this system cannot identify the connecting user";
     machine.run(STRANGER, &append).exits(6).says([why, "~/.goraft/local-secret"]);
     let own = machine.start(STRANGER, &format!("-c :{other} -p {other}"));
-    own.wait_err("this server leads");
+    own.wait_err("this server is the leader");
     machine.run(STRANGER, &append).exits(6).says([why]);
     machine.run(STRANGER, &format!("log count --endpoints :{other}")).exits(0);
 }
@@ -88,7 +89,7 @@ fn a_local_secret_that_others_can_read_opens_nothing() {
     let [port] = free_ports();
     let line = format!("-c :{port} -p {port}");
     let server = machine.start(STUDENT, &line);
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let file = machine.home(STUDENT).join(".goraft/local-secret");
     let secret = fs::read_to_string(&file).expect("a secret");
     let count = || {
@@ -109,11 +110,11 @@ fn the_client_port_refuses_callers_until_all_are_admitted() {
     let [port, http] = free_ports();
     let line = format!("server --cluster :{port} --listen :{port} --http :{http}");
     let server = machine.start(STUDENT, &line);
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     machine.put_with_etcdctl(http).exits(1).says(["cannot identify", "--local-users all"]);
     server.kill();
     let server = machine.start(STUDENT, &format!("{line} --local-users all"));
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     machine.put_with_etcdctl(http).exits(0);
 }
 

@@ -1,4 +1,4 @@
-//! Tests of users with few rights, who log in with a join token or a certificate.
+//! Tests of users with limited permissions, who authenticate with a certificate or a password.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -33,7 +33,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     };
     server.wait_err("listening at ");
     ask(None, &["member", "init"]).exits(0);
-    server.wait_err("this server leads");
+    server.wait_err("this server is the leader");
     let bob = ca.issue("bob", "DNS:bob.example", 9);
     ask(Some(&bob), &["log", "append", "x"]).exits(6).says(["no such user"]);
     ask(None, &["auth", "role", "set", "writer", "--write", "log"]).exits(0);
@@ -49,7 +49,7 @@ fn clients_log_in_with_certificates_of_their_company() {
         command.args(["--key", &format!("{name}.key")]).args(args).current_dir(test_dir.path());
         run(&test_dir, command).exits(0).out
     };
-    // These paths show all data, so they need an administrator.
+    // These paths expose all data, so they require an administrator.
     let page = |name: &str, path: &str| {
         let url = format!("https://{http}{path}");
         let show = ["--silent", "--show-error", "--write-out", "\n%{http_code}", &url];
@@ -72,7 +72,8 @@ fn clients_log_in_with_certificates_of_their_company() {
     plain.args(["--silent", "--fail", &format!("http://{http}/metrics")]);
     run(&test_dir, plain).exits(22);
 
-    // A new issuer is accepted without a restart, and the old one no longer.
+    // Replacing the CA takes effect without a restart. Certificates from the old CA are no longer
+    // accepted.
     let ca = Ca::create(&test_dir);
     ca.issue("server", "IP:10.99.0.1", 90);
     let carol = ca.issue("carol", "URI:spiffe://ca/carol", 9);
@@ -104,7 +105,7 @@ fn other_machines_log_in_with_https_and_a_password() {
             format!("server --data-dir data --cert server.pem --key server.key --http {http}");
         let server =
             Process::spawn(command(1, binary(), &args), "the server", &test_dir.record("server"));
-        server.wait_err("this server leads");
+        server.wait_err("this server is the leader");
         server
     };
     let server = serve(":2379");
@@ -152,7 +153,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
         Process::spawn(command(1, binary(), &args), "the server", &test_dir.record("server"))
     };
     let servers = [serve(9990, "0.0.0.0:2379 --http-allow-plaintext"), serve(9991, ":2381")];
-    servers.iter().for_each(|server| drop(server.wait_err(" leads in term ")));
+    servers.iter().for_each(|server| drop(server.wait_err(" is the leader in term ")));
     let curl = |machine, args: String| run(&test_dir, command(machine, "curl", &args)).exits(0).out;
     let remote =
         |path: &str, args: &str| curl(2, format!("-sS {args} http://10.99.0.1:2379{path}"));
@@ -165,7 +166,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
     ] {
         curl(1, format!("-sS --fail -d {body} http://127.0.0.1:2381/v3/auth/{path}"));
     }
-    // This waits until the first server has applied those commands.
+    // This read waits until the first server has applied the commands above.
     run(&test_dir, command(1, binary(), "get a --endpoints 10.99.0.1:9990")).exits(3);
 
     let login = remote("/v3/auth/authenticate", r#"-d {"name":"root","password":"pw"}"#);

@@ -1,4 +1,4 @@
-//! The rule that each `raft` command in a document, a hint or a script exists.
+//! Checks that every `raft` command mentioned in a document, a hint or a script exists.
 
 use clap::{Command, CommandFactory};
 use raftwright_cli::Cli;
@@ -6,10 +6,12 @@ use raftwright_lab::LabCommands;
 
 use crate::tree::{Finding, Tree};
 
-/// After one of these texts, `raft` begins a command line, and is not a noun in a sentence.
+/// If `raft` follows one of these strings, it starts a command line. Elsewhere, it may be an
+/// ordinary word in a sentence.
 const BEFORE_COMMAND: &[&str] = &["`", "$ ", ": ", "| ", "&& ", " -- ", "run ", "see "];
 
-/// Titles and hash domains of the data formats, which the references quote.
+/// Strings that look like commands, but are titles and hash domains of the data formats. The
+/// reference pages quote them.
 const NOT_COMMANDS: &[&str] = &[
     "raft client id",
     "raft cluster id",
@@ -21,7 +23,7 @@ const NOT_COMMANDS: &[&str] = &[
     "raft user with",
 ];
 
-/// Every command line that begins with `raft` names a command of the binary.
+/// Checks that every command line that begins with `raft` uses an existing subcommand.
 ///
 /// The changelog is exempt, because it describes earlier versions.
 pub(crate) fn named_subcommands_exist(tree: &Tree) -> Vec<Finding> {
@@ -48,7 +50,8 @@ pub(crate) fn named_subcommands_exist(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Follows the words after `raft` down the tree of commands. Returns them up to the first one that is wrong.
+/// Looks up the words after `raft` in the tree of subcommands. If a word is wrong, returns the
+/// command line up to and including that word.
 fn unknown_command(root: &Command, before: &str, mut rest: &str) -> Option<String> {
     let is_quoted = before.ends_with('`');
     let is_command_line = BEFORE_COMMAND.iter().any(|text| before.ends_with(text));
@@ -63,7 +66,8 @@ fn unknown_command(root: &Command, before: &str, mut rest: &str) -> Option<Strin
             command = subcommand;
             continue;
         }
-        // A sentence can go on after `raft`, and after a command such as `raft dev` that is complete by itself.
+        // An unknown word is not always a mistake. Ordinary prose may follow `raft` itself, or a
+        // command such as `raft dev` that needs no subcommand.
         let must_be_command = if is_first { is_command_line } else { is_quoted };
         let is_wrong = must_be_command
             || command.is_subcommand_required_set()
@@ -73,9 +77,11 @@ fn unknown_command(root: &Command, before: &str, mut rest: &str) -> Option<Strin
     None
 }
 
-/// Returns the next word and the text after it, if the word is in lower case like the name of a command.
+/// Returns the next word and the text after it, or `None` if the word does not start with a
+/// lowercase letter as command names do.
 ///
-/// The word may be on the next line, after a backslash or between backticks.
+/// The word may be on the next line if the line ends with a backslash, or if the command is in
+/// backticks.
 fn next_word(text: &str, is_quoted: bool) -> Option<(&str, &str)> {
     let line_break = if is_quoted { "\n" } else { " \\\n" };
     let text = match text.strip_prefix(line_break) {

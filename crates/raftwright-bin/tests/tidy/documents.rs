@@ -1,4 +1,4 @@
-//! Rules for documents: the files, functions and commands that they name exist.
+//! Checks that the files, functions and commands mentioned in the documentation exist.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ struct Link<'a> {
     target: &'a str,
 }
 
-/// The targets of all links to documents and other files of the project exist.
+/// Checks that every link to a file in the repository has an existing target.
 pub(crate) fn links_resolve(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, text) in tree.files().filter(|(path, _)| has_extension(path, "md")) {
@@ -40,21 +40,22 @@ pub(crate) fn links_resolve(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Every name in the table from the paper to the code is in the file that the table gives for it.
+/// Checks the table that maps the Raft paper to the code. Every identifier in it must occur in the
+/// file that the table links to.
 ///
-/// The last column contains links to files. Each link is followed by names in that file:
+/// The last column contains links to files, each followed by identifiers from that file:
 /// ``[election.rs] `campaign`, `on_timer`; [raft.rs] `Raft::observe_term` ``.
 pub(crate) fn the_paper_leads_to_code(tree: &Tree) -> Vec<Finding> {
     check_table(tree, PAPER_TO_CODE, "docs/learn")
 }
 
-/// Every statement in the table of the security page has a test, which is in the file that the table gives
-/// for it.
+/// Checks the table in `SECURITY.md`, which lists a test for each security claim. Every test must
+/// exist in the file that the table links to.
 pub(crate) fn security_statements_are_tested(tree: &Tree) -> Vec<Finding> {
     check_table(tree, "SECURITY.md", "")
 }
 
-/// Checks the files and names in the last column of a table. The links begin at this folder.
+/// Checks the files and identifiers in the last column of a table. Links are relative to `folder`.
 fn check_table(tree: &Tree, path: &str, folder: &str) -> Vec<Finding> {
     let why = "readers use this table to find the code";
     let finding = |line: usize, what: String, remedy: &str| Finding {
@@ -103,8 +104,8 @@ fn check_table(tree: &Tree, path: &str, folder: &str) -> Vec<Finding> {
     findings
 }
 
-/// Every rule that the code quotes by its number has a row that begins with this number, such as
-/// `| R1 |`.
+/// Checks that every rule that the code cites by number has a row in the paper-to-code table. The
+/// row begins with the number, such as `| R1 |`.
 pub(crate) fn quoted_rules_are_explained(tree: &Tree) -> Vec<Finding> {
     let rows = tree.text(PAPER_TO_CODE).unwrap_or_default().lines();
     let known: BTreeSet<_> =
@@ -134,7 +135,8 @@ fn is_rule(word: &&str) -> bool {
     })
 }
 
-/// Each block of Rust in the README and in the guide to the library is a piece of an example.
+/// Checks that every Rust block in the README and in the library guide is an excerpt from an
+/// example.
 pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     let unindented = |text: &str| text.lines().map(str::trim_start).collect::<Vec<_>>().join("\n");
     let examples = tree
@@ -160,7 +162,7 @@ pub(crate) fn the_guide_shows_the_examples(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The environment variables, tests and paths of crates that documents name exist.
+/// Checks that the environment variables, tests and crate paths mentioned in documents exist.
 pub(crate) fn documented_commands_exist(tree: &Tree) -> Vec<Finding> {
     let (documents, others): (Vec<_>, Vec<_>) =
         tree.files_but_tidy().partition(|(path, _)| has_extension(path, "md"));
@@ -203,7 +205,7 @@ fn variables(text: &str) -> impl Iterator<Item = &str> {
     words.filter(is_ours)
 }
 
-/// Returns crate and test of each `cargo test -p CRATE --test TEST`.
+/// Returns the crate and the test name of each `cargo test -p CRATE --test TEST` in the line.
 fn test_programs(line: &str) -> impl Iterator<Item = (&str, &str)> {
     line.split("cargo test ").skip(1).filter_map(|command| {
         let word = |option: &str| {
@@ -214,7 +216,7 @@ fn test_programs(line: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Returns the links of a document. Code contains no links.
+/// Returns the links in a document, skipping code blocks and inline code.
 fn links(text: &str) -> Vec<Link<'_>> {
     let mut out = Vec::new();
     let mut fenced = false;
@@ -231,7 +233,7 @@ fn links(text: &str) -> Vec<Link<'_>> {
             out.push(Link { line: number + 1, target: target.trim() });
             continue;
         }
-        // Every second piece between backticks is code.
+        // After splitting at backticks, every second piece is inline code.
         for prose in line.split('`').step_by(2) {
             for piece in prose.split("](").skip(1) {
                 let target = piece.split([')', ' ']).next().unwrap_or_default();
@@ -242,8 +244,8 @@ fn links(text: &str) -> Vec<Link<'_>> {
     out
 }
 
-/// Returns `true` if the target of a link exists: a file, and possibly a heading in it. The link is
-/// in the document at `from`.
+/// Returns `true` if the target file of a link exists, and so does its heading if the link has an
+/// anchor. `from` is the path of the document that contains the link.
 fn resolves(tree: &Tree, from: &str, target: &str) -> bool {
     let folder = from.rsplit_once('/').map_or("", |(folder, _)| folder);
     let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
@@ -270,7 +272,7 @@ fn definition<'a>(text: &'a str, label: &str) -> Option<&'a str> {
         .map(str::trim)
 }
 
-/// Returns the path from the root for a path from `folder`.
+/// Converts a path that is relative to `folder` into one that is relative to the repository root.
 fn join(folder: &str, path: &str) -> String {
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in path.split('/') {

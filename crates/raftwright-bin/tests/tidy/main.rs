@@ -1,8 +1,8 @@
-//! Rules of the project that neither the compiler, clippy nor cargo-deny can check.
+//! Checks the project rules that the compiler, clippy and cargo-deny cannot check.
 //!
-//! Each rule is a function that takes the files of the project and returns the violations. It has a
-//! test here. `samples` runs each rule on small projects that break it, and on similar ones that do
-//! not.
+//! Each rule is a function that takes the files of the repository and returns the violations. This
+//! file has one test per rule. The `samples` module tests the rules themselves, by running each on
+//! small projects that violate it and on similar projects that do not.
 
 #[cfg(feature = "lab")]
 mod commands;
@@ -14,14 +14,15 @@ mod words;
 
 use tree::{Finding, Tree};
 
-/// Fails with a list of all violations.
+/// Runs a rule on the repository, and panics with a list of all violations if there are any.
 fn holds(rule: impl Fn(&Tree) -> Vec<Finding>) {
     let findings = rule(&Tree::of_the_project());
     let text: Vec<_> = findings.iter().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "violations: {}\n{}", findings.len(), text.join("\n"));
 }
 
-/// Without this line, a crate would be free of all lints, and could use `unsafe`.
+/// A crate that does not inherit the workspace lints would escape all of them, and could use
+/// `unsafe`.
 #[test]
 fn every_crate_has_the_lints_of_the_workspace() {
     let tree = Tree::of_the_project();

@@ -1,4 +1,4 @@
-//! Samples for each rule: small projects that break it, and similar ones that do not.
+//! Tests each rule on small sample projects that violate it, and on similar projects that do not.
 
 use crate::source;
 use crate::tree::{Finding, Tree};

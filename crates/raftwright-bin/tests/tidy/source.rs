@@ -1,13 +1,13 @@
-//! A simple tokenizer for Rust, which ignores comments and strings.
+//! A simple tokenizer for Rust that skips comments and strings.
 //!
-//! All functions keep the line breaks of their input, so that line numbers stay correct.
+//! All functions preserve the line breaks of their input, so that line numbers stay correct.
 
-/// A token of the code.
+/// A token of Rust code.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Token<'a> {
-    /// Line, counted from 1.
+    /// Line number, starting at 1.
     pub(crate) line: usize,
-    /// A word, such as an identifier, or one other character.
+    /// A word, such as an identifier, or any other single character.
     pub(crate) text: &'a str,
 }
 
@@ -35,8 +35,8 @@ pub(crate) fn code_of(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Splits code into the program and its tests, which are the items under `#[cfg(test)]`. In both
-/// results, the other part is replaced with spaces.
+/// Splits code into production code and test code (the items under `#[cfg(test)]`). In each of the
+/// two results, the other part is replaced with spaces.
 pub(crate) fn split_tests(code: &str) -> (String, String) {
     const ATTRIBUTE: &str = "#[cfg(test)]";
     let mut shipped = code.as_bytes().to_vec();
@@ -67,7 +67,7 @@ pub(crate) fn test_modules(code: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the tokens of code without comments and strings; see [`code_of`].
+/// Splits code into tokens. The caller must first remove comments and strings with [`code_of`].
 pub(crate) fn tokens(code: &str) -> Vec<Token<'_>> {
     let mut out = Vec::new();
     for (number, line) in code.lines().enumerate() {
@@ -177,7 +177,8 @@ fn is_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Returns `true` if a word continues at `at`. The prefixes of `br"` and `cr"` are not words.
+/// Returns `true` if the byte at `at` is in the middle of a word. The `b` of `br"` and the `c` of
+/// `cr"` do not count as words.
 fn is_word_before(bytes: &[u8], at: usize) -> bool {
     let word = |n: usize| bytes[n].is_ascii_alphanumeric() || bytes[n] == b'_';
     match at {

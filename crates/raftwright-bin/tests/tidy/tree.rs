@@ -1,4 +1,5 @@
-//! The files of the project, and violations of rules.
+//! The input and the output of a rule: the files of the repository, and the violations found in
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,10 +8,11 @@ use std::path::Path;
 
 use crate::source;
 
-/// The folder of these rules. It contains the words that the rules forbid.
+/// The directory of the rules. Most checks skip it, because it contains the words that they forbid.
 const TIDY: &str = "crates/raftwright-bin/tests/tidy/";
 
-/// All files of the project, by path from its root. The text of a binary file is empty.
+/// The contents of all files, keyed by their path from the repository root. Binary files have empty
+/// contents.
 #[derive(Debug, Default)]
 pub(crate) struct Tree {
     files: BTreeMap<String, String>,
@@ -19,9 +21,9 @@ pub(crate) struct Tree {
 /// One Rust file, without comments and strings.
 #[derive(Debug)]
 pub(crate) struct RustFile {
-    /// Path from the root.
+    /// Path from the repository root.
     pub(crate) path: String,
-    /// Code of the tests, with spaces in place of the program.
+    /// The test code of the file. Production code is replaced with spaces.
     pub(crate) tests: String,
 }
 
@@ -30,13 +32,13 @@ pub(crate) struct RustFile {
 pub(crate) struct Finding {
     /// Path of the file.
     pub(crate) path: String,
-    /// Line, counted from 1.
+    /// Line number, starting at 1.
     pub(crate) line: usize,
     /// Description of the violation.
     pub(crate) what: String,
     /// Reason for the rule.
     pub(crate) why: &'static str,
-    /// Correction of the violation.
+    /// How to fix the violation.
     pub(crate) remedy: String,
 }
 
@@ -76,12 +78,12 @@ impl Tree {
         self.files.iter().map(|(path, text)| (path.as_str(), text.as_str()))
     }
 
-    /// Returns the paths and texts of all files except these rules.
+    /// Returns the paths and contents of all files outside the directory of the rules.
     pub(crate) fn files_but_tidy(&self) -> impl Iterator<Item = (&str, &str)> {
         self.files().filter(|(path, _)| !path.starts_with(TIDY))
     }
 
-    /// Returns `true` if the file or folder exists.
+    /// Returns `true` if the file or directory exists.
     pub(crate) fn exists(&self, path: &str) -> bool {
         let folder = format!("{}/", path.trim_end_matches('/'));
         path.is_empty()

@@ -1,4 +1,5 @@
-//! Rules for words: unfinished work, sleeps, and paths of one machine.
+//! Rules that search for forbidden words: markers of unfinished work, sleeps in tests, and
+//! machine-specific paths.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ const SLEEPERS: &[(&str, &str)] = &[
     ("crates/raftwright/src/net/connection.rs", "it tests the order of events after a deadline"),
 ];
 
-/// There are no marks of unfinished work, and no ignored tests and examples.
+/// Checks that there are no markers of unfinished work, and no ignored tests or examples.
 pub(crate) fn nothing_is_left_for_later(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut report = |path: &str, line: usize, what: String| {
@@ -46,18 +47,19 @@ pub(crate) fn nothing_is_left_for_later(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Tests do not sleep: they wait for an event.
+/// Checks that tests do not sleep. A test should wait for an event instead.
 pub(crate) fn tests_do_not_sleep(tree: &Tree) -> Vec<Finding> {
     tests_sleep_only_in(tree, SLEEPERS)
 }
 
-/// Tests sleep only in these files, and each of these files has a test that sleeps.
+/// Checks that only the files in `sleepers` have tests that sleep, and that each of those files
+/// still needs its exception.
 pub(crate) fn tests_sleep_only_in(tree: &Tree, sleepers: &[(&str, &str)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut sleepers_seen = Vec::new();
     for file in tree.rust() {
         let tokens = source::tokens(&file.tests);
-        // A fake clock may define such a function.
+        // Skip definitions, because a fake clock may define a function named `sleep`.
         let used = tokens.windows(2).filter(|pair| pair[0].text != "fn").map(|pair| &pair[1]);
         let sleeps = used.filter(|token| matches!(token.text, "sleep" | "sleep_until"));
         let lines: Vec<_> = sleeps.map(|token| token.line).collect();
@@ -93,7 +95,7 @@ pub(crate) fn tests_sleep_only_in(tree: &Tree, sleepers: &[(&str, &str)]) -> Vec
     findings
 }
 
-/// No file contains a path that exists only on one machine.
+/// Checks that no file contains a path that exists only on one machine.
 pub(crate) fn no_file_names_a_machine(tree: &Tree) -> Vec<Finding> {
     let mut folders: Vec<String> =
         ["home", "root", "Users", "tmp"].map(|name| format!("/{name}/")).into();
@@ -125,7 +127,8 @@ fn has_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// Returns the parent folder of this checkout, unless it exists on every machine.
+/// Returns the parent directory of this checkout, unless it is a standard directory that exists on
+/// every machine.
 fn parent_of_this_project() -> Option<String> {
     const EVERYWHERE: &[&str] = &["/etc", "/mnt", "/opt", "/srv", "/usr", "/var"];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2)?;
@@ -135,7 +138,7 @@ fn parent_of_this_project() -> Option<String> {
     is_special.then(|| format!("{}/", folder.display()))
 }
 
-/// Returns `true` if the line contains an absolute path that begins with this folder.
+/// Returns `true` if the line contains an absolute path that begins with `folder`.
 fn names_folder(line: &str, folder: &str) -> bool {
     line.match_indices(folder).any(|(at, _)| {
         let before = line[..at].chars().next_back();

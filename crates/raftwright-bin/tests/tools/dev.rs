@@ -1,4 +1,4 @@
-//! Tests of `raft dev`: its subcommands, its keys, and a directory that is kept.
+//! Tests of `raft dev`: its subcommands, its keyboard shortcuts, and persistent data directories.
 
 use std::io::Write;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::{Running, TestDir, terminal, wait_until_free};
 
-/// Starts `raft dev` and waits for its table.
+/// Starts `raft dev` and waits for its server table.
 fn begin(test_dir: &TestDir, args: &[&str]) -> Running {
     let mut dev = test_dir.start(args, Stdio::null());
     dev.wait_for("Ctrl-C");
@@ -50,7 +50,7 @@ fn subcommands_control_the_local_cluster() {
     assert_eq!(test_dir.run(&["dev", "kill", &killed]).code, Some(1), "the server is not running");
     test_dir.ok(&["log", "append", "beer", "--endpoints", &endpoints(&all)]);
 
-    // The id of a stopped server is still known.
+    // A stopped server can still be addressed by its ID.
     let id = all.iter().find(|row| row["address"] == *killed).expect("a row of this server")["id"]
         .clone();
     test_dir.ok(&["dev", "restart", &format!("n{id}")]);
@@ -95,7 +95,7 @@ fn clients_find_the_servers_by_default() {
     let listed = test_dir.run(&["status", "-o", "json"]).out;
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     assert_eq!(listed["members"].as_array().map(Vec::len), Some(4), "{listed}");
-    // Of a long log, only the ends are shown.
+    // For a long message log, only the first and last messages are printed.
     for _ in 0..3 {
         test_dir.ok(&["log", "append", &"x".repeat(3000)]);
     }
@@ -115,7 +115,7 @@ fn a_kept_directory_can_be_started_again() {
     assert_eq!(second.code, Some(9));
     assert!(second.err.contains("already running in") && second.err.contains("kept (process "));
 
-    // The servers end even if the parent is killed.
+    // The servers exit even if the parent process is killed.
     dev.kill();
     before.iter().for_each(|row| wait_until_free(Path::new(field(row, "data"))));
     assert_eq!(test_dir.run(&["dev", "ls"]).code, Some(3));

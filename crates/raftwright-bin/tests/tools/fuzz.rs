@@ -1,5 +1,5 @@
-//! Fuzz target for `raft log`, with the real program on random directories: it ends with a
-//! documented exit code, prints the reason, changes no file, and never panics.
+//! Fuzzes `raft log` by running the real binary on random data directories. It must exit with a
+//! documented code, print the reason, change no file, and never panic.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use raftwright_testkit::fuzz::image::{Files, unpack};
 use raftwright_testkit::fuzz::{Random, Target, kept, mutate};
 
-/// The exit codes: intact, missing, damaged, failed read, wrong identity, too new.
+/// The allowed exit codes, in order: intact, missing, corrupt, read error, wrong identity, format
+/// too new.
 const EXITS: [i32; 6] = [0, 3, 7, 8, 10, 11];
 /// The longest file name that Linux accepts, in bytes.
 const NAME_MAX: usize = 255;
@@ -42,7 +43,7 @@ fn look(files: &Files, verb: &[&str], number: usize) -> i32 {
     let dir = tempfile::tempdir().expect("a directory");
     for (name, bytes) in files {
         let path = dir.path().join(name);
-        // A name may be used for a file and for a directory. The first use is valid.
+        // The input may use the same name for a file and for a directory. The first use wins.
         let made = path.parent().is_some_and(|parent| fs::create_dir_all(parent).is_ok());
         let fits = path.file_name().is_some_and(|name| name.len() <= NAME_MAX);
         if made && fits && !path.is_dir() {
@@ -68,7 +69,7 @@ fn look(files: &Files, verb: &[&str], number: usize) -> i32 {
     exit
 }
 
-/// All files below a directory.
+/// Returns all files under a directory.
 fn all(dir: &Path) -> Files {
     let mut files = Files::new();
     for entry in fs::read_dir(dir).expect("a directory").flatten() {

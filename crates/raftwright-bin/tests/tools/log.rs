@@ -1,4 +1,5 @@
-//! Tests of `raft log` with a stored directory, with damaged ones, and with one that is in use.
+//! Tests of `raft log` with a checked-in data directory, with corrupt copies of it, and with a
+//! directory that is in use.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +15,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-/// A copy of the stored directory with one changed byte.
+/// Copies the checked-in data directory, flips one bit in the copy, and returns its path.
 fn damaged(test_dir: &TestDir, name: &str, file: &str, at: usize) -> String {
     let dir = test_dir.path(name);
     copy_dir(&golden(), &dir);
@@ -89,7 +90,8 @@ fn both_json_formats_have_the_same_fields() {
 #[test]
 fn damage_is_reported_and_a_torn_end_is_not_an_error() {
     let test_dir = TestDir::new();
-    // The header and the body of block 7, which later blocks prove.
+    // Corrupt the header, and then the body, of block 7. Later blocks prove that this block was
+    // durable.
     for (name, at) in [("header", 3 * PAGE + 40), ("body", 3 * PAGE + 1000)] {
         let dir = damaged(&test_dir, name, "wal/01.seg", at);
         let before = fs::read(Path::new(&dir).join("wal/01.seg")).expect("read");

@@ -1,4 +1,4 @@
-//! Tests of the tools `raft log`, `raft backup recover`, `raft dev` and `raft sim`, with the real program.
+//! Tests of `raft log`, `raft backup recover`, `raft dev` and `raft sim`, using the real binary.
 
 mod dev;
 mod fuzz;

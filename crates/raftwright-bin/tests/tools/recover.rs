@@ -1,4 +1,4 @@
-//! Tests of the question that `raft backup recover` asks before it changes anything.
+//! Tests of the confirmation prompt that `raft backup recover` shows before it changes anything.
 
 use std::io::Write as _;
 use std::process::Stdio;

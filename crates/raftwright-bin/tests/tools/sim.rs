@@ -110,7 +110,7 @@ fn a_signal_ends_the_simulation_with_a_summary() {
     let mut sim = test_dir.start(&["sim", "--minutes", "5", "-o", "jsonl"], Stdio::null());
     sim.wait_for("\"seed\":");
     sim.interrupt();
-    // The lines of the two streams may arrive in any order.
+    // Lines from standard output and standard error may arrive in any order.
     let (told, summed) = (Cell::new(false), Cell::new(false));
     sim.wait(|line| {
         told.set(told.get() || line.contains("interrupted"));

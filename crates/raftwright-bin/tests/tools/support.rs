@@ -1,4 +1,4 @@
-//! Runs the program as a child process and reads its output.
+//! Runs the binary as a child process and reads its output.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
@@ -14,24 +14,25 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use serde_json::Value;
 
-/// Limit for every wait. Nothing takes this long on a working system.
+/// The timeout for every wait. Nothing takes this long on a working system.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The directory of a test, which is also used for the environment of its programs.
+/// The temporary directory of a test. It is also the home and working directory of the test's
+/// processes.
 pub(crate) struct TestDir {
     dir: tempfile::TempDir,
-    /// The lock for the ports of `raft dev`, from the first start of a program on.
+    /// The lock on the ports of `raft dev`. It is taken when the test first starts a process.
     dev_ports: OnceLock<File>,
 }
 
-/// The result of a program.
+/// The exit code and output of a finished process.
 pub(crate) struct Done {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-/// A running program. It is killed when this value is dropped.
+/// A running process. It is killed when this value is dropped.
 pub(crate) struct Running {
     child: Child,
     lines: Receiver<String>,
@@ -43,7 +44,8 @@ impl TestDir {
         Self { dir: tempfile::tempdir().expect("a directory"), dev_ports: OnceLock::new() }
     }
 
-    /// Creates a directory whose ports no other test takes while its local cluster is stopped.
+    /// Creates a directory with an exclusive lock on the ports of `raft dev`, so that no other test
+    /// takes them while the local cluster is stopped.
     pub(crate) fn alone() -> Self {
         Self { dev_ports: own_dev_ports().into(), ..Self::new() }
     }
@@ -52,7 +54,7 @@ impl TestDir {
         self.dir.path().join(name)
     }
 
-    /// The program with a clean environment. It writes only to the directory of the test.
+    /// Returns a `raft` command with a clean environment. It writes only to the test directory.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_raft"));
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_")) {
@@ -113,8 +115,8 @@ impl Done {
 }
 
 impl Running {
-    /// Waits for a line with this text. It may have been read before, while the test waited for
-    /// another line.
+    /// Waits for a line that contains `text`. Returns immediately if such a line has already been
+    /// read.
     pub(crate) fn wait_until_said(&mut self, text: &str) {
         if !self.seen.iter().any(|line| line.contains(text)) {
             self.wait_for(text);
@@ -140,7 +142,7 @@ impl Running {
         self.wait(|line| line.contains(text))
     }
 
-    /// Waits until both streams and the process have ended.
+    /// Waits until both output streams are closed and the process has exited.
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -176,12 +178,12 @@ impl Drop for Running {
     }
 }
 
-/// The stored data directory of a member that was started twice.
+/// Returns the checked-in data directory of a member that was started twice.
 pub(crate) fn golden() -> PathBuf {
     kept("two-starts")
 }
 
-/// A stored data directory of raftwright-log.
+/// Returns the path of a data directory among the fixtures of `raftwright-log`.
 pub(crate) fn kept(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../raftwright-log/tests/fixtures").join(name)
 }
@@ -198,7 +200,7 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Creates a pseudoterminal. Returns its controlling end and the name of the other one.
+/// Creates a pseudoterminal. Returns its controlling end and the device path of the other end.
 pub(crate) fn terminal() -> (File, PathBuf) {
     let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&ours).expect("granted");

@@ -1,6 +1,6 @@
-//! Tests of `raft log verify` for every state of a directory. The expected output is in
-//! `verdicts.txt`, which `UPDATE_GOLDENFILES=1 cargo test -p raftwright-bin --test tools verdicts` writes
-//! again.
+//! Tests of `raft log verify` for every state that a data directory can be in. The expected output
+//! is in `verdicts.txt`. Regenerate it with `UPDATE_GOLDENFILES=1 cargo test -p raftwright-bin
+//! --test tools verdicts`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,13 +11,16 @@ use crate::support::{TestDir, copy_dir, kept};
 const PAGE: usize = 4096;
 const TABLE: &str = "tests/tools/verdicts.txt";
 
-/// A change to a copy of a stored directory.
+/// A modification that is applied to a copy of a fixture directory.
 type Change = fn(&Path);
 
-/// For each state its description, the stored directory, and the change. In `two-starts`, the segments 00,
-/// 01 and 03 are the log, and 02 is a spare. In `recycled`, the order is 02, 01, 00, 03, and
-/// nothing follows the last commit. `compacted` begins with its older snapshot, and
-/// `installed` with its only one.
+/// The test cases. Each has a description, the name of a fixture directory, and a modification.
+///
+/// - In `two-starts`, segments 00, 01 and 03 form the log, and 02 is a spare.
+/// - In `recycled`, the order of the segments is 02, 01, 00, 03, and no block follows the last
+///   commit.
+/// - In `compacted`, the log begins at the older snapshot.
+/// - In `installed`, the log begins at the only snapshot.
 const STATES: [(&str, &str, Change); 43] = [
     ("whole", "two-starts", |_| {}),
     ("whole, nothing proves the last commit yet", "recycled", |_| {}),
@@ -148,7 +151,7 @@ fn reword(dir: &Path, name: &str, from: &str, to: &str) {
     });
 }
 
-/// Sets the major version to 2 in both copies of the header.
+/// Sets the major version to 4, which is too new to read, in both copies of the segment header.
 fn newer_segment(dir: &Path, name: &str) {
     change(dir, name, |bytes| {
         for at in [0, PAGE] {
@@ -161,7 +164,7 @@ fn newer_segment(dir: &Path, name: &str) {
     });
 }
 
-/// The output for one state.
+/// Runs `raft log verify` for one test case, and returns its output and exit code as text.
 fn verdict(test_dir: &TestDir, (what, from, change): (&str, &str, Change)) -> String {
     let dir = test_dir.path("d");
     copy_dir(&kept(from), &dir);
@@ -191,7 +194,7 @@ fn the_output_for_every_state_is_as_expected() {
     assert_eq!(found.len(), golden.len());
 }
 
-/// Every error names the file, the offset, and the next step.
+/// Every error must contain the path and a next step.
 #[test]
 fn every_error_contains_a_next_step() {
     let test_dir = TestDir::new();

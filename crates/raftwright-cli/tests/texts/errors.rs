@@ -1,7 +1,7 @@
-//! Tests of all error messages of the program. They are in one table, `errors.txt`, so that a
-//! changed text can be compared with the others.
+//! Golden tests of all error messages of the binary. The messages are collected in one file,
+//! `errors.txt`, so that a changed message can be compared with the others.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli errors` writes the table again.
+//! Regenerate the file with `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli errors`.
 
 use std::fmt::Write;
 use std::{fs, io};
@@ -21,8 +21,8 @@ use serde_json::json;
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/texts/errors.txt");
 const ENDPOINTS: &str = ":9990,:9991";
 
-/// Returns one example of each reason for which a server refuses a request. A new reason does not
-/// compile until it is added here.
+/// Returns one example of each reason for which a server rejects a request. If a new variant is
+/// missing, clippy warns about the match in [`has_example`].
 fn reasons() -> Vec<Reason> {
     let address = || ":9993".to_owned();
     let reasons = vec![
@@ -251,7 +251,7 @@ fn the_exit_code_follows_the_outcome_of_the_request() {
         };
         assert_eq!(code(Outcome::NotApplied), not_applied, "{reason:?}");
         assert_eq!(code(Outcome::NotSent), not_sent, "{reason:?}");
-        // A later refusal does not make an unknown outcome certain.
+        // An unknown outcome stays unknown, even if a later attempt is rejected.
         assert_eq!(code(Outcome::Unknown), 5, "{reason:?}");
     }
 }

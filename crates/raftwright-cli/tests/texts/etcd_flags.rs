@@ -1,4 +1,4 @@
-//! Rules of the table of etcd's flags.
+//! Checks the invariants of the table of etcd's flags.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use raftwright_cli::etcd_flags::{OTHERS, Row, SECURITY, Treatment};
 fn a_flag_about_security_is_ignored_only_if_that_lets_nobody_in() {
     let ignored = SECURITY.iter().filter(|row| row.treatment == Treatment::Ignored);
     for (name, _) in ignored.flat_map(Row::flags) {
-        // The first two leave the server stricter, and the others are for connections that it never opens.
+        // Ignoring the first two flags grants no additional access. The others configure
+        // connections that this server never opens.
         let harmless = ["tls-max-version", "cors", "client-cert-file", "client-key-file"];
         assert!(harmless.contains(&name) || name.starts_with("discovery-"), "{name}");
     }

@@ -1,4 +1,5 @@
-//! Golden tests of texts for people: the errors with their hints, etcd's flags, and the findings of `raft why`.
+//! Golden tests of user-facing text: errors and their hints, etcd's flags, and the findings of
+//! `raft why`.
 
 mod errors;
 mod etcd_flags;

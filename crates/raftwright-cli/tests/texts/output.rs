@@ -1,4 +1,5 @@
-//! Tables, JSON, exit codes, and the file with the servers of a local cluster.
+//! Tests of table and JSON output, of exit codes, and of the file that lists the servers of a local
+//! cluster.
 
 use std::ffi::OsString;
 use std::fs;

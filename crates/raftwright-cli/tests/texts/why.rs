@@ -1,7 +1,8 @@
-//! Tests of the texts that follow from the servers' answers. All situations and their texts are in
-//! one table, `why.txt`, so that a changed text can be compared with the others.
+//! Golden tests of the findings that `raft why` derives from the servers' responses. All scenarios
+//! and their findings are collected in one file, `why.txt`, so that a changed message can be
+//! compared with the others.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli why` writes the table again.
+//! Regenerate the file with `UPDATE_GOLDENFILES=1 cargo test -p raftwright-cli why`.
 
 use std::fmt::Write as _;
 use std::{env, fs};
@@ -34,7 +35,7 @@ fn example_member(id: u64) -> KnownMember {
     fill!(KnownMember { id: Some(NodeId(id)), address, voter: true })
 }
 
-/// Returns the test status of one of three members. n1 leads term 7.
+/// Returns an example status for one of three members. n1 is the leader in term 7.
 fn example_status(id: u64) -> NodeStatus {
     fill!(NodeStatus {
         id: Some(NodeId(id)),
@@ -81,7 +82,7 @@ fn diagnosis(id: u64) -> ServerReport {
     })
 }
 
-/// Returns the test answer of a member that knows no leader.
+/// Returns an example report from a member that knows no leader.
 fn leaderless(id: u64) -> ServerReport {
     let mut said = diagnosis(id);
     said.peers.clear();
@@ -120,7 +121,7 @@ fn refused_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRef
     past_refusal(RefusedItem::Client { asked, refusal }, 12, last_ms)
 }
 
-/// Returns the test answers of the leader and of n3, which lacks entries 4 to 12.
+/// Returns example reports from the leader and from n3, which lacks entries 4 to 12.
 fn leader_and_lagging_member() -> (ServerReport, ServerReport) {
     let (mut leader, mut follower) = (diagnosis(1), diagnosis(3));
     follower.status.last_log_id = LogId::new(3, 7);
@@ -138,7 +139,7 @@ fn change_that_adds_member(joint: bool) -> ChangeView {
     })
 }
 
-/// Adds n16 at :10005 to a test answer, as a member that is being added.
+/// Adds n16 at :10005 to a report, as a member that is being added.
 fn with_joining_member(mut said: ServerReport, joint: bool) -> ServerReport {
     said.status.members.push(fill!(KnownMember { voter: joint, ..example_member(16) }));
     said.change = Some(change_that_adds_member(joint));
@@ -367,7 +368,7 @@ fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
 }
 
 fn clusters_with_an_outvoted_member() -> Vec<(&'static str, Heard)> {
-    // It has the longest log, and is still not the one to recover from.
+    // The diverged member has the longest log, but must not be recommended for recovery.
     let mut outvoted = leaderless(3);
     let status = &mut outvoted.status;
     (status.role, status.last_log_id) = (ServerRole::Follower, LogId::new(13, 7));
@@ -425,7 +426,7 @@ fn exit_code_of(problem: Option<&Problem>) -> u8 {
     problem.map_or(0, |problem| problem.exit.code())
 }
 
-/// The findings depend neither on the order of the answers nor on which server is asked first.
+/// The findings depend neither on the order of the responses nor on which server is queried first.
 #[test]
 fn the_order_of_the_answers_does_not_matter() {
     for (name, heard) in all_test_clusters() {

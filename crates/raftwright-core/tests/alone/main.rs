@@ -449,7 +449,7 @@ fn invalid_snapshots_are_refused() {
         snapshot: snapshot.clone(),
     };
     let is_refused = |outputs: &Vec<Output>| {
-        let why = SnapshotRefused::Senseless;
+        let why = SnapshotRefused::Invalid;
         outputs.iter().any(|o| matches!(o, Output::SnapshotRefused { why: w, .. } if *w == why))
     };
     for snapshot in &senseless {

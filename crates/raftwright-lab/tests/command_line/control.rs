@@ -1,4 +1,4 @@
-//! Requests on the control connection of `raft dev`.
+//! Tests of the requests on the control connection of `raft dev`.
 
 use raftwright_cli::exit::Exit;
 use raftwright_lab::{ControlRequest, ServerName};

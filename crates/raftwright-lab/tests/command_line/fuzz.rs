@@ -1,5 +1,5 @@
-//! Fuzz targets for the arguments and environment variables of the program. The parsers must not
-//! panic, and every error must have a message.
+//! Fuzz targets for the binary's arguments and environment variables. The parsers must not panic,
+//! and every error must have a message.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -18,7 +18,7 @@ use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, named, within}
 
 use crate::Cli;
 
-/// Parts of command lines.
+/// Fragments of command lines, used as the fuzzer's dictionary.
 const WORDS: &[&[u8]] = &[
     b"\n",
     b"-c\n",
@@ -242,13 +242,15 @@ fn told(problem: Problem) -> String {
     problem.what
 }
 
-/// Parses both styles of command lines. A line feed separates two words.
+/// Parses a command line in the classic or the modern syntax. Arguments are separated by line
+/// feeds.
 fn command_line(input: &[u8]) -> Verdict {
     let words = input.split(|byte| *byte == b'\n').map(|word| OsString::from_vec(word.to_vec()));
     let words: Vec<OsString> = words.collect();
     let line = std::iter::once("raft".into()).chain(words.iter().cloned());
     let _format = Format::of_unparsed(line.clone());
-    // The parser creates all its commands for each line.
+    // The base limit is high, because the parser builds its whole command tree for each command
+    // line.
     let cap = Cap { base: 4 << 20, each: 4096 };
     let cli = match within(cap, input.len(), || Cli::try_parse_from(line)) {
         Ok(cli) => cli,
@@ -284,7 +286,8 @@ fn arguments() {
     });
 }
 
-/// Selects one of several parsers with the first byte of the input. The rest is its text.
+/// Uses the first byte of the input to select one of several parsers. Returns its number, and the
+/// rest of the input as text.
 fn chosen<'a>(input: &'a [u8], parsers: u8) -> (u8, std::borrow::Cow<'a, str>) {
     let (which, text) = input.split_first().unwrap_or((&0, &[]));
     (which % parsers, String::from_utf8_lossy(text))
@@ -320,7 +323,8 @@ fn values() {
         check: |input| {
             let (which, text) = chosen(input, 5);
             let cap = Cap { base: 8192, each: 64 };
-            // An accepted time can be added to a clock and converted to milliseconds.
+            // An accepted duration must be small enough to add to a clock and to convert to
+            // milliseconds.
             let time = |parse: fn(&str) -> Result<std::time::Duration, String>| {
                 within(cap, text.len(), || parse(&text)).map(|time| {
                     assert!(!time.is_zero() && time.as_secs() <= 366 * 86_400, "{time:?}");

@@ -1,4 +1,5 @@
-//! Tests of the whole command line, with the subcommands of both crates. They start no process.
+//! Tests of the whole command line, including the subcommands of `raftwright-cli` and
+//! `raftwright-lab`. The tests start no processes.
 
 mod control;
 mod fuzz;
@@ -14,7 +15,7 @@ use raftwright_cli::errors::Problem;
 
 type Cli = raftwright_cli::Cli<raftwright_lab::LabCommands>;
 
-/// Parses the words after the name of the program, in either syntax.
+/// Parses the arguments after the binary's name, in the classic or the modern syntax.
 fn parse(line: &[impl Into<OsString> + Clone]) -> Result<Cli, Problem> {
     let words: Vec<OsString> = line.iter().cloned().map(Into::into).collect();
     let cli = Cli::try_parse_from(["raft".into()].iter().chain(&words));

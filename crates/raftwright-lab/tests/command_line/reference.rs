@@ -1,4 +1,4 @@
-//! Tests of the sources of the reference: the help, the manual pages, and the page of the exit codes.
+//! Tests of the reference documentation: the help, the manual pages, and the list of exit codes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,12 +13,13 @@ use crate::Cli;
 fn every_exit_code_has_a_row() {
     let rows = include_str!("../../../../docs/reference/exit-codes.md").lines();
     let told = rows.filter_map(|row| row.strip_prefix("| ")?.split(' ').next()?.parse().ok());
-    // Code 0 is no failure.
+    // Code 0 means success, so it has no `Exit` variant.
     let known = (0..=255).filter(|code| *code == 0 || Exit::of_code(*code).is_some());
     assert_eq!(told.collect::<BTreeSet<u64>>(), known.collect());
 }
 
-/// Options of both syntaxes name their variable in brackets in their help text.
+/// Returns the environment variable of an option. It is either registered with clap, or mentioned
+/// as `[env: NAME]` in the help text.
 fn environment_variable(argument: &Arg) -> Option<String> {
     let known = argument.get_env().map(|name| name.to_string_lossy().into_owned());
     let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
@@ -34,7 +35,7 @@ fn documented_variables(command: &Command) -> BTreeSet<String> {
 fn help_shows_every_variable() {
     let told = documented_variables(&Cli::command());
     let read = include_str!("../../../raftwright-cli/src/commands/server/args.rs").split('"');
-    // The secret itself is no option: other users can see the arguments of a process.
+    // `RAFT_SECRET` has no option, because other users can see the arguments of a process.
     for name in read.filter(|word| word.starts_with("RAFT_") && *word != "RAFT_SECRET") {
         assert!(told.contains(name), "{name}");
     }

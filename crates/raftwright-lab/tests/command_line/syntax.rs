@@ -1,4 +1,4 @@
-//! Tests of the command line in both syntaxes, from the words to the arguments of a command.
+//! Tests of command-line parsing, in both the classic and the modern syntax.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -16,7 +16,8 @@ fn words(line: &str) -> Cli {
     parse(&line.split(' ').collect::<Vec<_>>()).expect(line)
 }
 
-/// Checks that the arguments contain these fields. Their types are private.
+/// Checks that the parsed arguments contain these fields. It uses the debug output, because the
+/// argument types are private.
 fn assert_has(cli: &Cli, fields: &[&str]) {
     let text = format!("{cli:?}");
     fields.iter().for_each(|field| assert!(text.contains(field), "{field}: {text}"));
@@ -66,14 +67,16 @@ fn every_classic_spelling_of_a_server() {
         ("-c a:1,[::1]:2 -p [::1]:2", "server --cluster a:1,[::1]:2 --listen [::1]:2"),
     ];
     for (classic, modern) in pairs {
-        // Only the names of the flags for messages differ, and the format of the printed lines.
+        // The two differ only in the flag names used in messages, and in the format of printed
+        // lines.
         let text = format!("{:?}", words(classic)).replace("\"-c\"", "\"--cluster\"");
         let text = text.replace("is_classic: true", "keeps_output_format: false");
         assert_eq!(text.replace("\"-p\"", "\"--listen\""), format!("{:?}", words(modern)));
     }
 }
 
-/// Checks that `-C clientcommand` has the arguments of `raft log append`, except that its text is literal.
+/// Checks that `-C clientcommand` is parsed like `raft log append`, except that its message is
+/// taken literally.
 fn assert_appends(classic: &[&str], modern: &[&str]) {
     let text = format!("{:?}", parse(classic).expect("parsed"));
     let expected = format!("{:?}", parse(modern).expect("parsed"));

@@ -1,4 +1,4 @@
-//! Errors and hints for command lines that do not parse.
+//! Tests of the errors and hints for invalid command lines.
 
 use clap::{Command, CommandFactory};
 use raftwright_cli::closest_classic_command;
@@ -146,7 +146,7 @@ fn the_meant_command_is_found_in_the_whole_tree() {
     assert!(hint_for_command_line(&["backup", "beer"]).ends_with("for usage, run: raft backup -h"));
 }
 
-/// Leaving out the groups in front of any command gives a hint with its full name.
+/// If a nested subcommand is typed without its parent commands, the hint must show its full name.
 #[test]
 fn every_grouped_command_is_suggested_for_its_own_name() {
     fn check(root: &Command, group: &Command, path: &str) {

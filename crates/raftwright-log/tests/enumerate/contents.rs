@@ -1,4 +1,4 @@
-//! Contents of files, as pages that several files may share.
+//! File contents stored as copy-on-write pages, so that copies of a file are cheap.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 pub const SECTOR: usize = 512;
 pub const PAGE: usize = 4096;
 
-/// A page with its hash, which is computed when it is needed.
+/// A page and its lazily computed hash.
 #[derive(Clone, Debug)]
 struct Page {
     bytes: [u8; PAGE],
@@ -17,7 +17,7 @@ static ZEROS: LazyLock<Arc<Page>> =
     LazyLock::new(|| Arc::new(Page { bytes: [0; PAGE], hash: OnceLock::new() }));
 
 impl Page {
-    /// Returns the bytes for a change. Copies the page first if other files share it.
+    /// Returns the bytes for modification. Copies the page first if it is shared.
     fn bytes_mut(self: &mut Arc<Self>) -> &mut [u8; PAGE] {
         let page = Arc::make_mut(self);
         page.hash.take();
@@ -33,7 +33,7 @@ impl Page {
     }
 }
 
-/// The contents of a file. All bytes after its length are zero.
+/// The contents of a file. All bytes beyond `length` are zero.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     pages: Vec<Arc<Page>>,

@@ -1,5 +1,6 @@
-//! A simulated disk that records its state before each change: the durable data, and the sectors,
-//! sizes and names that may or may not have reached the disk.
+//! A simulated disk that records its state before each operation. A state consists of the durable
+//! data, and of the unsynced sectors, file sizes and directory entries, each of which may or may
+//! not survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,16 +13,16 @@ use raftwright_log::{Disk, DiskFile, Space};
 use crate::contents::{Contents, PAGE, SECTOR};
 use raftwright_testkit::log::Random;
 
-/// The inode number of all directories.
+/// The inode number that all directories share.
 const DIRECTORY: usize = usize::MAX;
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
     cached: Contents,
     durable: Contents,
-    /// For each sector that was written since the last sync, its contents after each write.
+    /// For each sector that was written since the last fsync, its contents after each write.
     pending: BTreeMap<usize, Vec<Arc<[u8; SECTOR]>>>,
-    /// The lengths of the file since the last sync.
+    /// The lengths that the file has had since the last fsync.
     lengths: Vec<usize>,
     locked: bool,
 }
@@ -49,8 +50,8 @@ impl Inode {
         self.lengths.clear();
     }
 
-    /// A failed sync. The pages count as clean afterwards, although only some of them have reached
-    /// the disk.
+    /// Simulates a failed fsync. The dirty pages are marked clean, although they may not have
+    /// reached the disk.
     fn fail_to_sync(&mut self, kept: Kept, random: &mut Random) {
         if let Some(length) = self.lengths.last() {
             self.durable.resize(*length);
@@ -97,7 +98,7 @@ impl NameChange {
     }
 }
 
-/// The whole state of a disk at one moment, including its cache.
+/// The complete state of a disk at one moment, including the page cache.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     inodes: Vec<Inode>,
@@ -108,14 +109,16 @@ pub struct State {
     touched: Option<usize>,
 }
 
-/// A change that may or may not have reached the disk when the power was cut.
+/// An unsynced change, which may or may not have reached the disk when the power failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Choice {
     place: Place,
-    /// The number of possible states. State 0 is the durable one, and the highest the newest.
+    /// The number of possible states. State 0 is the durable state, and the highest number is the
+    /// newest state.
     pub options: u8,
-    /// False for files that are independent of all others and were not written last. Only one
-    /// random state of them is tried for each cut.
+    /// Whether to enumerate the states of this change. This is false for `LOCK` and `SHOWN`, which
+    /// are independent of all other files, unless they were written last. Only one random state is
+    /// then tried for each power failure.
     pub live: bool,
 }
 
@@ -126,7 +129,7 @@ enum Place {
     Sector(usize, usize),
 }
 
-/// A sector that was being written during the power cut. It may contain anything.
+/// The state of a sector that was being written when the power failed. It may contain anything.
 pub const GARBAGE: u8 = u8::MAX;
 
 impl Choice {
@@ -134,7 +137,8 @@ impl Choice {
         matches!(self.place, Place::Sector(..))
     }
 
-    /// The page of a sector. A name or a length has a value of its own.
+    /// Returns a key that is equal for all sectors of one page. Each change of a name or a length
+    /// gets a separate key.
     pub fn page(&self) -> (usize, usize, usize) {
         match self.place {
             Place::Name(change) => (0, change, 0),
@@ -145,7 +149,7 @@ impl Choice {
 }
 
 impl State {
-    /// All changes that are not certainly durable.
+    /// Returns all changes that may not be durable yet.
     pub fn choices(&self) -> Vec<Choice> {
         let mut choices = Vec::new();
         for change in 0..self.pending_names.len() {
@@ -174,7 +178,7 @@ impl State {
         choices
     }
 
-    /// The disk after a power cut, with the picked state for each choice.
+    /// Returns the disk after a power failure. `picks` selects the state of each of the `choices`.
     pub fn after_power_cut(&self, choices: &[Choice], picks: &[u8]) -> Image {
         let mut names = self.durable_names.clone();
         let mut contents: Vec<Contents> =
@@ -210,8 +214,8 @@ impl State {
 }
 
 impl Inode {
-    /// The lengths that the file may have in addition to the durable one. If many pages were
-    /// written, this includes a length in between.
+    /// Returns the lengths, other than the durable one, that the file may have after a power
+    /// failure. If the file grew by more than a page, this includes an intermediate length.
     fn lengths_seen(&self) -> Vec<usize> {
         let mut lengths = self.lengths.clone();
         let (from, to) = (self.durable.length, self.cached.length);
@@ -227,12 +231,12 @@ fn garbage(seed: usize) -> [u8; SECTOR] {
     std::array::from_fn(|_| random.next_u64().to_le_bytes()[0])
 }
 
-/// A disk after a power cut, without a cache: its files and empty directories.
+/// The files and empty directories of a disk after a power failure. There is no page cache.
 #[derive(Clone, Debug, Default)]
 pub struct Image(BTreeMap<String, Option<Contents>>);
 
 impl Image {
-    /// The hash of the disk. Equal disks have equal hashes.
+    /// Returns a hash of all file names and contents.
     pub fn hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for (name, contents) in &self.0 {
@@ -259,7 +263,7 @@ impl Image {
     }
 }
 
-/// The pages that a failed sync has written anyway.
+/// Which of the dirty pages reach the disk during a failed fsync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
     Nothing,
@@ -267,7 +271,8 @@ pub enum Kept {
     All,
 }
 
-/// The state before an operation, and the promise that was valid then.
+/// The disk state just before an operation, and the number of the `Promise` that recovery must
+/// satisfy after a crash at that point.
 #[derive(Clone, Debug)]
 pub struct Moment {
     pub state: State,
@@ -283,7 +288,7 @@ struct Inner {
     promise: usize,
     syncs: u64,
     failing: Option<(u64, Kept)>,
-    /// The moment at which the sync failed.
+    /// The number of recorded moments when the fsync failed.
     failed_at: Option<usize>,
 }
 
@@ -303,7 +308,7 @@ impl Recorder {
         Self::of(image.state(), recording)
     }
 
-    /// A disk after the process was killed. The cache is still there.
+    /// Returns the disk after the process was killed at `moment`. The page cache survives.
     pub fn after_kill(moment: &Moment) -> Self {
         Self::of(moment.state.clone(), true)
     }
@@ -318,12 +323,12 @@ impl Recorder {
         Arc::new(self.clone())
     }
 
-    /// Makes a sync fail. The first sync has the number 0.
+    /// Makes the fsync with the given number fail. Fsyncs are numbered from 0.
     pub fn fail_sync(&self, number: u64, kept: Kept) {
         self.inner().failing = Some((number, kept));
     }
 
-    /// The contents that a process sees, including the cache.
+    /// Returns the contents as a process sees them, through the page cache.
     pub fn image(&self) -> Image {
         let State { inodes, names, .. } = &self.inner().state;
         let file = |at: usize| (at != DIRECTORY).then(|| inodes[at].cached.clone());
@@ -334,13 +339,13 @@ impl Recorder {
         self.inner().syncs
     }
 
-    /// Sets the promise that is valid from now on.
+    /// Sets the number of the promise that applies from now on.
     pub fn promise(&self, number: usize) {
         self.inner().promise = number;
     }
 
-    /// Returns all moments, with a last one after all operations, and the position of the first
-    /// moment after the failed sync.
+    /// Returns all recorded moments, including a final one after the last operation. Also returns
+    /// the position of the first moment after the failed fsync.
     pub fn moments(&self) -> (Vec<Moment>, Option<usize>) {
         let mut inner = self.inner();
         inner.note(|| "nothing".into());
@@ -371,7 +376,7 @@ impl Inner {
         self.state.touched = None;
     }
 
-    /// Counts a sync. If it is the one that fails, returns the pages that it writes anyway.
+    /// Counts an fsync. If this fsync must fail, returns which pages reach the disk anyway.
     fn sync(&mut self, next: impl FnOnce() -> String) -> Option<Kept> {
         self.note(next);
         self.state.touched = None;
@@ -441,7 +446,7 @@ impl Disk for Recorder {
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         let mut inner = self.inner();
-        // A later sync writes the names that a failed one did not write.
+        // If a directory fsync fails, its changes remain pending, and a later fsync persists them.
         if inner.sync(|| format!("sync directory {dir}")).is_some() {
             return Err(failed());
         }
@@ -482,7 +487,7 @@ impl DiskFile for RecordedFile {
         if is_recording {
             inode.write(offset, &parts.concat());
         } else {
-            // Nothing is recorded, so the data is written at once.
+            // Nothing is being recorded, so there is no need to track the versions of each sector.
             inode.cached.write(offset, &parts.concat());
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Simulates a crash at every moment of a script, recovers each possible disk, and simulates a
-//! second crash during the recovery.
+//! Simulates a crash at every moment of a script, and runs recovery on each disk state that can
+//! result. For some of these states, it also simulates a second crash during or after recovery.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -13,52 +13,55 @@ use crate::picks::{Effort, picks};
 use crate::recover::{Outcome, compare, start};
 use raftwright_testkit::log::Random;
 
-/// A disk, described by the events that lead to it.
+/// A test case: the script and the failures that produce one disk state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Case {
     pub workload: String,
     pub failing: Option<(u64, Kept)>,
-    /// The crashes, in order. Each ends a script or a start.
+    /// The crashes, in order. The first interrupts the script, and a later one interrupts the
+    /// process that recovers from it.
     pub ends: Vec<End>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The process is killed, and a new one starts.
+    /// The process is killed at the given moment, and a new process starts.
     Kill(usize),
-    /// The power is cut. The digits select the state of each unsynced change.
+    /// The power fails at the given moment. The digits select the state of each unsynced change.
     Cut(usize, Vec<u8>),
 }
 
-/// Counts of the work that was done.
+/// Statistics about the exploration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     pub moments: u64,
-    /// Disks that were built, including equal ones.
+    /// The number of disk states that were built, including duplicates.
     pub built: u64,
     pub ambiguous: u64,
 }
 
-/// A disk on which a promise is broken.
+/// A case in which recovery violates a promise.
 #[derive(Debug)]
 pub struct Failure {
     pub case: Case,
     pub what: String,
 }
 
-/// The hash of a disk, and the size of the segments that a start creates on it.
+/// The hash of a disk state, and the segment size with which the log is opened on it.
 type Key = (u64, u64);
 
-/// The results of all starts. Each disk is recovered once, even if several scripts lead to it.
+/// A cache of recovery results. Each disk state is recovered only once, even if several scripts
+/// produce it.
 #[derive(Debug, Default)]
 pub struct Known {
     first: Mutex<HashMap<Key, Outcome>>,
-    /// Results for disks that a start has just repaired. Many of them are equal.
+    /// The results of opening the log a second time, right after recovery. Many disk states are
+    /// identical at that point.
     second: Mutex<HashMap<Key, Outcome>>,
 }
 
 impl Known {
-    /// Number of distinct disks after a crash.
+    /// Returns the number of distinct disk states that were recovered.
     pub fn disks(&self) -> usize {
         lock(&self.first).len()
     }
@@ -73,7 +76,7 @@ pub struct Explorer<'a> {
     workload: &'a Workload,
     effort: Effort,
     known: &'a Known,
-    /// The disks that this script has led to.
+    /// The hashes of the disk states that this script has produced.
     seen: HashSet<u64>,
     pub tally: Tally,
 }
@@ -87,7 +90,8 @@ impl<'a> Explorer<'a> {
         Self { workload, effort, known, seen: HashSet::new(), tally: Tally::default() }
     }
 
-    /// Simulates a crash at every moment. If a sync fails, only the moments after it are tried.
+    /// Simulates a crash at every moment of the script. If `failing` makes an fsync fail, only the
+    /// moments after that fsync are tried. Returns the script's number of fsyncs.
     pub fn explore(&mut self, failing: Option<(u64, Kept)>) -> Result<u64, Failure> {
         let name = self.workload.name.clone();
         let case = Case { workload: name, failing, ends: Vec::new() };
@@ -114,7 +118,7 @@ impl<'a> Explorer<'a> {
         Ok(story.syncs)
     }
 
-    /// Builds the disk of this case again, and prints the operations before each crash.
+    /// Rebuilds the disk state of `case`, and prints the operations that precede each crash.
     pub fn replay(&mut self, case: &Case) -> Result<Outcome, Failure> {
         let fail = |what: String| Failure { case: case.clone(), what };
         let mut story = self.story(case.failing)?;
@@ -175,8 +179,8 @@ impl<'a> Explorer<'a> {
         Ok(())
     }
 
-    /// Returns the result of a start on this disk. The start and the next one must keep the
-    /// promise.
+    /// Returns the result of recovering `image`. Checks that the result satisfies `promise`, and
+    /// that a second startup finds the same state.
     fn outcome(
         &mut self,
         case: &Case,
@@ -223,8 +227,11 @@ impl<'a> Explorer<'a> {
         Ok(outcome)
     }
 
-    /// Continues after the start, with a crash at every moment of that too. If `first` is given,
-    /// all data was on the disk, so until the end of the first start the same state must be found.
+    /// Restarts on `disk`, runs a few more steps, and simulates a second crash at every moment.
+    ///
+    /// `first` is the result of an uninterrupted recovery, and is given if the disk has no unsynced
+    /// data. In that case, a crash during the restart must not change the state that recovery
+    /// finds.
     fn go_on(
         &mut self,
         case: &Case,
@@ -264,7 +271,8 @@ impl<'a> Explorer<'a> {
     }
 }
 
-/// The steps after a crash: a start, and sometimes further commits.
+/// Returns the steps to run after a crash: a startup, sometimes followed by more commits and
+/// restarts.
 fn follow_up(number: u64) -> Vec<Step> {
     let mut steps = vec![Step::Start];
     if (number / 7).is_multiple_of(8) {

@@ -1,5 +1,5 @@
-//! Scripts of the actions of a member in its data directory, and the promises that are valid at
-//! each moment.
+//! Runs scripts of a member's operations on its data directory. For each moment of a script, it
+//! records a *promise*: the conditions that recovery must satisfy if the member crashes then.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -15,12 +15,12 @@ use crate::recover::Outcome;
 use raftwright_testkit::log::model::Model;
 use raftwright_testkit::log::{MemDisk, Random, holder, identity, open, read_all, state_file};
 
-/// One action of a member.
+/// One operation of a member.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Opens the directory.
+    /// Opens the data directory.
     Enter,
-    /// Becomes a member.
+    /// Stores a member identity in the data directory.
     Found,
     Remove,
     /// Opens the log.
@@ -29,22 +29,23 @@ pub enum Step {
     Commit(Vec<Part>),
     Attest,
     Spare,
-    /// Shows all committed lines.
+    /// Records that the output of all committed entries has been printed.
     Show,
     /// Writes a snapshot of the committed entries.
     Snapshot,
-    /// Removes the entries that the newest snapshot contains, and older snapshots.
+    /// Removes the entries that the newest snapshot covers, and the older snapshots.
     Compact,
-    /// Receives a snapshot from another member. It contains this number of entries more than are
-    /// committed here.
+    /// Receives a snapshot from another member. The snapshot is the given number of entries ahead
+    /// of the local commit index.
     Install(u64),
-    /// Writes a snapshot with new state files, and removes the older one. It may be of the same entry.
+    /// Writes a snapshot with new state files, and removes the older snapshot. Both may have the
+    /// same index.
     Checkpoint,
-    /// The same with the files of another directory.
+    /// Like `Checkpoint`, but the state files come from another data directory.
     Import,
     /// Like `Install`, for a snapshot with state files. The transfer is interrupted once.
     CatchUp(u64),
-    /// Removes the spares that a full disk has no room for.
+    /// Removes spare segments, as the log does when the disk is full.
     Shrink,
     Stop,
 }
@@ -52,11 +53,11 @@ pub enum Step {
 /// One write in a group commit.
 #[derive(Clone, Debug)]
 pub enum Part {
-    /// Entries with payloads of these sizes.
+    /// Appends entries with these payload sizes.
     Entries(Vec<usize>),
-    /// Replaces this number of entries with new ones.
+    /// Replaces the given number of entries at the end of the log with entries of these sizes.
     Replace(u64, Vec<usize>),
-    /// A new term, with or without a vote.
+    /// Starts a new term with a vote. `Term` starts a new term without a vote.
     Vote,
     Term,
     Peers(u64),
@@ -79,20 +80,20 @@ pub struct Tip {
     pub hash: u64,
 }
 
-/// The conditions that every start must fulfil after a crash at this moment.
+/// The conditions that recovery must satisfy after a crash at one moment of a script.
 #[derive(Clone, Debug, Default)]
 pub struct Promise {
-    /// The incarnation of the directory, if another server knows it.
+    /// The incarnation (ID) of the data directory, if another server may already know it.
     pub incarnation: Option<u128>,
-    /// The possible contents of NODE. The list is empty for a new directory.
+    /// The allowed contents of the `NODE` file. The list is empty for a new directory.
     pub identities: Vec<NodeState>,
     pub votes: Vec<HardState>,
     pub peers: Vec<Vec<PeerBoot>>,
-    /// The possible ends of the log.
+    /// The allowed ends of the recovered log.
     pub ends: Vec<Tip>,
-    /// The hashes of the committed entries, up to each index.
+    /// For each index, the hash of the committed entries up to that index.
     pub prefixes: Vec<u64>,
-    /// The number of the last start that another server knows.
+    /// The boot epoch of the last startup that another server may know about.
     pub epoch: u64,
     /// The index of the newest snapshot that must exist.
     pub snapshot: u64,
@@ -101,8 +102,8 @@ pub struct Promise {
 
 type Entry = (Term, Kind, Vec<u8>);
 
-/// The hash of each prefix of the log. `before` contains the hashes of the prefixes before
-/// `entries`.
+/// Returns the hash of each prefix of the log. `before` contains the hashes of the prefixes that
+/// end before `entries`.
 pub fn prefixes(before: &[u64], entries: &[Entry]) -> Vec<u64> {
     let mut hashes = before.to_vec();
     for (term, kind, payload) in entries {
@@ -119,7 +120,7 @@ pub fn tip(before: &[u64], entries: &[Entry]) -> Tip {
     Tip { last: hashes.len() as u64 - 1, hash: hashes.last().copied().unwrap_or(0) }
 }
 
-/// All entries of the log.
+/// Reads all entries of the log.
 pub fn entries_of(log: &Log) -> Vec<Entry> {
     let entries = read_all(log, log.recovered.last_index);
     entries.iter().map(|entry| (entry.term, entry.kind, entry.payload.to_vec())).collect()
@@ -132,8 +133,8 @@ struct Life<'a> {
     random: Random,
     promises: Vec<Promise>,
     now: Promise,
-    /// True if the contents of the log are known. After a crash they are unknown until the first
-    /// start.
+    /// Whether the script knows the contents of the log. After a crash, they are unknown until the
+    /// log is opened again.
     known: bool,
     acked: Model,
     attempted: Model,
@@ -141,7 +142,7 @@ struct Life<'a> {
     /// The hashes of all prefixes up to the first entry of the log.
     before: Vec<u64>,
     snapshot: LogId,
-    /// The hashes of a snapshot to which the log is being reset.
+    /// The prefix hashes of the snapshot that is being installed.
     installing: Option<Vec<u64>>,
     starts: u64,
     shown: u64,
@@ -150,16 +151,17 @@ struct Life<'a> {
     mark: Option<ShownMark>,
 }
 
-/// A finished script with its promises and moments.
+/// The recording of a finished script.
 pub struct Story {
     pub promises: Vec<Promise>,
     pub moments: Vec<Moment>,
-    /// The first moment after the failed sync.
+    /// The position of the first moment after the failed fsync.
     pub failed_at: Option<usize>,
     pub syncs: u64,
 }
 
-/// Runs a script on an empty disk. If a sync fails, the process ends and another one continues.
+/// Runs a script on an empty disk. If an fsync fails, the process exits, and a new process
+/// continues the script.
 pub fn live(workload: &Workload, failing: Option<(u64, Kept)>) -> Result<Story, String> {
     let disk = Recorder::new(&Image::default(), true);
     if let Some((number, kept)) = failing {
@@ -179,7 +181,8 @@ pub fn live(workload: &Workload, failing: Option<(u64, Kept)>) -> Result<Story, 
     Ok(life.story())
 }
 
-/// Continues a script after a crash. The contents are known only as far as the promise goes.
+/// Runs `steps` on a disk after a crash. Initially, nothing is known about the disk's contents
+/// except `promise`.
 pub fn live_on(
     disk: &Recorder,
     workload: &Workload,
@@ -196,7 +199,7 @@ pub fn live_on(
     Ok(life.story())
 }
 
-/// Starts after a crash are numbered from here, so that each start has its own random numbers.
+/// Startups after a crash are numbered from here, so that each startup has a different random seed.
 const STARTS_BEFORE: u64 = 5000;
 
 impl<'a> Life<'a> {
@@ -229,7 +232,7 @@ impl<'a> Life<'a> {
         Story { promises: self.promises, moments, failed_at, syncs }
     }
 
-    /// Records the promise that is valid from now on.
+    /// Records the promise that applies from now on.
     fn tell(&mut self) {
         if self.known {
             self.tell_of_log();
@@ -279,7 +282,7 @@ impl<'a> Life<'a> {
             Step::Spare => {
                 self.start()?;
                 let log = self.log.as_ref().ok_or("no log")?;
-                // A server would try again later.
+                // Ignore errors, because a server would retry later.
                 drop(log.spares.make(self.segment_bytes));
                 Ok(())
             }
@@ -330,7 +333,7 @@ impl<'a> Life<'a> {
         Ok(())
     }
 
-    /// Opens the log, and the directory if necessary.
+    /// Opens the log, and the data directory if it is not open yet.
     fn start(&mut self) -> Result<(), String> {
         self.enter()?;
         if self.log.is_some() {
@@ -471,7 +474,7 @@ impl<'a> Life<'a> {
 
     fn install(&mut self, more: u64, has_files: bool) -> Result<(), String> {
         self.start()?;
-        // The term of a leader that this member never writes in otherwise.
+        // Give the leader a term that this member uses for no other write.
         let ahead = 1000 * (self.starts + 1) + self.promises.len() as u64;
         let term = Term(self.attempted.hard_state.term.0 + ahead);
         let id = LogId { index: Index(self.acked.commit + more), term };
@@ -480,7 +483,7 @@ impl<'a> Life<'a> {
         (0..more).for_each(|entry| hashes.push(term.0 << 32 | id.index.0 << 8 | entry));
         let (leader, mut files) = (other_member(id)?, Vec::new());
         if has_files {
-            // This member's own files cover the first span.
+            // The receiver already has files that cover the first span.
             add_files(&mut files, &leader.state_files(), self.snapshot.index)?;
             add_files(&mut files, &leader.state_files(), id.index)?;
         }
@@ -518,7 +521,7 @@ impl<'a> Life<'a> {
     }
 }
 
-/// Writes a snapshot. Its own data are the hashes of all prefixes.
+/// Writes a snapshot whose OWN section contains the hashes of all log prefixes.
 fn write_snapshot(
     snapshots: &Snapshots,
     id: LogId,
@@ -530,7 +533,7 @@ fn write_snapshot(
     written.map(drop).map_err(|error| error.to_string())
 }
 
-/// Adds a state file whose span goes up to this index, and one without a span.
+/// Adds one state file whose span ends at `end`, and one state file without a span.
 fn add_files(files: &mut Vec<ListedFile>, place: &StateFiles, end: Index) -> Result<(), String> {
     let start = files.iter().rev().find_map(|listed| listed.span).map_or(0, |span| span.end);
     let span = Some(Span { sequence: 1, start, end: end.0.into() });
@@ -541,13 +544,15 @@ fn add_files(files: &mut Vec<ListedFile>, place: &StateFiles, end: Index) -> Res
     Ok(())
 }
 
-/// Returns the snapshots of another member. The names of its state files follow from `id`.
+/// Returns the snapshot store of another member. The names of its state files are derived from
+/// `id`.
 fn other_member(id: LogId) -> Result<Snapshots, String> {
     let other = open(&MemDisk::default(), id.term.0 << 32 | id.index.0);
     Ok(other.map_err(|error| error.to_string())?.1.snapshots)
 }
 
-/// Receives a snapshot from another member. The transfer of one with state files is interrupted in its last file.
+/// Receives a snapshot from another member. If the snapshot has state files, the transfer is
+/// interrupted once, during the last file.
 fn receive(to: &Snapshots, from: &Snapshots, id: LogId) -> Result<(), SnapshotError> {
     let from = from.open(id)?;
     let mut receiver = to.catch_up(from.info())?;
@@ -562,8 +567,8 @@ fn receive(to: &Snapshots, from: &Snapshots, id: LogId) -> Result<(), SnapshotEr
     receiver.finish().map(drop)
 }
 
-/// The hashes of all prefixes up to the start of the log, as stored in the snapshot. Reads the
-/// whole snapshot, and compares it with the entries that the log repeats.
+/// Returns the hashes of all prefixes up to the start of the log, as stored in the snapshot. This
+/// reads the whole snapshot.
 pub fn hashes_before(dir: &DataDir, recovered: &RecoveredLog) -> Result<Vec<u64>, String> {
     let Some(id) = recovered.snapshot else { return Ok(vec![0]) };
     let hashes = all_hashes(dir, id).map_err(|error| format!("snapshot {id}: {error}"))?;
@@ -582,7 +587,7 @@ fn all_hashes(dir: &DataDir, id: LogId) -> Result<Vec<u64>, SnapshotError> {
     Ok(hashes.iter().map(|hash| u64::from_le_bytes(*hash)).collect())
 }
 
-/// Checks that the snapshot and the log contain the same entries, as far as both have them.
+/// Checks that the snapshot and the log agree on the entries that both cover.
 pub fn agrees(dir: &DataDir, recovered: &RecoveredLog, hashes: &[u64]) -> Result<(), String> {
     let Some(id) = recovered.snapshot else { return Ok(()) };
     let whole = all_hashes(dir, id).map_err(|error| error.to_string())?;

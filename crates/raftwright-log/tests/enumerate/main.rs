@@ -1,7 +1,10 @@
-//! Tests every disk state that a crash can leave behind. The log runs scripts on a disk that
-//! records all operations. For each moment, the test builds the possible states after a power cut,
-//! a killed process or a failed sync, and opens the log on each of them. It also simulates a second
-//! crash during the recovery.
+//! Tests recovery from every disk state that a crash can leave behind.
+//!
+//! The log runs scripts on a simulated disk that records its state before each operation. Each
+//! recorded state is called a *moment*. For each moment, the test builds the disk states that can
+//! result from a power failure, a killed process or a failed fsync, and opens the log on each of
+//! them. The recovered log must satisfy the *promise* of that moment, which says for example that
+//! acknowledged entries must survive. The test also simulates a second crash during recovery.
 #![allow(missing_docs, unreachable_pub, clippy::print_stdout)]
 
 mod contents;
@@ -22,27 +25,27 @@ use picks::Effort;
 use raftwright_testkit::is_long;
 use workloads::{DRAWN, drawn, workloads};
 
-/// For a normal run: every moment, with a sample of its states.
+/// The effort of a normal run: every moment, but only a sample of its disk states.
 const QUICK: Effort =
     Effort { all: 16, drawn: 2, garbage: 1, again_one_in: 3000, kill_one_in: 100 };
-/// For the fixed scripts of a long run.
+/// The effort for the fixed scripts in a long run.
 const PLAIN: Effort =
     Effort { all: 4096, drawn: 48, garbage: 6, again_one_in: 300, kill_one_in: 5 };
-/// For scripts with a failing sync, of which there are many.
+/// The effort for scripts with a failing fsync. It is low because there are many of them.
 const FAILING: Effort =
     Effort { all: 32, drawn: 4, garbage: 1, again_one_in: 500, kill_one_in: usize::MAX };
 
-/// For the random scripts of a long run: more cases with a second crash.
+/// The effort for the random scripts in a long run, which tries a second crash more often.
 const LONG: Effort = Effort { again_one_in: 40, kill_one_in: 2, ..PLAIN };
 
-/// A script to explore: the effort, and the sync that fails.
+/// A script to explore, with the effort to spend and the fsync that fails, if any.
 struct Job<'a> {
     workload: &'a Workload,
     effort: Effort,
     failing: Option<(u64, Kept)>,
 }
 
-/// The results of all threads.
+/// The combined results of all threads.
 #[derive(Default)]
 struct Total {
     tally: Tally,
@@ -78,8 +81,8 @@ fn work(jobs: &[Job<'_>], known: &Known, total: &mut Total) {
     });
 }
 
-/// The jobs for a script: one without a failure, and one for each sync that fails. A normal run
-/// takes a sample of the syncs.
+/// Returns the jobs for a script: one in which no fsync fails, and one for each fsync that could
+/// fail. A normal run uses only a sample of the fsyncs.
 fn jobs(workload: &Workload, effort: Effort) -> Vec<Job<'_>> {
     let mut jobs = vec![Job { workload, effort, failing: None }];
     let syncs = live(workload, None).map_or(0, |story| story.syncs);
@@ -90,7 +93,7 @@ fn jobs(workload: &Workload, effort: Effort) -> Vec<Job<'_>> {
     jobs
 }
 
-/// Explores all scripts. If a promise is broken, prints the command that repeats the case.
+/// Explores all scripts. If a promise is violated, prints the command that reproduces the case.
 fn explore(workloads: &[Workload], effort: Effort, known: &Known, total: &mut Total) {
     let jobs: Vec<Job<'_>> = workloads.iter().flat_map(|life| jobs(life, effort)).collect();
     work(&jobs, known, total);
@@ -109,7 +112,7 @@ fn explore(workloads: &[Workload], effort: Effort, known: &Known, total: &mut To
     }
 }
 
-/// `RAFT_LOG_CASE` selects a single disk. A failed run prints its value.
+/// Set `RAFT_LOG_CASE` to run a single case. A failed run prints the value to use.
 #[test]
 fn every_disk_state_after_a_crash_can_be_opened() {
     if let Ok(case) = std::env::var("RAFT_LOG_CASE") {

@@ -1,37 +1,38 @@
-//! Selects the states to try after a power cut: all of them if there are few, otherwise the extreme
-//! ones and some random ones.
+//! Selects the disk states to try after a power failure. If there are few, it selects all of them.
+//! Otherwise it selects the corner cases and a random sample.
 
 use std::collections::BTreeSet;
 
 use crate::disk::{Choice, GARBAGE};
 use raftwright_testkit::log::Random;
 
-/// The number of states to try.
+/// How many disk states to try.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
     /// All states are tried if there are at most this many.
     pub all: u64,
-    /// Otherwise, in addition to the extreme states, this number of states is drawn by page, and
-    /// the same number by sector.
+    /// The size of the random sample. This many states are drawn with whole pages as the unit of
+    /// writing, and the same number with sectors.
     pub drawn: u64,
-    /// Number of sectors that contain garbage. For each of them, the other sectors are all old, all
-    /// new, or random.
+    /// How many sectors to try filling with garbage. Each is tried with the other sectors all old,
+    /// all new, and chosen at random.
     pub garbage: u64,
-    /// One in this number of disks is used further, with another power cut at every moment.
+    /// On one in this many disk states, the member restarts and suffers a second power failure at
+    /// every moment.
     pub again_one_in: u64,
-    /// At one in this number of moments the process is killed instead. The next process continues,
-    /// with a power cut at every moment.
+    /// At one in this many moments, the test also kills the process. A new process then continues,
+    /// and suffers a power failure at every moment.
     pub kill_one_in: usize,
 }
 
 impl Effort {
-    /// The effort after the first crash, where there are many more cases.
+    /// Returns the reduced effort for the second crash, which has many more cases.
     pub fn second(&self) -> Self {
         Self { all: self.all.min(32), drawn: self.drawn / 12, garbage: 1, ..*self }
     }
 }
 
-/// Selections of one state for each choice.
+/// Returns the disk states to try. Each is a list that picks one option for each of the `choices`.
 pub fn picks(choices: &[Choice], effort: &Effort, random: &mut Random) -> Vec<Vec<u8>> {
     let mut base: Vec<u8> = Vec::new();
     for choice in choices {
@@ -93,8 +94,8 @@ fn newest(choices: &[Choice], live: &[usize], base: &[u8]) -> Vec<u8> {
     picks
 }
 
-/// The extreme states: everything written; everything up to a place, or from a place on; only one
-/// change, or all but one.
+/// Adds the corner cases to `found`: all changes reached the disk, only a prefix of them, only a
+/// suffix, only one, or all but one.
 fn corners(choices: &[Choice], live: &[usize], base: &[u8], found: &mut BTreeSet<Vec<u8>>) {
     let all = newest(choices, live, base);
     found.insert(all.clone());

@@ -1,4 +1,4 @@
-//! Opens a disk after a crash, and checks if the promise is kept.
+//! Opens the log after a crash, and checks the recovered state against the `Promise`.
 
 use raftwright_core::{HardState, Index};
 use raftwright_log::{
@@ -10,27 +10,27 @@ use crate::life::{Promise, Tip, agrees, entries_of, hashes_before, options, pref
 use raftwright_testkit::log::holder;
 use raftwright_testkit::log::model::Model;
 
-/// The state that a start found.
+/// The state that a startup recovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub identity: NodeState,
     pub log: Option<FoundLog>,
-    /// The index up to which lines were shown, if it is known.
+    /// The index up to which output was printed, if it is known.
     pub shown: Option<u64>,
     pub ambiguous: bool,
 }
 
-/// A summary of the log.
+/// A summary of the recovered log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundLog {
     pub hard_state: HardState,
     pub peers: Vec<PeerBoot>,
     pub tip: Tip,
-    /// The last entry that is certainly committed, with its hash.
+    /// The last entry that is known to be committed, with its hash.
     pub commit: Tip,
-    /// The snapshot before the log.
+    /// The index of the snapshot that precedes the log.
     pub snapshot: u64,
-    /// Number of starts, including this one.
+    /// The number of startups, including this one.
     pub epoch: u64,
 }
 
@@ -59,7 +59,7 @@ impl FoundLog {
     }
 }
 
-/// Starts on this disk, and returns the state that it found.
+/// Opens the data directory and the log on `disk`, and returns the recovered state.
 pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, String> {
     let refused = |error: &dyn std::fmt::Display| format!("refused: {error}");
     let opened = DataDir::open_seeded(disk.shared(), holder(), Some(seed));
@@ -72,7 +72,8 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
             ambiguous: false,
         });
     }
-    // The disk is inspected before the start changes it. Both must report the same state.
+    // Inspect the disk before the startup changes it. The inspection and the startup must report
+    // the same state.
     let inspection = inspect(&disk.shared(), &mut |_| {}).map_err(|error| refused(&error))?;
     if let Some(damage) = inspection.damages.first() {
         return Err(refused(damage));
@@ -95,7 +96,7 @@ pub fn start(disk: &Recorder, segment_bytes: u64, seed: u64) -> Result<Outcome, 
     Ok(outcome)
 }
 
-/// A second start must find the same state. Only the number of starts may differ.
+/// Checks that a second startup recovered the same state as the first, except for the boot epoch.
 pub fn compare(first: &Outcome, again: &Outcome) -> Result<(), String> {
     let counted = match (&first.log, &again.log, &again.identity) {
         (Some(first), Some(again), NodeState::Member(_)) => again.epoch == first.epoch + 1,
@@ -117,7 +118,7 @@ fn shown(dir: &DataDir) -> Result<Option<u64>, String> {
     })
 }
 
-/// The valid entries, as `raft log` reads them.
+/// Returns the valid entries, read through the read-only inspection API.
 fn inspected_entries(
     inspection: &Inspection,
 ) -> Result<Vec<(raftwright_core::Term, Kind, Vec<u8>)>, String> {
@@ -139,8 +140,8 @@ fn inspected_entries(
 }
 
 impl FoundLog {
-    /// Compares the logs without the numbers of starts and without the commit hint: a hint in an
-    /// ATTEST block at the very end is not kept.
+    /// Compares two logs, ignoring the boot epoch and the commit hint. The hint may differ because
+    /// recovery drops an ATTEST block at the very end of the log, along with its hint.
     fn same_log(&self, other: &Self) -> bool {
         let fields = |of: &Self| (of.hard_state, of.peers.clone(), of.tip, of.snapshot);
         fields(self) == fields(other)
@@ -157,7 +158,7 @@ impl Outcome {
         })
     }
 
-    /// Returns true if both found the same log. The numbers of starts may differ.
+    /// Returns true if both startups recovered the same log. The boot epochs may differ.
     pub fn same_state(&self, other: &Self) -> bool {
         match (&self.log, &other.log) {
             (Some(a), Some(b)) => a.same_log(b),

@@ -1,18 +1,20 @@
-//! The scripts of the enumeration. Together they use every feature of the format, in small
-//! segments.
+//! The scripts for the crash enumeration. Together they use every feature of the disk format, with
+//! small segments.
 
 use crate::life::{Part, Step, Workload};
 use raftwright_testkit::log::Random;
 
-/// The smallest segment. It has four pages for blocks.
+/// The smallest segment size, which leaves four pages for blocks.
 const SMALL: u64 = 32 << 10;
-/// The first seed of the random scripts that only long runs use.
+/// Random scripts with this seed or a higher one are used only in long runs.
 pub const DRAWN: u64 = 9;
 
-/// Name, segment size and steps of each script. A step that is not a command is a group commit:
-/// `+10,20` appends two entries, `-2+30` replaces the last two entries with a new one, and `peers3`
-/// writes a table of three peers. A payload of 3936 bytes fills a block of one page, and one of 352
-/// bytes its first sector.
+/// The name, segment size and steps of each script.
+///
+/// A step that is not a command is a group commit. For example, `+10,20` appends two entries with
+/// 10 and 20 bytes of payload, `-2+30` replaces the last two entries with a new one, and `peers3`
+/// writes a table of three peers. A 3936-byte payload exactly fills a one-page block, and a
+/// 352-byte payload exactly fills the block's first sector.
 #[rustfmt::skip]
 const SCRIPTS: [(&str, u64, &str); 21] = [
     ("founding", SMALL,
@@ -60,7 +62,7 @@ const SCRIPTS: [(&str, u64, &str); 21] = [
          |shrink|+9000|stop|shrink|+9000|stop|start"),
 ];
 
-/// All scripts, and some random ones.
+/// Returns the fixed scripts and a few random ones.
 pub fn workloads() -> Vec<Workload> {
     let scripts = SCRIPTS.iter().map(|(name, segment_bytes, script)| Workload {
         name: (*name).to_owned(),
@@ -119,7 +121,7 @@ fn part(text: &str) -> Part {
     }
 }
 
-/// A script with random steps.
+/// Generates a script with random steps.
 pub fn drawn(seed: u64) -> Workload {
     let mut random = Random(seed);
     let mut steps = vec![Step::Found, Step::Commit(vec![Part::Vote])];

@@ -1,5 +1,5 @@
-//! Fuzz target for whole data directories: an inspection and a start agree, and a log that opens
-//! can be used.
+//! A fuzz target for whole data directories. A read-only inspection and a startup must agree, and a
+//! log that opens must be usable.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use raftwright_testkit::log::model::{Model, entries, vote};
 use raftwright_testkit::log::{MemDisk, Random, format, open, open_with, read_all, small};
 
-/// Reading ahead takes one megabyte at a time. The segments are small, but they are also in memory.
+/// The memory limit. It covers the 1 MiB read-ahead buffer and the segment files, which are small
+/// but also live in memory.
 const DIRECTORY: Cap = Cap { base: 6 << 20, each: 512 };
 
 #[test]
@@ -61,7 +62,7 @@ fn data_directory() {
     });
 }
 
-/// Directories that no server creates.
+/// Returns directories that no server would create.
 fn strange_directories() -> Vec<Named> {
     let mut good = files_of(&small_log());
     good.remove("LOCK");
@@ -104,7 +105,7 @@ fn strange_directories() -> Vec<Named> {
     strange("a mark that carries entries", &|files| {
         let segment = files.get_mut("wal/00.seg").expect("there");
         let block = format::blocks(segment).into_iter().rfind(|block| block.flags == 1);
-        // ENTRIES becomes ENTRIES | ATTEST.
+        // Change the flags from `ENTRIES` to `ENTRIES | ATTEST`.
         segment[block.expect("a block with entries").offset + 4] |= 16;
     });
     strange("a table of more peers than fit a header", &|files| {
@@ -117,7 +118,8 @@ fn strange_directories() -> Vec<Named> {
     made
 }
 
-/// Numbers from slightly above this limit count as damage, and a start increases them a little.
+/// Terms, indexes and other counters slightly above this value are treated as corruption. The
+/// margin is needed because a startup increases some of them.
 const COUNTED_MAX: u64 = (1 << 62) - 100;
 
 /// Inspects a directory, opens it, reads all entries, writes to it, and opens it again.
@@ -144,7 +146,7 @@ pub(crate) fn directory(files: &Files, length: usize) -> Verdict {
     let segments = looked.as_ref().map(|looked| &*looked.segments).unwrap_or_default();
     let counted = segments.iter().map(|segment| segment.order.max(segment.base)).max().unwrap_or(0);
     if counted.max(next.0).max(boot.epoch).max(last.0) >= COUNTED_MAX {
-        // These are the highest valid numbers. An entry after them would not be valid.
+        // A counter is near its maximum, so appending another entry could make the log invalid.
         return Ok("a log at the end of all counting".into());
     }
     let entry = entries(last.0 + 1, 1, next.0, 30);
@@ -161,7 +163,7 @@ pub(crate) fn directory(files: &Files, length: usize) -> Verdict {
     Ok(format!("a log{torn}"))
 }
 
-/// Reads everything that `raft log` reads.
+/// Reads everything that is reachable through the read-only inspection API.
 fn look(disk: &Arc<dyn Disk>) -> Result<Inspection, InspectError> {
     let inspection = inspect(disk, &mut |progress| assert!(progress.done <= progress.total))?;
     for segment in &inspection.segments {
@@ -174,12 +176,13 @@ fn look(disk: &Arc<dyn Disk>) -> Result<Inspection, InspectError> {
     Ok(inspection)
 }
 
-/// Checks that an inspection and a start give the same result.
+/// Checks that an inspection and a startup give the same result.
 fn agree(looked: &Result<Inspection, InspectError>, opened: &Result<(DataDir, Log), OpenError>) {
     match (looked, opened) {
         (Ok(looked), Ok((_, log))) => {
             assert!(looked.damages.is_empty(), "{:?}", looked.damages);
-            // An inspection does not read STARTS. A start creates it again if it is damaged.
+            // An inspection does not read `STARTS`, whereas a startup recreates it if it is
+            // corrupt.
             let mut started = RecoveredLog { boot: looked.log.boot, ..log.recovered.clone() };
             started.notes.retain(|note| !note.contains("STARTS"));
             assert_eq!(looked.log, started);
@@ -188,18 +191,18 @@ fn agree(looked: &Result<Inspection, InspectError>, opened: &Result<(DataDir, Lo
             let first = looked.damages.first().map(ToString::to_string);
             assert_eq!(first, Some(refused.to_string()));
         }
-        // Without NODE, a start refuses the unknown files, and an inspection reports that NODE is
-        // missing.
+        // If `NODE` is missing, a startup reports unknown files, whereas an inspection reports the
+        // missing `NODE`.
         (Err(_), Err(OpenError::ForeignFiles { .. })) => {}
         (Err(InspectError::Refused(looked)), Err(refused)) => {
             assert_eq!(looked.to_string(), refused.to_string());
         }
-        // The directory does not belong to a member. A start uses it or refuses its contents.
+        // The directory does not belong to a member, so a startup may either use or reject it.
         _ => {}
     }
 }
 
-/// Packing a directory and correcting its checksums does not change valid files.
+/// Packing a directory and recomputing its checksums must not change valid files.
 #[test]
 fn packing_a_directory_keeps_its_files() {
     let files = files_of(&small_log());

@@ -1,4 +1,4 @@
-//! Fuzz targets for the small files of a data directory: NODE, SHOWN and LOCK.
+//! Fuzz targets for the small files of a data directory: `NODE`, `SHOWN` and `LOCK`.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ fn node_file() {
     fuzz(&target, node_files);
 }
 
-/// Valid and invalid NODE files with correct checksums.
+/// Returns valid and invalid `NODE` files, all with correct checksums.
 fn node_files() -> Vec<Named> {
     let head = "raft data directory\nformat 3\n";
     let one = "00000000000000000000000000000005";
@@ -139,7 +139,8 @@ fn shown_mark() {
         bytes_max: 300,
         runs: 8000,
         check: |input| {
-            // Two copies in a row. The first byte asks for correct checksums.
+            // The first byte selects whether checksums are recomputed. It is followed by the two
+            // copies that `SHOWN` contains.
             let (sealed, copies) = input.split_first().unwrap_or((&0, &[]));
             let mut bytes = copies[..copies.len().min(64)].to_vec();
             if copies.len() > 64 {
@@ -151,7 +152,7 @@ fn shown_mark() {
             let disk = disk_of(&files);
             let mut dir =
                 DataDir::open_seeded(Arc::new(disk.clone()), holder(), Some(5)).expect("new");
-            // The first start created SHOWN again. This restores the input.
+            // Opening the new directory has recreated `SHOWN`, so put the input back.
             disk.put("SHOWN", files["SHOWN"].clone());
             let NodeState::New { incarnation } = *dir.identity() else { panic!("not new") };
             dir.set_identity(NodeState::Member(identity(incarnation))).expect("a member");

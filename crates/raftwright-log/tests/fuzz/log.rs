@@ -18,7 +18,7 @@ fn encoded_entries() {
         bytes_max: 1 << 16,
         runs: 20_000,
         check: |input| {
-            // The first byte asks for correct checksums.
+            // The first byte selects whether checksums are recomputed.
             let (sealed, bytes) = input.split_first().unwrap_or((&0, &[]));
             let mut bytes = bytes.to_vec();
             if sealed % 2 == 1 {
@@ -85,7 +85,7 @@ fn inside(whole: &[u8], part: &[u8]) -> bool {
     whole.as_ptr_range().contains(&part.as_ptr())
 }
 
-/// The length of a segment header up to its table of peers, and a part of the table.
+/// The length of a segment header's fixed fields, plus the beginning of its peer table.
 const HEADER_BYTES: usize = 264;
 
 #[test]
@@ -96,8 +96,8 @@ fn segment_header() {
         bytes_max: 8400,
         runs: 4000,
         check: |input| {
-            // The headers of a log with a few entries. In the first byte, bit 0 asks for correct
-            // checksums, and bit 1 for two equal copies.
+            // The input replaces the segment header of a short log. In the first byte, bit 0
+            // recomputes the checksums, and bit 1 makes both header copies equal.
             let (flags, pages) = input.split_first().unwrap_or((&0, &[]));
             let twice = flags & 2 != 0;
             let mut files = files_of(&small_log());
@@ -165,7 +165,8 @@ fn log_block() {
         let page = &segment[last.offset..last.offset + 128 + last.body];
         let sealed = |page: Vec<u8>| [vec![1], page].concat();
         let mut made = vec![named("as it is", sealed(page.to_vec())), named("zeros", vec![1])];
-        // Each field with difficult values, also in a block with all kinds of data.
+        // Set each field to boundary values, both in a block of entries and in a block that
+        // contains every kind of data.
         for (flags, (name, at, length)) in
             [1, 7].into_iter().flat_map(|flags| format::BLOCK_FIELDS.map(|field| (flags, field)))
         {
@@ -178,7 +179,7 @@ fn log_block() {
                 made.push(named(&format!("{name} {value:#x}"), sealed(page)));
             }
         }
-        // Blocks with combinations of flags that exclude each other.
+        // Try all combinations of flags, including mutually exclusive ones.
         for flags in 0..64 {
             let mut page = page.to_vec();
             (page[4], page[112]) = (flags, 4);

@@ -1,5 +1,5 @@
-//! Fuzz tests of the decoders for data on disk. They must not panic, and must not use more memory
-//! than allowed. An accepted input keeps its meaning when it is written and read again.
+//! Fuzz tests for the decoders of on-disk data. A decoder must not panic or exceed its memory
+//! limit. If it accepts an input, writing the result and reading it again must give the same value.
 #![allow(missing_docs)]
 
 mod directory;
@@ -12,7 +12,7 @@ use raftwright_testkit::fuzz::named;
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{MemDisk, open_with, small};
 
-/// The files of a disk.
+/// Returns all files on `disk`.
 fn files_of(disk: &MemDisk) -> Files {
     disk.names().into_iter().map(|name| (name.clone(), disk.read(&name))).collect()
 }
@@ -23,7 +23,7 @@ fn disk_of(files: &Files) -> MemDisk {
     disk
 }
 
-/// A log in one segment, with a vote and entries in two blocks.
+/// Returns a disk with a single-segment log, which contains a vote and two blocks of entries.
 fn small_log() -> MemDisk {
     let disk = MemDisk::default();
     let options = raftwright_log::Options { spares: 0, ..small(1) };

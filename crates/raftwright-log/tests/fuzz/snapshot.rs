@@ -34,7 +34,7 @@ const WORDS: &[&[u8]] = &[
 
 const STATE_FILE: &[u8] = b"the bytes of a state file";
 
-/// Memory limit: a section is read as a whole, and a list of files row by row.
+/// The memory limit. It allows for reading a whole section at once, and a file list row by row.
 const FILE: Cap = Cap { base: 64 << 10, each: 24 };
 
 #[test]
@@ -88,7 +88,7 @@ fn saved_snapshot() {
     });
 }
 
-/// A saved snapshot with two state files, and changes of its list.
+/// Returns a saved snapshot with two state files, and variants with a modified file list.
 fn with_state_files() -> Vec<Named> {
     let to = MemDisk::default();
     checkpoint(&MemDisk::default()).save(&to, "kept.snap", &mut |_| {}).expect("saved");
@@ -143,7 +143,7 @@ fn snapshot_directory() {
     });
 }
 
-/// A directory, and changes of each file of its snapshots.
+/// Returns the directory `good`, and variants in which one of its snapshot files is modified.
 fn variations(what: &str, good: &Files) -> Vec<Named> {
     let mut made = vec![named(what, pack(SEAL_ALL, good))];
     let mut strange = |what: &str, change: &dyn Fn(&mut Files)| {
@@ -207,7 +207,7 @@ fn read(snapshot: &SnapshotReader) -> Result<(Vec<u8>, Vec<u8>), String> {
     let mut state = Vec::new();
     contents.read_to_end(&mut state).map_err(|error| error.to_string())?;
     if snapshot.lists_files() {
-        // Only this compares the state files with their checksums.
+        // Only `verify` checks the checksums of the state files.
         snapshot.verify().map_err(|error| error.to_string())?;
     }
     Ok((contents.take_server_bytes(), state))
@@ -223,7 +223,7 @@ fn directory_of(cluster: u128) -> (Snapshots, DataDir, MemDisk) {
     (dir.snapshots().expect("a member's"), dir, disk)
 }
 
-/// A snapshot with this many bytes of state. Returns its directory and the saved file.
+/// Writes a snapshot with `length` bytes of state. Returns its data directory and the saved file.
 fn written(id: LogId, length: usize) -> (Files, Vec<u8>) {
     let (snapshots, _dir, disk) = directory_of(99);
     write(&snapshots, id, length);
@@ -236,7 +236,8 @@ fn write(snapshots: &Snapshots, id: LogId, length: usize) {
     snapshots.write(id, b"own", Vec::new(), |to| to.write_all(&vec![7; length])).expect("written");
 }
 
-/// A log that was reset to a snapshot and continued, and another snapshot after it.
+/// Returns a directory whose log was reset to a snapshot and then continued. It also contains a
+/// second, later snapshot.
 fn installed() -> Files {
     let disk = MemDisk::default();
     let options = raftwright_log::Options { spares: 0, ..small(1) };
@@ -253,7 +254,7 @@ fn installed() -> Files {
     files_of(&disk)
 }
 
-/// Correcting the checksums of a valid snapshot does not change it.
+/// Recomputing the checksums of a valid snapshot must not change it.
 #[test]
 fn correcting_checksums_does_not_change_a_valid_snapshot() {
     let (_, file) = written(LogId::new(5, 1), 300);

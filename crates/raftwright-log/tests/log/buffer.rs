@@ -1,4 +1,4 @@
-//! Tests of the log buffer, with random operations compared with a vector.
+//! Tests the log buffer, mainly by applying random operations to it and to a vector.
 
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};

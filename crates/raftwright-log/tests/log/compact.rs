@@ -1,4 +1,4 @@
-//! Tests of a log that begins after the first entry, because it was compacted or reset to a
+//! Tests logs that no longer begin at the first entry, because they were compacted or reset to a
 //! snapshot.
 
 use raftwright_core::{Index, LogId};
@@ -12,7 +12,7 @@ fn snapshot(dir: &DataDir, index: u64, term: u64) -> LogId {
     id
 }
 
-/// A log of twenty committed entries, three or four in each segment.
+/// Writes a log of twenty committed entries, with three or four in each segment.
 fn filled(disk: &MemDisk) -> (DataDir, Log) {
     let (dir, mut log) = open(disk, 1).unwrap();
     log.writer.write(&[vote(1, Some(1))]).unwrap();
@@ -70,7 +70,8 @@ fn compaction_frees_segments_for_reuse() {
     assert_eq!(found.commit_hint, Index(20));
 }
 
-/// Each start writes too much for the next one to copy, and fills no segment after its compaction.
+/// Each process run writes too much for the next startup to copy, but too little to fill a segment
+/// after its compaction. The compaction must still be recorded and free segments.
 #[test]
 fn frequent_restarts_do_not_grow_the_log() {
     for steps in [
@@ -105,7 +106,7 @@ fn a_compaction_after_a_start_takes_no_room_away() {
     let mut disk = MemDisk::default();
     disk = after_power_cut(&disk, filled(&disk));
     let (dir, mut log) = open(&disk, 2).unwrap();
-    // The oldest segment is smaller than the room in the newest.
+    // The oldest segment is smaller than the free space in the newest segment.
     for through in 1..=20 {
         let free = log.spares.free_bytes();
         log.writer.compact(snapshot(&dir, through, 1), 0);
@@ -124,7 +125,7 @@ fn entries_for_members_that_are_behind_are_kept() {
     assert!(Index(0) < more && more < less && less < none, "{more} {less} {none}");
 }
 
-/// Entries that were truncated do not affect the place where a log can begin.
+/// Truncated entries must not affect the choice of where the compacted log begins.
 #[test]
 fn the_log_does_not_begin_with_a_segment_that_truncates_older_entries() {
     let disk = MemDisk::default();
@@ -148,7 +149,8 @@ fn the_log_does_not_begin_with_a_segment_that_truncates_older_entries() {
     assert!(start.index > Index(3), "{start}");
 }
 
-/// On a full disk without a spare segment, the segments that compaction frees are sufficient.
+/// If the disk is full and there is no spare segment, the segments that compaction frees must be
+/// enough to continue writing.
 #[test]
 fn a_compaction_allows_writes_on_a_full_disk() {
     let disk = MemDisk::default();
@@ -210,7 +212,7 @@ fn a_log_continues_after_a_reset_to_a_snapshot() {
     assert_eq!((after.start, after.snapshot, after.last_index), (id, Some(id), Index(102)));
     assert_eq!(Some(after.hard_state), vote(4, Some(2)).hard_state);
     assert_eq!(after.commit_hint, Index(100));
-    // The start of the log stays the same after each restart.
+    // The log must keep its start across restarts.
     let mut disk = disk;
     for seed in 10..14 {
         let (dir, mut log) = open(&disk, seed).unwrap();
@@ -242,7 +244,7 @@ fn a_gap_between_snapshot_and_log_is_damage() {
     let disk = after_power_cut(&disk, (dir, log));
     assert_eq!(recovered(&disk).snapshot, Some(id));
 
-    // The newest snapshot is damaged, but the log reaches back to the older one.
+    // The newest snapshot is corrupt, but the log reaches back to the older snapshot.
     let whole = disk.read("snap/18-1");
     disk.damage("snap/18-1", |bytes| bytes.truncate(300));
     let found = recovered(&disk);
@@ -260,7 +262,8 @@ fn a_gap_between_snapshot_and_log_is_damage() {
     assert_eq!(recovered(&disk).snapshot, Some(id));
 }
 
-/// Opening the log does not read whole snapshots. A reader finds out which of them is valid.
+/// Opening the log does not read whole snapshots. Finding out which of them is valid is left to the
+/// code that reads them.
 #[test]
 fn a_log_opens_although_a_snapshot_is_unreadable() {
     let disk = MemDisk::default();
@@ -297,8 +300,8 @@ fn a_missing_first_segment_of_a_compacted_log_is_detected() {
     }
 }
 
-/// The header of a new segment, which frees older ones, is only in the page cache. Until another
-/// header is durable, the older segments must not be overwritten.
+/// A new segment header records the compaction, but may be only in the page cache. The segments
+/// that it frees must not be overwritten until another header is durable.
 #[test]
 fn a_compaction_frees_no_segments_before_it_is_durable() {
     for lost_syncs in 0..6 {

@@ -1,8 +1,8 @@
-//! Random tests with many crashes and failed syncs. Acknowledged data is always found. Other data
-//! is found in order, or not at all. Some tests cover data that is in the page cache but not on
-//! disk.
+//! Randomized tests with many crashes and failed fsyncs. Recovery must find all acknowledged
+//! writes. It may also find unacknowledged writes, but only in order and without gaps. Some tests
+//! cover data that is in the page cache but not on disk.
 //!
-//! The tests in `enumerate/` build every single state that a crash can leave.
+//! The tests in `enumerate/` complement these by building every state that a crash can leave.
 
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{Log, OpenError, PeerBoot, Write};
@@ -12,18 +12,18 @@ use raftwright_testkit::log::{Crash, MemDisk, Random, format, open, open_with, r
 const CRASHES: [Crash; 4] =
     [Crash::Process, Crash::PowerNothing, Crash::PowerTorn(512), Crash::PowerTorn(4096)];
 
-/// The acknowledged data, and the writes in progress when the machine stopped.
+/// The acknowledged data, and the writes that were in progress when the machine crashed.
 #[derive(Clone, Debug, Default)]
 struct Promise {
     acked: Model,
     attempted: Model,
     writes: Vec<Write>,
-    /// The number of the last start that another server knows.
+    /// The boot epoch of the last startup that another server may know about.
     epoch: u64,
 }
 
 impl Promise {
-    /// Makes a random group commit. Returns false if the machine stopped during it.
+    /// Writes a random group commit. Returns false if the machine crashed during the write.
     fn write(&mut self, log: &mut Log, random: &mut Random) -> bool {
         self.acked.clone_from(&self.attempted);
         let count = 1 + random.below(3);
@@ -37,7 +37,8 @@ impl Promise {
         !random.chance(3) || log.writer.attest().is_ok()
     }
 
-    /// Checks the recovered log against the promise. Afterwards, the recovered data is promised.
+    /// Checks the recovered log against the promise. From then on, all recovered data counts as
+    /// acknowledged.
     fn check_and_renew(&mut self, log: &Log) {
         let recovered = &log.recovered;
         assert!(recovered.boot.epoch > self.epoch, "two starts have the same number");
@@ -75,7 +76,7 @@ impl Promise {
     }
 }
 
-/// `RAFT_LOG_SEED` selects a single seed.
+/// Set `RAFT_LOG_SEED` to run a single seed.
 #[test]
 fn a_long_life_of_crashes_and_failing_syncs() {
     let seeds = match std::env::var("RAFT_LOG_SEED") {
@@ -115,8 +116,9 @@ fn a_long_life_of_crashes_and_failing_syncs() {
     }
 }
 
-/// The page cache has a commit whose sync failed. The next process reads it and continues. The data
-/// becomes durable only if it is written again, because the kernel considers its pages clean (R12).
+/// A commit whose fsync failed is still in the page cache, so the next process reads it and
+/// continues from there. The kernel considers those pages clean, so the process must write the data
+/// again to make it durable (rule R12 in `docs/learn/paper-to-code.md`).
 #[test]
 fn a_restart_makes_data_of_the_page_cache_durable() {
     let mut random = Random(1);
@@ -137,8 +139,8 @@ fn a_restart_makes_data_of_the_page_cache_durable() {
     assert_eq!(log.recovered.last_index, Index(5));
 }
 
-/// When the process ends, the header of the new segment is only in the page cache. The old segment
-/// is the only durable copy, and must not be reused for the next segment.
+/// The process exits while the header of the new segment is only in the page cache. The old segment
+/// then holds the only durable copy of the data, so it must not be recycled yet.
 #[test]
 fn a_new_segment_frees_no_segments_before_it_is_durable() {
     let mut random = Random(1);
@@ -167,8 +169,8 @@ fn a_new_segment_frees_no_segments_before_it_is_durable() {
     }
 }
 
-/// Rewritten blocks must not prove anything about their new segment. Its header may be only in the
-/// page cache.
+/// The blocks that a startup copies into a new segment must not count as proof that this segment is
+/// durable, because its header may be only in the page cache.
 #[test]
 fn rewritten_blocks_do_not_prove_their_new_segment() {
     let mut random = Random(1);
@@ -183,7 +185,8 @@ fn rewritten_blocks_do_not_prove_their_new_segment() {
                 .unwrap();
         }
         drop((dir, log));
-        // A small part of a large segment fills a large part of the smaller one after it.
+        // The copied blocks fill only a small part of the old segment, but a large part of the new,
+        // smaller segment.
         disk.fail_sync_after(failing);
         let failed = open(&disk, 2).is_err();
         let disk = disk.crash(Crash::Process, &mut random);
@@ -195,8 +198,9 @@ fn rewritten_blocks_do_not_prove_their_new_segment() {
     }
 }
 
-/// A crash damaged the second copy of a header, and the segment became a spare. When it is reused,
-/// a crash may damage the first copy too. One of the copies must be valid at any time.
+/// A crash tore the second copy of a segment's header, and the segment became a spare. When the
+/// segment is reused, another crash may tear the first copy. At least one copy must be valid at all
+/// times.
 #[test]
 fn a_torn_copy_of_a_header_is_cleared_before_its_segment_is_used_again() {
     let peers = |epoch| {

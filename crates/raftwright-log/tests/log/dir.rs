@@ -1,5 +1,5 @@
-//! Tests of the data directory on a real file system: its identity, the lock, the file SHOWN, and
-//! file modes.
+//! Tests the data directory on a real file system: its identity, the lock, the `SHOWN` file, and
+//! file permissions.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
@@ -57,7 +57,7 @@ fn a_private_key_is_written_once_and_only_its_owner_can_read_it() {
         private_key: Some(key.into()),
         state_machine: None,
     };
-    // A start that was interrupted before it wrote NODE has left its key.
+    // Simulate a startup that wrote its key, but was interrupted before it wrote `NODE`.
     fs::write(temp.path().join("KEY"), "an earlier key, which is longer").unwrap();
     let first = DataDir::open_with(real(temp.path()), holder(), new(1, b"key")).unwrap();
     assert_eq!(first.private_key().unwrap().unwrap(), b"key");
@@ -165,7 +165,7 @@ fn the_error_for_a_second_process_names_the_first() {
     let OpenError::Locked { pid, address, .. } = &error else { panic!("{error}") };
     assert_eq!((*pid, address.as_deref()), (Some(4711), Some(":9991")));
     assert!(error.to_string().contains("process 4711, which serves :9991"), "{error}");
-    // Another program may have written this file.
+    // Another program may have written `LOCK`, so its contents cannot be trusted.
     for (address, told) in [("a\u{1b}[2Jb", None), ("", None), ("a b", None), ("ü:1", Some("ü:1"))]
     {
         fs::write(temp.path().join("LOCK"), format!("pid 4711\naddress {address}\n")).unwrap();
@@ -217,14 +217,14 @@ fn files_of_an_interrupted_first_start_are_replaced() {
     assert!(!temp.path().join("wal/01.seg").exists(), "the existing spare segment is used");
 }
 
-/// All names that a server opens.
+/// The names that a server opens in its data directory.
 const NAMES: [&str; 5] = ["NODE", "LOCK", "SHOWN", "wal", "wal/00.seg"];
 
 fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
 }
 
-/// Opens the log and the file SHOWN.
+/// Opens the log and the `SHOWN` file.
 fn use_all(path: &Path) -> Result<(), String> {
     let opened = open_with(&Real(path), small(2));
     let (dir, _log) = opened.map_err(|error| error.to_string())?;
@@ -244,7 +244,7 @@ fn a_symbolic_link_is_not_followed() {
         assert!(error.contains("symbolic link"), "{name}: {error}");
         assert!(elsewhere.exists(), "{name}");
     }
-    // A link at the place of a new file is replaced, not followed.
+    // If a symlink has the name of a new file, the link is replaced rather than followed.
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("data");
     drop(open_with(&Real(&path), small(1)).unwrap());
@@ -316,7 +316,8 @@ fn the_shown_mark_rises_and_survives() {
     mark.advance(Index(4)).unwrap();
     assert_eq!(dir.open_shown_mark().unwrap().1, Shown::At(Index(4)));
 
-    // If one copy is damaged, at most the last step is lost. If both are damaged, this is reported.
+    // If one copy is corrupt, at most the last update is lost. If both are corrupt, the corruption
+    // is reported.
     for copy in [0, 4096] {
         let good = disk.read("SHOWN");
         disk.damage("SHOWN", |bytes| bytes[copy + 35] ^= 1);

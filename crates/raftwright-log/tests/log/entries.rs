@@ -1,4 +1,4 @@
-//! The encoding of entries.
+//! Tests the encoding of log entries.
 
 use bytes::{Bytes, BytesMut};
 use raftwright_core::{Index, Term};

@@ -1,6 +1,7 @@
-//! Tests with stored data directories, which detect an unintended change of the disk format.
+//! Detects unintended changes to the disk format, using the data directories that are checked in
+//! under `tests/fixtures`.
 //!
-//! `RAFT_LOG_WRITE_FIXTURE=1` writes missing directories. It never changes an existing one.
+//! Set `RAFT_LOG_WRITE_FIXTURE=1` to write missing directories. Existing ones are never changed.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Read;
@@ -17,7 +18,7 @@ use raftwright_testkit::log::format::{self, PAGE};
 use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{MemDisk, holder, identity};
 
-/// The function that creates a directory.
+/// A function that writes one of the fixture directories.
 type History = fn(&MemDisk);
 
 const KEPT: [(&str, History); 7] = [
@@ -62,7 +63,8 @@ fn never_a_member(disk: &MemDisk) {
     drop(new_dir(disk));
 }
 
-/// A member that was removed at index 3 of 4. Lines up to index 2 were shown.
+/// Writes a member with four entries that was removed at index 3. Its output was printed up to
+/// index 2.
 fn removed(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     let Log { mut writer, .. } = dir.open_log(options(1)).unwrap();
@@ -75,8 +77,8 @@ fn removed(disk: &MemDisk) {
     dir.set_identity(NodeState::Removed(identity(incarnation), Index(3))).unwrap();
 }
 
-/// The last commit is a vote and an entry of two pages. The second page of the entry did not reach
-/// the disk.
+/// Writes a log whose last commit is torn. The commit contains a vote and a two-page entry, and the
+/// entry's second page did not reach the disk.
 fn torn(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     let Log { mut writer, .. } = dir.open_log(options(1)).unwrap();
@@ -89,8 +91,8 @@ fn torn(disk: &MemDisk) {
     });
 }
 
-/// Starts with short logs reuse a segment. Then follow an entry larger than a segment, a sealed
-/// segment, and a last commit that later data does not prove.
+/// Restarts a short log several times, so that a segment is recycled. Then writes an entry that is
+/// larger than a segment, a sealed segment, and a last commit that no later block proves durable.
 fn recycled(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     for start in 1..=3 {
@@ -108,14 +110,14 @@ fn recycled(disk: &MemDisk) {
     writer.write(&[entries(7, 1, 3, 60)]).unwrap();
 }
 
-/// A snapshot of this entry.
+/// Writes a snapshot at entry `id`.
 fn snapshot(dir: &DataDir, id: LogId) {
     let state = [format!("state as of {id}").as_bytes(), &[5; 3000]].concat();
     let snapshots = dir.snapshots().unwrap();
     snapshots.write(id, b"sessions and members", Vec::new(), |to| to.write_all(&state)).unwrap();
 }
 
-/// Two snapshots, and a log that begins before the older one. Another snapshot is unfinished.
+/// Writes two snapshots, a log that begins before the older one, and a third, unfinished snapshot.
 fn compacted(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     let Log { mut writer, .. } = dir.open_log(options(1)).unwrap();
@@ -130,7 +132,7 @@ fn compacted(disk: &MemDisk) {
     disk.put("snap/6-2.tmp", b"RAFTSNAP".to_vec());
 }
 
-/// A log that was reset to the snapshot of a leader, and continues after it.
+/// Writes a log that was reset to a leader's snapshot and then continued.
 fn installed(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     let Log { mut writer, .. } = dir.open_log(options(1)).unwrap();
@@ -142,7 +144,7 @@ fn installed(disk: &MemDisk) {
     writer.attest().unwrap();
 }
 
-/// Two starts, three segments, and every kind of block.
+/// Writes a log with two startups, three segments, and every kind of block.
 fn two_starts(disk: &MemDisk) {
     let mut dir = member_dir(disk);
     let Log { mut writer, .. } = dir.open_log(options(1)).unwrap();
@@ -164,7 +166,7 @@ fn two_starts(disk: &MemDisk) {
     dir.open_shown_mark().unwrap().0.advance(Index(4)).unwrap();
 }
 
-/// Opens a copy of a stored directory.
+/// Opens a copy of a fixture directory.
 fn opened(name: &str) -> (tempfile::TempDir, Result<DataDir, OpenError>) {
     let temp = tempfile::tempdir().unwrap();
     fs::set_permissions(temp.path(), Permissions::from_mode(0o700)).unwrap();
@@ -175,7 +177,7 @@ fn opened(name: &str) -> (tempfile::TempDir, Result<DataDir, OpenError>) {
             if file.file_type().unwrap().is_file() {
                 let name = temp.path().join(from).join(file.file_name());
                 fs::copy(file.path(), &name).unwrap();
-                // Git does not store these modes.
+                // Git does not store these permissions.
                 fs::set_permissions(name, Permissions::from_mode(0o600)).unwrap();
             }
         }
@@ -285,7 +287,8 @@ fn a_directory_after_a_reset_opens() {
     assert_eq!(sizes(&log), [70; 2]);
 }
 
-/// After a release, an intended change needs a new format number, and the stored directories must remain readable.
+/// After a release, an intentional format change needs a new format number, and the existing
+/// fixtures must remain readable.
 #[test]
 fn the_same_operations_write_the_same_bytes() {
     let write = std::env::var_os("RAFT_LOG_WRITE_FIXTURE").is_some();

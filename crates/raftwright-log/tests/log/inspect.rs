@@ -1,5 +1,5 @@
-//! Tests of the inspection of a directory: it reports the same state as a start, changes nothing,
-//! and works while a server writes.
+//! Tests the read-only inspection of a data directory. It must report the same state as a startup,
+//! change nothing, and work while a server is writing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -93,7 +93,7 @@ fn directories_without_a_log_are_reported() {
     assert!(matches!(refused, Err(InspectError::Refused(OpenError::Damaged { .. }))));
 }
 
-/// After any damage, an inspection and a start give the same result.
+/// An inspection and a startup must give the same result, whatever is corrupt.
 #[test]
 fn an_inspection_agrees_with_a_start() {
     for seed in 0..60 {
@@ -170,8 +170,8 @@ fn an_inspection_continues_after_damage() {
     assert_eq!(all_entries(&inspection).last().map(|(index, ..)| *index), Some(40));
 }
 
-/// While a server writes to a directory, an inspection never reports damage or a shorter log than
-/// before.
+/// While a server is writing to the directory, an inspection must never report corruption, or a
+/// shorter log than the previous inspection.
 #[test]
 fn a_growing_log_is_not_reported_as_damaged() {
     let temp = tempfile::tempdir().unwrap();

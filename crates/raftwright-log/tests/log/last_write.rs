@@ -1,4 +1,6 @@
-//! Tests of the last write, which nothing proves durable: a torn one loses nothing, and a damaged one is remembered.
+//! Tests recovery of the last write, which no later block can prove durable. If the write is torn,
+//! it was never acknowledged and nothing is lost. If it is corrupt, the log must remember that it
+//! may have lost entries.
 
 use std::ops::Range;
 
@@ -9,14 +11,14 @@ use raftwright_testkit::log::model::{entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 
 const SECTOR: usize = 512;
-/// The payload of this entry is zeros, as an unwritten sector is.
+/// The last entry. Its payload consists of zeros, so it looks like an unwritten sector.
 const LAST: LogId = LogId::new(251, 1);
 
 /// A disk right after its last write.
 struct Fixture {
     disk: MemDisk,
     segment: String,
-    /// The segment before that write.
+    /// The contents of the segment before the last write.
     before: Vec<u8>,
     written: Range<usize>,
 }

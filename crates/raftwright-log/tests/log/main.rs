@@ -1,4 +1,4 @@
-//! Tests of the log, one aspect in each file.
+//! Tests of the log, with one module per topic.
 #![allow(missing_docs, clippy::print_stdout)]
 
 mod buffer;

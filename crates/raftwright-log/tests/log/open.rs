@@ -1,5 +1,5 @@
-//! Tests of opening a damaged log: an incomplete last write is cut off, other damage is refused,
-//! and no data is lost without an error.
+//! Tests opening a corrupt log. An incomplete last write is truncated, any other corruption makes
+//! opening fail, and data is never lost silently.
 
 use raftwright_core::{HardState, Index, NodeId, Term};
 use raftwright_log::{LogWriter, OpenError, Write};
@@ -12,8 +12,8 @@ use raftwright_testkit::log::{MemDisk, Random, open, read_all};
 const ENTRIES: u16 = 1;
 const HARD_STATE: u16 = 2;
 
-/// A log with two full segments and a third one. The last commit is a vote and two entries of 5000
-/// bytes. No ATTEST block follows it.
+/// A log with two full segments and a third, partly filled one. The last commit contains a vote and
+/// two entries of 5000 bytes, and is not followed by an ATTEST block.
 struct Fixture {
     disk: MemDisk,
     last: u64,
@@ -66,7 +66,7 @@ impl Fixture {
         disk
     }
 
-    /// The blocks of the last commit: vote, vote, entries.
+    /// Returns the blocks of the last commit: two copies of the vote, and the entries.
     fn last_commit(&self) -> [BlockPlace; 3] {
         let at = self.tail.iter().rposition(|block| block.flags == ENTRIES).unwrap();
         self.tail[at - 2..=at].to_vec().try_into().unwrap()
@@ -89,7 +89,8 @@ impl Fixture {
     }
 }
 
-/// Checks that the directory is refused with this file and offset, and that no file changes.
+/// Checks that opening the directory fails with an error at this file and offset, and that no file
+/// changes.
 fn damaged(
     disk: &MemDisk,
     name: &str,
@@ -151,7 +152,7 @@ fn a_flipped_bit_in_a_block_that_the_next_segment_certifies_is_damage() {
     let fixture = Fixture::new();
     let name = &fixture.segments[1];
     let blocks = format::blocks(&fixture.disk.read(name));
-    // The first block, one in the middle, the last one with entries, and the SEAL block.
+    // Try the first block, one in the middle, the last one with entries, and the SEAL block.
     for block in [&blocks[0], &blocks[4], &blocks[blocks.len() - 2], &blocks[blocks.len() - 1]] {
         for (field, at, length) in BLOCK_FIELDS {
             let disk = fixture.with(name, |segment| flip(segment, block.offset + at + length - 1));
@@ -160,7 +161,7 @@ fn a_flipped_bit_in_a_block_that_the_next_segment_certifies_is_damage() {
     }
 }
 
-/// Changes a block to another valid one with the same number and place.
+/// Turns a block into a different valid block with the same number and offset.
 fn exchange(segment: &mut [u8], block: &BlockPlace) {
     let header = &mut segment[block.offset..block.offset + 128];
     header[80] ^= 1;
@@ -229,7 +230,8 @@ fn one_damaged_page_never_loses_a_vote() {
     }
 }
 
-/// If a start was interrupted, the next one may use a segment with the same sequence number.
+/// After an interrupted startup, the next startup may create a segment with the same sequence
+/// number.
 #[test]
 fn a_header_page_of_an_interrupted_start_is_ignored() {
     let (earlier, disk) = (MemDisk::default(), MemDisk::default());
@@ -279,12 +281,12 @@ fn a_torn_last_commit_is_cut() {
         for from in (one.offset..end).step_by(sector) {
             let disk = fixture.with(fixture.newest(), |segment| segment[from..end].fill(0));
             let case = format!("nothing from byte {from} on");
-            // The entries end before the block, whose last sectors are padding.
+            // The last sectors of the block are padding, so zeroing them loses nothing.
             if from >= last.offset + format::stored_at(128 + last.body) {
                 fixture.whole(&disk, &case);
                 continue;
             }
-            // The block of a vote consists only of its header, so it is still complete.
+            // A vote block consists only of its header, so it is still complete.
             let empty = from <= last.offset;
             fixture.cut(&disk, one.first - 1, !empty, &case);
         }
@@ -425,7 +427,8 @@ fn old_bytes_in_a_reused_segment_are_ignored() {
         let (_dir, mut log) = open(&disk, start + 1).unwrap();
         assert_eq!(log.recovered.last_index, Index(start));
         assert!(!log.recovered.is_tail_cut, "start {start}: {:?}", log.recovered.notes);
-        // Each start writes little, so the next one copies it and reuses the segment before.
+        // Each run writes so little that the next startup copies its blocks and recycles the
+        // previous segment.
         log.writer.write(&[entries(start + 1, 1, 1, 200)]).unwrap();
     }
     let segments = disk.names().iter().filter(|name| name.ends_with(".seg")).count();

@@ -1,4 +1,4 @@
-//! Files of the real disk.
+//! Tests file I/O through `RealDisk`.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +13,7 @@ fn data_written_past_the_cache_is_read_correctly() {
     let mut found = vec![9; 16 * 1024];
     assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
     let mut expected = vec![0; 16 * 1024];
-    // The second write is not aligned, so it uses the cache.
+    // The second write is not aligned, so it goes through the page cache.
     for (first, second, offset) in [(100, 8092, 4096), (1, 2, 5)] {
         file.write_pages(&[&vec![1; first], &vec![2; second]], offset as u64).unwrap();
         expected[offset..offset + first].fill(1);

@@ -1,11 +1,11 @@
-//! Random operations on the log and on a vector, which must always have the same contents.
+//! Applies random operations to the log and to a vector, and checks that their contents stay equal.
 
 use raftwright_core::{Index, LogId, Term};
 use raftwright_log::{DataDir, Log, SnapshotInfo, Write};
 use raftwright_testkit::log::model::Model;
 use raftwright_testkit::log::{Crash, MemDisk, Random, open};
 
-/// `RAFT_LOG_SEED` selects a single seed.
+/// Returns the seeds to test. Set `RAFT_LOG_SEED` to run a single seed.
 fn seeds(count: u64) -> Vec<u64> {
     match std::env::var("RAFT_LOG_SEED") {
         Ok(seed) => vec![seed.parse().expect("RAFT_LOG_SEED is a number")],
@@ -92,7 +92,7 @@ fn the_log_agrees_with_a_vector() {
             }
             model.check_read(&log);
             drop((dir, log));
-            // All data was synced, so the kind of crash makes no difference.
+            // All data has been synced, so the kind of crash makes no difference.
             let crash = [Crash::Process, Crash::PowerNothing, Crash::PowerTorn(512)];
             disk = disk.crash(crash[usize::try_from(random.below(3)).unwrap()], &mut random);
         }

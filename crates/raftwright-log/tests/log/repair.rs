@@ -1,4 +1,4 @@
-//! Tests of the step of a repair that moves the damaged files aside.
+//! Tests the step of a member repair that moves the corrupt files aside.
 
 use raftwright_core::{Index, NodeId};
 use raftwright_log::{DataDir, MemberIdentity, NodeState, OpenError, inspect};

@@ -1,4 +1,5 @@
-//! Tests of snapshot files: writing, reading, transfer, damage and removal.
+//! Tests writing, reading, transferring and removing snapshot files, and detecting their
+//! corruption.
 
 use std::io::Read;
 
@@ -12,7 +13,8 @@ use raftwright_testkit::log::{Crash, MemDisk, Random, open, state_file};
 const OWN: &[u8] = b"sessions and members";
 const MIB: usize = 1 << 20;
 
-/// The data of a state machine: its bytes in the snapshot, and the contents of the state files that it lists.
+/// A state machine's data: the bytes in the snapshot itself, and the contents of the state files
+/// that the snapshot lists.
 struct State {
     bytes: Vec<u8>,
     files: Vec<Vec<u8>>,
@@ -23,7 +25,7 @@ fn bytes(length: usize, seed: u64) -> Vec<u8> {
     (0..length).map(|_| random.next_u64().to_le_bytes()[0]).collect()
 }
 
-/// Returns a state with this many bytes, and with files of these lengths.
+/// Returns a random state of `length` bytes, with state files of the given lengths.
 fn state(length: usize, files: &[usize]) -> State {
     let random = |length: &usize| bytes(*length, *length as u64 + 1);
     State { bytes: random(&length), files: files.iter().map(random).collect() }
@@ -138,7 +140,8 @@ fn pruning_keeps_newer_damaged_and_unfinished_snapshots() {
     assert_eq!(files(&disk), ["3-1", "3-2", "4-1", "notes"]);
 }
 
-/// Without its state files the snapshot would be lost, and the log no longer contains its entries.
+/// Deleting the state files would destroy the snapshot for good, and the log no longer contains the
+/// entries that it covers.
 #[test]
 fn pruning_keeps_the_files_of_a_snapshot_that_cannot_be_read() {
     let (disk, _dir, snapshots) = new();
@@ -180,7 +183,7 @@ fn every_damaged_byte_is_detected() {
             }
         }
         disk.put(&name, [&whole[..], &[0]].concat());
-        // Nothing reads a state file beyond its listed size.
+        // Extra bytes in a state file go unnoticed, because it is read only up to its listed size.
         assert!(found().is_err() || name.ends_with(".data"), "{name}: additional bytes");
         disk.put(&name, whole.clone());
         disk.take_away(&name);
@@ -237,7 +240,8 @@ fn a_full_disk_leaves_no_temporary_file() {
     assert!((10..140).contains(&refused), "{refused} of 140 attempts found the disk full");
 }
 
-/// Sends random pieces until the receiver is complete, but at most `pieces`.
+/// Sends chunks of random size until the receiver has the whole snapshot, or until `pieces` chunks
+/// have been sent.
 fn send(
     from: &SnapshotReader,
     to: &Snapshots,
@@ -355,7 +359,8 @@ fn a_receiver_on_a_full_disk_removes_its_files() {
     assert_eq!(send(&from, &target, &mut Random(1), u64::MAX).unwrap().0, Some(from.info()));
 }
 
-/// After a failed sync, the cache still shows the lost data, and the next sync succeeds.
+/// After a failed fsync, the page cache still returns the lost data, and the next fsync succeeds.
+/// The receiver must not trust that data.
 #[test]
 fn data_lost_by_a_failed_sync_is_received_again() {
     let (_, _from_dir, source) = new();
@@ -379,7 +384,8 @@ fn data_lost_by_a_failed_sync_is_received_again() {
     assert_eq!(failures, 3, "each file is synced once");
 }
 
-/// A file of an earlier snapshot cannot be read, so it is sent with the others.
+/// The receiver has one of the files from an earlier snapshot, but cannot read it. The file must be
+/// transferred along with the others.
 #[test]
 fn an_unreadable_file_is_received_again() {
     let (_, _from_dir, source) = new();
@@ -432,7 +438,8 @@ fn two(snapshots: &Snapshots) -> [(LogId, State); 2] {
 fn save(snapshots: &Snapshots, to: &MemDisk) -> Result<Option<(LogId, usize)>, SnapshotError> {
     let mut last = ReadProgress { done: 0, total: 0 };
     let saved = snapshots.save(to, "kept.snap", &mut |progress| {
-        // The progress begins again with an older snapshot, if the newer one turns out to be damaged.
+        // Progress restarts from zero if the newer snapshot turns out to be corrupt and an older
+        // one is saved instead.
         assert!(last.done <= progress.done || last.total != progress.total);
         assert!(progress.done <= progress.total);
         last = progress;
@@ -487,7 +494,7 @@ fn the_newest_undamaged_snapshot_is_saved() {
     let (disk, _dir, snapshots) = new();
     let [(older, _), (newer, _)] = two(&snapshots);
     let to = MemDisk::default();
-    // Both ends of the snapshot are correct, and the middle is damaged.
+    // Corrupt the middle of the snapshot, and leave both ends intact.
     disk.damage("snap/9-3", |bytes| bytes[300_000] ^= 1);
     assert_eq!(save(&snapshots, &to).unwrap(), Some((older, 1)));
     assert_eq!(open_saved(&to).unwrap().info().id, older);

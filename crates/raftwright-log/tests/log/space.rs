@@ -1,4 +1,4 @@
-//! Tests of disk space: full disks, large entries, and spare segments.
+//! Tests how the log manages disk space: full disks, large entries, and spare segments.
 
 use raftwright_core::Index;
 use raftwright_log::{OpenError, Options, Space, SpareSegmentError, Write, WriteError};
@@ -98,10 +98,10 @@ fn a_large_entry_gets_a_larger_segment() {
     let syncs = log.writer.counters().syncs;
     let writes = [entries(1, 1, 1, 10), entries(2, 1, 1, size), entries(3, 1, 1, 10)];
     log.writer.write(&writes).unwrap();
-    // One sync for the old segment, two for the copies of the new header, and one for the new
-    // segment.
+    // Expect one fsync for the old segment, two for the copies of the new header, and one for the
+    // new segment.
     assert_eq!(log.writer.counters().syncs - syncs, 4);
-    // Without a spare segment, the writer creates one.
+    // If there is no spare segment, the writer creates one.
     log.writer.write(&[entries(4, 1, 1, 3_000_000)]).unwrap();
     assert_eq!(read_all(&log, Index(4)).len(), 4);
     drop((dir, log));

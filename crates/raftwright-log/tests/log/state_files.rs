@@ -1,4 +1,5 @@
-//! Tests of state files: the snapshots that list them, their removal, their transfer, and the scrub.
+//! Tests state files, the immutable files that a snapshot can list. Covers their removal, their
+//! transfer, and the scrub that checks them for corruption.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ fn snapshots_on(disk: &MemDisk, seed: u64) -> Snapshots {
     open(disk, seed).unwrap().1.snapshots
 }
 
-/// Writes a file that has only this byte. An empty range stands for no span.
+/// Writes a state file that is filled with `byte`. An empty range means that the file has no span.
 fn file(snapshots: &Snapshots, byte: u8, Range { start, end }: Range<u128>) -> ListedFile {
     let span = (start < end).then_some(Span { sequence: 1, start, end });
     state_file(&snapshots.state_files(), span, &[byte; FILE_BYTES]).unwrap()
@@ -30,20 +31,20 @@ fn names(disk: &MemDisk) -> Vec<String> {
     disk.names().into_iter().filter(|name| name.ends_with(".data")).collect()
 }
 
-/// Returns the byte of each state file on a disk, sorted.
+/// Returns the fill bytes of all state files on `disk`, sorted.
 fn on_disk(disk: &MemDisk) -> Vec<u8> {
     let mut bytes: Vec<u8> = names(disk).iter().map(|name| disk.read(name)[0]).collect();
     bytes.sort_unstable();
     bytes
 }
 
-/// Verifies a snapshot, and returns the byte of each of its files.
+/// Verifies a snapshot, and returns the fill byte of each of its state files.
 fn listed(snapshot: &SnapshotReader) -> Vec<u8> {
     snapshot.verify().unwrap();
     snapshot.state_files().unwrap().iter().map(|it| it.file.read(0, 1).unwrap()[0]).collect()
 }
 
-/// Receives a snapshot. Returns the bytes that were sent.
+/// Receives a snapshot, and returns the number of bytes that were transferred.
 fn catch_up(to: &Snapshots, from: &SnapshotReader) -> Result<usize, SnapshotError> {
     let (mut receiver, mut sent) = (to.catch_up(from.info())?, 0);
     while let Some(offset) = receiver.next_wanted_offset() {
@@ -63,7 +64,7 @@ fn a_file_stays_while_it_is_listed_or_may_still_be() {
     drop(unused);
     assert_eq!(on_disk(&disk), [1, 2, 3]);
 
-    // The same entry again, while the first snapshot of it is being sent.
+    // Write a second snapshot at the same index while the first is still being sent.
     assert_eq!(listed(&checkpoint(&snapshots, 5, &[second, third.clone()])), [2, 3]);
     assert_eq!(listed(&sent), [1, 2]);
     drop(sent);
@@ -134,7 +135,8 @@ fn a_transfer_uses_own_files_and_resumes_after_any_crash() {
             let disk = disk.crash(crash, &mut Random(cut));
             let member = snapshots_on(&disk, 4);
             assert_eq!(listed(&member.open(LogId::new(5, 1)).unwrap()), [7, 8]);
-            // A torn file is found at its end, and the next transfer fetches it again.
+            // A torn file is detected when its transfer completes, and the next transfer fetches it
+            // again.
             let sent = catch_up(&member, &offered).or_else(|error| {
                 assert_eq!(crash, Crash::PowerTorn(512), "{error}");
                 catch_up(&member, &offered)

@@ -1,6 +1,5 @@
-//! Fuzz targets for the contents of frames, one for each kind. An input consists of the length of
-//! the body (two bytes), the body, and the data after it. The target adds the header with a correct
-//! checksum.
+//! Fuzz targets for the contents of frames, one for each kind of frame. An input consists of the
+//! body length (two bytes), the body, and the trailer. The target supplies a valid header.
 
 use bytes::{BufMut, Bytes};
 use raftwright_core::{EntryKind, EntryMeta, Index, Message, Term};
@@ -14,10 +13,11 @@ use raftwright_protocol::wire::{
 use crate::named;
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 
-/// A body has at most 64 KiB. This limits the memory for its decoded form.
+/// The memory limit for decoding a body, which is at most 64 KiB long.
 const CAP: Cap = Cap { base: 4096, each: 256 };
 
-/// Parts of protobuf messages: tags, wrong lengths, endless numbers and nested groups.
+/// The fuzzer's dictionary of protobuf fragments: tags, wrong lengths, unterminated varints and
+/// nested groups.
 const WORDS: &[&[u8]] = &[
     b"\x08\x01",
     b"\x0a\0",
@@ -46,7 +46,7 @@ const WORDS: &[&[u8]] = &[
     &[0; 16],
 ];
 
-/// The golden frames with their headers, as the current code encodes them.
+/// Returns the golden frames, including their headers, as the current code encodes them.
 pub(crate) fn golden() -> Vec<Named> {
     let text = include_str!("../wire_golden.txt");
     let lines = text.lines().filter_map(|line| line.split_once(": "));
@@ -56,7 +56,7 @@ pub(crate) fn golden() -> Vec<Named> {
         .collect()
 }
 
-/// One golden frame.
+/// Returns the golden frame with the given name.
 pub(crate) fn kept(name: &str) -> Vec<u8> {
     let text = include_str!("../wire_golden.txt");
     let mut lines = text.lines().filter_map(|line| line.split_once(": "));
@@ -68,7 +68,7 @@ fn unhex(text: &str) -> Vec<u8> {
     digits.map(|two| u8::from_str_radix(two, 16).expect("digits")).collect()
 }
 
-/// Corrects the checksums of all frames.
+/// Recomputes the checksums of all frames in `bytes`.
 pub(crate) fn reseal(mut bytes: &mut [u8]) {
     while let Some(head) = bytes.first_chunk::<HEADER_BYTES>() {
         let number = |at| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
@@ -81,13 +81,13 @@ pub(crate) fn reseal(mut bytes: &mut [u8]) {
     }
 }
 
-/// Removes the header of a frame, to get an input for the targets.
+/// Converts a frame to a fuzz input by removing its header.
 fn stripped(frame: &[u8]) -> Vec<u8> {
     let body = u16::from_le_bytes([frame[20], frame[21]]);
     [&body.to_le_bytes(), &frame[HEADER_BYTES..]].concat()
 }
 
-/// An input that consists only of a body.
+/// Returns a fuzz input that has a body and no trailer.
 fn body(bytes: &[u8]) -> Vec<u8> {
     let length = u16::try_from(bytes.len()).expect("a short body");
     [&length.to_le_bytes(), bytes].concat()
@@ -131,7 +131,8 @@ fn frame(kind: Kind, input: &[u8]) -> Verdict {
     Ok(words.split_inclusive(['(', '{']).take(4).collect())
 }
 
-/// The golden frames of this kind that `wanted` selects, and difficult bodies.
+/// Returns the seed inputs for a target: the golden frames of this kind that `wanted` selects, and
+/// some edge cases.
 fn made(kind: Kind, wanted: fn(&Frame) -> bool) -> Vec<Named> {
     let golden = golden().into_iter().filter(|(_, bytes)| bytes[4] == kind as u8);
     let mut made: Vec<Named> = golden
@@ -165,7 +166,8 @@ fn frame_of(kind: Kind, input: &[u8]) -> Option<Frame> {
     RawFrame { kind, body, trailer }.decode().ok()
 }
 
-/// Declares fuzz targets: name, kind of the frames, and the golden frames for the first inputs.
+/// Declares fuzz targets. Each has a name, a frame kind, and a filter that selects the golden
+/// frames to use as seed inputs.
 macro_rules! targets {
     ($($name:ident, $kind:ident, $wanted:expr;)+) => {$(
         #[test]
@@ -214,11 +216,12 @@ fn answers(frame: &Frame, wanted: impl Fn(&Answer) -> bool) -> bool {
     matches!(frame, Frame::Reply { reply, .. } if wanted(&reply.answer))
 }
 
-/// Tags of the fields of a reply that have the checksum of the members, and of a server's report.
+/// The protobuf tags of the reply fields that hold the checksum of a member list and of a server
+/// report.
 const MEMBERS: u8 = 0xd5;
 const REPORT: u8 = 0xdd;
 
-/// The input for a reply with this JSON and a correct checksum.
+/// Returns the fuzz input for a reply that carries `json` with a correct checksum.
 fn json_reply(tag: u8, json: &[u8]) -> Vec<u8> {
     [&body(&[&[tag, 1][..], &crc32c::crc32c(json).to_le_bytes()].concat()), json].concat()
 }
@@ -238,7 +241,7 @@ fn fuzz_json(name: &'static str, tag: u8, check: fn(&[u8]) -> Verdict) {
     ];
     fuzz(&Target { name, words, bytes_max: BODY_BYTES_MAX, runs: 4_000, check }, || {
         let replies = golden().into_iter().filter(|(_, bytes)| bytes[4] == Kind::Reply as u8);
-        // The body has the id of the request in two bytes, then the checksum in six.
+        // Skip the body, which consists of the request ID (2 bytes) and the checksum (6 bytes).
         let ours = replies.filter(|(_, bytes)| bytes[HEADER_BYTES + 2] == tag);
         let json = ours.map(|(what, bytes)| named(&what, &bytes[HEADER_BYTES + 8..]));
         json.chain([named("lists in lists", [b'['; 500]), named("no fields", "{}")]).collect()
@@ -255,7 +258,8 @@ fn server_report() {
     fuzz_json("server_report", REPORT, |json| frame(Kind::Reply, &json_reply(REPORT, json)));
 }
 
-/// Reports of the maximum size that consist of the smallest possible list elements.
+/// Tests the worst case for memory: reports of the maximum size that consist of the smallest
+/// possible list elements.
 #[test]
 fn reports_of_the_smallest_elements_use_little_memory() {
     for (tag, before, element, after) in [
@@ -302,7 +306,8 @@ fn append_entries() {
             ("count without end", 6, 3, u64::from(u32::MAX)),
         ] {
             let trailer = [entry(index, term), entry(index.wrapping_add(1), term)].concat();
-            // Term 3, previous entry 5 of term 2, commit index 4, count, bytes.
+            // Encode term 3, previous entry 5 of term 2 and commit index 4, followed by the entry
+            // count and the byte count.
             let mut append = b"\x08\x03\x12\x04\x08\x05\x10\x02\x18\x04\x20".to_vec();
             put_varint(&mut append, count);
             append.put_u8(0x28);
@@ -323,11 +328,11 @@ fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
     bytes.put_u8(value as u8);
 }
 
-/// Bodies of the maximum size that consist of the smallest possible list elements. The memory that
-/// prost needs stays below the limit.
+/// Tests the worst case for memory: bodies of the maximum size that consist of the smallest
+/// possible list elements. prost must stay below the memory limit while decoding them.
 #[test]
 fn lists_of_the_smallest_elements_use_little_memory() {
-    // The kind, the tags of the fields that contain the list, and one element.
+    // Each case has a frame kind, the tags of the fields that enclose the list, and one element.
     let lists: [(Kind, &[u8], &[u8]); 3] = [
         (Kind::Bootstrap, &[0x1a], b"\x1a\0"),
         (Kind::Bootstrap, &[0x22], b"\x12\0"),

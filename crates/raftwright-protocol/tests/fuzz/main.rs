@@ -1,6 +1,6 @@
-//! Fuzz tests of the decoders for connections, log entries and addresses. They must not panic, and
-//! must not use more memory than allowed. An accepted input keeps its meaning when it is encoded
-//! and decoded again.
+//! Fuzz tests for the decoders of connections, log entries and addresses. A decoder must not panic
+//! or exceed its memory limit. If it accepts an input, encoding the result and decoding it again
+//! must give the same value.
 #![allow(missing_docs)]
 
 mod frames;
@@ -21,7 +21,7 @@ use raftwright_protocol::{Address, AddressList};
 use raftwright_testkit::fuzz::named;
 use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 
-/// The result of decoding a stream: the frames, and the error that ended it.
+/// The result of decoding a stream: the frames, and the error that stopped decoding, if any.
 type Found = (Vec<Frame>, Option<String>);
 
 #[test]
@@ -76,8 +76,9 @@ fn frame_stream() {
     });
 }
 
-/// In the first byte, one bit asks for correct checksums, and another one says that the handshake
-/// is complete. The second byte is the length of the pieces that the decoder receives.
+/// Decodes a stream of frames. In the first input byte, bit 0 recomputes the checksums, and bit 1
+/// means that the handshake is complete. The second byte sets the size of the chunks that are fed
+/// to the decoder.
 fn stream(input: &[u8]) -> Verdict {
     let (head, bytes) = input.split_at(input.len().min(2));
     let (flags, split) = (head.first().unwrap_or(&0), head.get(1).unwrap_or(&1));
@@ -86,8 +87,8 @@ fn stream(input: &[u8]) -> Verdict {
         frames::reseal(&mut bytes);
     }
     let limit = if flags & 2 == 0 { HELLO_BYTES_MAX } else { FRAME_BYTES_MAX };
-    // A header may announce a frame of the maximum size, for which the decoder allocates memory at
-    // once.
+    // A header may announce a frame of the maximum size, and the decoder then allocates that much
+    // memory immediately.
     let cap = Cap { base: 2 * limit as u64 + 4096, each: 300 };
     let whole = within(cap, bytes.len(), || decode_all(&bytes, bytes.len(), limit));
     for step in [1, usize::from(*split) + 1] {
@@ -183,7 +184,7 @@ fn members(count: u64) -> Membership {
     }
 }
 
-/// Configurations close to the maximum size, and larger ones.
+/// Tests configurations just below and above the maximum size.
 #[test]
 fn configurations_near_the_maximum_size() {
     let of = members(10_000);
@@ -197,8 +198,8 @@ fn configurations_near_the_maximum_size() {
         let cap = Cap { base: 4096, each: 100 };
         assert!(within(cap, payload.len(), || decode_membership(&payload)).is_err());
     };
-    // Lists of the smallest elements: members, voters and outcomes of two bytes, single voters, and
-    // nested groups.
+    // Try lists of the smallest elements: two-byte members, voters and outcomes, individually
+    // encoded voters, and nested groups.
     [&b"\x12\0"[..], b"\x18\x01", b"\x32\0", b"\x22\0", b"\x5b"].into_iter().for_each(nothing_but);
     let beyond = Bytes::from(vec![1; MEMBERSHIP_BYTES_MAX + 1]);
     assert!(within(Cap { base: 256, each: 0 }, 0, || decode_membership(&beyond)).is_err());
@@ -293,7 +294,7 @@ fn entry_payload() {
     });
 }
 
-/// Texts that resemble addresses.
+/// Returns valid and almost valid addresses.
 fn address_texts() -> Vec<Named> {
     let texts = [
         "",

@@ -1,4 +1,4 @@
-//! Addresses and lists of them, from text and back.
+//! Tests parsing and formatting of addresses and address lists.
 
 use raftwright_protocol::{Address, AddressList};
 

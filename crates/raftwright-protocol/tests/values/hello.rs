@@ -1,4 +1,4 @@
-//! Tests of the handshake: the connections that a server accepts, and the reasons for refusals.
+//! Tests the handshake: which connections a server accepts, and why it rejects the others.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use raftwright_protocol::{MembershipState, UserId};
 
 const CLUSTER: u128 = 0xc1;
 
-/// The knowledge of the accepting server. The tests change it.
+/// The state from which the accepting server decides on a hello. Each test adjusts it.
 struct Server {
     own: PeerIdentity,
     membership_state: MembershipState,
@@ -55,7 +55,7 @@ fn membership(ids: &[u64]) -> Membership {
     membership
 }
 
-/// Member 2 of a cluster of three.
+/// Returns member 2 of a three-member cluster.
 fn server() -> Server {
     let initial_members = membership(&[1, 2, 3]);
     Server {
@@ -145,7 +145,7 @@ fn the_newest_common_protocol_version_is_used() {
     );
 }
 
-/// Versions up to 0.4.0 name their formats in a field of the hello that is skipped.
+/// Versions up to 0.4.0 list their formats in a field of the hello that this version ignores.
 #[test]
 fn a_version_before_the_first_release_is_refused() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
@@ -253,8 +253,8 @@ fn a_member_is_removed_if_a_newer_committed_final_configuration_lacks_it() {
 
 #[test]
 fn an_unknown_id_is_accepted() {
-    // The id 11 was assigned at index 8, because the cluster began with 3 members. A member that is
-    // behind does not know it yet.
+    // The cluster began with 3 members, so ID 11 was assigned at index 8. A lagging member does not
+    // know this ID yet.
     let mut server = server();
     let candidate = hello(Role::Peer, party(11));
     assert_eq!(server.judge(&candidate), Ok(()));
@@ -285,13 +285,14 @@ fn an_older_start_is_refused() {
         server.peers.insert(NodeId(1), boot);
         assert_eq!(server.judge(&peer), verdict);
     }
-    // `ConnectionBindings` decides if two processes have the same identity, because it knows the
-    // active connections. Snapshots of such a process are refused here.
+    // For peer connections, `ConnectionBindings` detects two processes with the same identity,
+    // because it knows the active connections. Snapshot connections from such a process are
+    // rejected here.
     let duplicate = HelloReason::DuplicateIdentity { epoch: 3, nonce: 99 };
     assert_eq!(server.judge(&hello(Role::Snapshot, party(1))), Err(duplicate));
 }
 
-/// A list of starts with a different nonce for each.
+/// Returns a list of startups with the given boot epochs, each with a different nonce.
 fn starts(numbers: std::ops::RangeInclusive<u64>) -> Vec<raftwright_log::Boot> {
     numbers.map(|epoch| raftwright_log::Boot { epoch, nonce: 900 + epoch }).collect()
 }
@@ -310,10 +311,10 @@ fn a_copy_is_detected_after_any_number_of_starts() {
         copied[0].nonce = 7;
         assert_eq!(comes(epoch, copied), Err(HelloReason::Copied { start: 3 }), "start {epoch}");
     }
-    // A server has lost the record of its starts.
+    // A server that has lost the record of its earlier startups is accepted.
     assert_eq!(comes(9, Vec::new()), Ok(()));
     assert_eq!(comes(9, starts(5..=8)), Ok(()));
-    // The list does not reach back to start 3.
+    // The list does not reach back to startup 3.
     assert_eq!(comes(1000, starts(936..=999)), Err(HelloReason::StartNotNamed { start: 3 }));
 }
 
@@ -333,10 +334,10 @@ fn the_acceptor_must_name_the_start_that_was_seen() {
     for (earlier, start, verdict) in [
         (starts(1..=999), Some(seen), Ok(())),
         (vec![other], Some(seen), Err(HelloReason::Copied { start: 3 })),
-        // No starts, and starts that were lost.
+        // The acceptor has lost all or part of the record of its startups.
         (Vec::new(), Some(seen), Ok(())),
         (starts(5..=999), Some(seen), Ok(())),
-        // The acceptor has seen another start since the hello was sent.
+        // The connecting server has learned of another startup since it sent the hello.
         (starts(1..=999), None, Err(HelloReason::StartNotNamed { start: 3 })),
         (starts(1..=999), Some(other), Err(HelloReason::StartNotNamed { start: 3 })),
     ] {

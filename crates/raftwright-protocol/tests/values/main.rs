@@ -1,4 +1,5 @@
-//! Tests of the values that members and clients exchange: their texts, their rules and their checks.
+//! Tests the values that members and clients exchange: their text forms, their rules and their
+//! validation.
 
 mod addresses;
 mod hello;

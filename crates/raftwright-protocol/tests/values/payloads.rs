@@ -1,4 +1,4 @@
-//! The payloads of log entries.
+//! Tests the encoding of log entry payloads.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! The names of requests, and the texts and codes of their refusals.
+//! Tests request names, and the messages and codes of rejections.
 
 use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, RequestToken};
 
-/// Returns one of each reason, with its code. The codes are part of the JSON interface of
-/// programs, and must never change.
+/// Returns a sample of each rejection reason, with its code. The codes must never change, because
+/// programs read them from the JSON output.
 fn reasons() -> [(Reason, &'static str); 33] {
     let text = || String::from(":9990");
     [

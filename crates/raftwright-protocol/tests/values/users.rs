@@ -1,4 +1,4 @@
-//! Users and permissions, and their encoding.
+//! Tests users and permissions, and their encoding.
 
 use bytes::Bytes;
 use raftwright_protocol::fill;

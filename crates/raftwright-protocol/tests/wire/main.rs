@@ -1,8 +1,12 @@
-//! Tests of the wire format: golden bytes that must never change, round trips, and damaged or
-//! unknown input.
+//! Tests the wire format: golden bytes that must never change, round trips, and corrupt or unknown
+//! input.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raftwright-protocol --test wire` writes the golden bytes again.
-//! After a release, its servers would have to understand every difference, so existing lines must not change.
+//! After a release, existing golden lines must not change, because servers of that release must
+//! still understand the frames. To regenerate the golden bytes, run:
+//!
+//! ```text
+//! UPDATE_GOLDENFILES=1 cargo test -p raftwright-protocol --test wire
+//! ```
 #![allow(missing_docs)]
 
 mod samples;
@@ -22,7 +26,8 @@ use samples::{ENTRY, all_frames, bytes_of, decode, decoder, demoting, membership
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wire_golden.txt");
 
-/// Returns a line with the name and the bytes of each sample.
+/// Returns the contents of the golden file: one line per sample, with its name and its bytes in
+/// hex.
 fn encoded_samples() -> String {
     let mut found = String::new();
     for (name, frame) in all_frames() {

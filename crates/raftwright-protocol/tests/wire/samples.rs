@@ -1,4 +1,4 @@
-//! Sample frames of each kind and form, for the golden file and the round trips.
+//! Sample frames of every kind and variant, for the golden file and the round-trip tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ use raftwright_protocol::{
     RequestToken, Sections, ServerReport, ServerRole, WaitCondition, WriteResult, fill,
 };
 
-/// The size of the smallest entry.
+/// Stand-in bytes with the size of the smallest entry.
 pub(crate) const ENTRY: [u8; 32] = [7; 32];
 
 fn party(id: u64) -> PeerIdentity {
@@ -296,7 +296,7 @@ fn users() -> UsersView {
     })
 }
 
-/// Returns a user with a password, and audit records about passwords and logins.
+/// Returns a user with a password, and audit records about passwords and enabling authentication.
 fn users_with_passwords() -> UsersView {
     let alice = String::from("alice");
     let commands = [
@@ -448,7 +448,7 @@ fn status() -> NodeStatus {
     })
 }
 
-/// Recent events of a server.
+/// Returns a server report with recent events.
 fn recent() -> ServerReport {
     let event = fill!(RecentEvent {
         number: 5,
@@ -469,7 +469,7 @@ fn recent() -> ServerReport {
     fill!(ServerReport { status: status(), events_after: Some(4), events, tail })
 }
 
-/// The same for a server that voted and that serves HTTP.
+/// Like `recent`, but for a server that has voted and that serves HTTP.
 fn voted() -> ServerReport {
     let mut recent = recent();
     recent.status.stats.member_data = [("http".into(), ":19991".into())].into();
@@ -542,7 +542,7 @@ fn replies() -> Vec<(&'static str, Frame)> {
     frames
 }
 
-/// Frames of a diagnosis: reasons why a request or a change does not make progress.
+/// Returns diagnostic frames, which explain why a request or a change makes no progress.
 fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
     let from = NodeId(2);
     let last_log_id = LogId::new(9, 2);
@@ -598,7 +598,7 @@ fn reasons_asked_for() -> Vec<(&'static str, Frame)> {
     ]
 }
 
-/// Frames about the result of a write.
+/// Returns frames that query and report the result of a write.
 fn fates() -> Vec<(&'static str, Frame)> {
     let name = RequestName { session: 7, sequence: 2 };
     let request = Request::Result(RequestToken { name, secret: 5 });
@@ -617,7 +617,7 @@ fn fates() -> Vec<(&'static str, Frame)> {
     frames
 }
 
-/// Frames about a write with an idempotency key.
+/// Returns frames for a write with an idempotency key.
 fn keyed_writes() -> Vec<(&'static str, Frame)> {
     let key = IdempotencyKey::new("order-17", std::time::Duration::from_secs(60)).ok();
     let command = Bytes::from_static(b"I like beer.");
@@ -668,7 +668,8 @@ pub(crate) fn membership() -> Membership {
     }
 }
 
-/// Pending changes and outcomes that were added later. The older golden bytes stay the same.
+/// Returns a membership with the kinds of pending changes and outcomes that were added to the
+/// format later. It is a separate sample so that the older golden bytes stay the same.
 pub(crate) fn replacing() -> Membership {
     let (id, old) = (NodeId(9), NodeId(2));
     let (address, old_address) = (":9999".to_owned(), ":9992".to_owned());

@@ -1,4 +1,4 @@
-//! Tests with invalid input: damaged frames, frames of newer versions, and random bytes.
+//! Tests invalid input: corrupt frames, frames from newer versions, and random bytes.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::samples::{
     all_frames, append_response, bytes_of, decode, membership, vote_refused, whole,
 };
 
-/// A frame with a correct checksum and any header.
+/// Builds a frame with arbitrary header fields and a correct checksum.
 fn forged(kind: u8, flags: u8, group: u64, body: &[u8], trailer: &[u8]) -> Vec<u8> {
     let mut head = Vec::new();
     head.put_u32_le((body.len() + trailer.len()) as u32);
@@ -59,7 +59,8 @@ fn lengths_are_checked_before_anything_is_allocated() {
     assert!(matches!(decode(&header), Err(WireError::Frame(FrameError::BodyTooLong { .. }))));
 }
 
-/// The refusal would repeat the address, and would be too long to forward.
+/// These requests must fail to decode. Otherwise, a rejection that quotes the address would be too
+/// long to forward.
 #[test]
 fn requests_with_too_long_addresses_are_refused() {
     let accepts = |length: usize| {
@@ -88,7 +89,8 @@ fn a_changed_bit_of_header_or_body_is_found() {
         for bit in 0..frame.encode().head.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            // Not even a longer length makes the receiver wait for more bytes.
+            // Even if the flipped bit increases the length, the decoder must fail instead of
+            // waiting for more bytes.
             assert!(decode(&damaged).is_err(), "{name}, bit {bit}");
         }
     }
@@ -118,7 +120,7 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
     assert_eq!(decode(&forged(99, 0, 0, &[], &[])), unsupported("kind", 99));
     assert_eq!(decode(&forged(11, 1, 0, &[], &[])), unsupported("flags", 1));
     assert_eq!(decode(&forged(11, 0, 7, &[], &[])), unsupported("group", 7));
-    // An empty body stands for a variant that only a newer version knows.
+    // An empty body is how a variant from a newer version looks to this decoder.
     for (kind, what) in [
         (4, "bootstrap state"),
         (6, "Raft message type"),
@@ -130,8 +132,8 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
             other => panic!("{kind}: {other:?}"),
         }
     }
-    // An unknown reason keeps its text and its outcome. Here they are fields 1 and 2 of answer 10.
-    // The same is true of field 18, which is no longer used.
+    // A rejection (field 10 of the reply) with an unknown reason keeps its outcome and its text,
+    // which are fields 1 and 2. The same applies to reason 18, which is no longer used.
     let unknown = [0x52, 7, 0x08, 1, 0x12, 3, b'w', b'h', b'y'];
     let reserved = [0x52, 10, 0x08, 1, 0x12, 3, b'w', b'h', b'y', 0x92, 0x01, 0];
     let answer = Refusal::not_applied(Reason::Invalid("why".into())).into();
@@ -139,13 +141,14 @@ fn input_of_a_newer_version_is_distinguished_from_damage() {
     for reply in [&unknown[..], &reserved] {
         assert_eq!(decode(&forged(8, 0, 0, reply, &[])), Ok(Some(expected.clone())));
     }
-    // A vote counts only if it is granted explicitly (message 5, term 3).
+    // A vote counts only if it is granted explicitly. This vote response (field 5) contains nothing
+    // but term 3.
     let response = [0x2a, 2, 0x08, 3];
     assert!(matches!(
         decode(&forged(6, 0, 0, &response, &[])),
         Err(WireError::Unsupported { what: "vote rejection reason", .. })
     ));
-    // An unknown field is ignored (field 15 of a ping).
+    // An unknown field, here field 15 of a ping, is ignored.
     let ping = [0x09, 5, 0, 0, 0, 0, 0, 0, 0, 0x78, 1];
     assert_eq!(decode(&forged(11, 0, 0, &ping, &[])), Ok(Some(Frame::Ping { nonce: 5 })));
 }
@@ -161,7 +164,7 @@ fn the_data_of_a_member_is_bounded() {
     }
 }
 
-/// The text of a refusal is the same for a receiver that does not know the reason.
+/// A receiver that does not know the rejection reason must still display the same text.
 #[test]
 fn a_refused_connection_with_an_unknown_reason_keeps_its_text() {
     let party = |address: &str| PeerIdentity { address: address.into(), ..PeerIdentity::default() };
@@ -169,7 +172,7 @@ fn a_refused_connection_with_an_unknown_reason_keeps_its_text() {
     let refusal = HelloRefused { reason: HelloReason::New, refuser, refused };
     let text = refusal.to_string();
     let bytes = bytes_of(&Frame::Refused(Box::new(refusal)));
-    // The reason is the last field of the body: a tag of two bytes, and a length of zero.
+    // The reason is the last field of the body: a two-byte tag, followed by a length of zero.
     let (body, reason) = bytes[HEADER_BYTES..].split_at(bytes.len() - HEADER_BYTES - 3);
     assert_eq!(reason, [0x92, 0x01, 0]);
     match decode(&forged(3, 0, 0, body, &[])) {
@@ -193,7 +196,7 @@ fn invalid_terms_indexes_and_ids_are_refused() {
     }
 }
 
-/// Decodes a reply with this report.
+/// Decodes a reply that carries `json` as its server report.
 fn report(json: &str) -> Result<ServerReport, WireError> {
     let body = [&b"\xdd\x01"[..], &crc32c::crc32c(json.as_bytes()).to_le_bytes()].concat();
     match decode(&forged(8, 0, 0, &body, json.as_bytes()))? {
@@ -255,8 +258,8 @@ fn random_input_is_refused_without_a_panic() {
     for seed in 0..20_000 {
         let mut random = Random::new(seed);
         let mut bytes: Vec<u8> = match random.below(3) {
-            // Random bytes, random bytes with a correct checksum, and valid frames with a changed
-            // body.
+            // Generate random bytes, a random body with a correct checksum, or a valid frame with a
+            // modified body.
             0 => (0..random.below(200)).map(|_| random.next_u64() as u8).collect(),
             1 => {
                 let body: Vec<u8> = (0..random.below(60)).map(|_| random.below(40) as u8).collect();
@@ -282,7 +285,7 @@ fn random_input_is_refused_without_a_panic() {
         let mut decoder = FrameDecoder::new();
         decoder.buffer().put_slice(&bytes);
         while let Ok(Some(raw)) = decoder.next_frame() {
-            // An accepted frame keeps its meaning when it is encoded and decoded again.
+            // An accepted frame must survive another round trip unchanged.
             if let Ok(frame) = raw.decode() {
                 assert_eq!(decode(&bytes_of(&frame)), Ok(Some(frame)), "seed {seed}");
             }

@@ -1,4 +1,5 @@
-//! Tests of `ConnectionBindings`: restarts of a peer, and two processes with the same identity.
+//! Tests how `ConnectionBindings` distinguishes a restarted peer from two processes with the same
+//! identity.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ const fn id(number: u64) -> ConnectionId {
     ConnectionId(number)
 }
 
-/// A binding with short methods for the tests.
+/// Wraps `ConnectionBindings` with shorthand methods.
 struct Fixture(ConnectionBindings);
 
 impl Fixture {
@@ -131,7 +132,7 @@ fn two_processes_with_one_identity_are_both_refused() {
         fixture.pong(200, 1, 1),
         [Output::Refuse(id(2), duplicate(3)), Output::Refuse(id(1), duplicate(4))]
     );
-    // Both are refused each time they try again.
+    // Both processes are rejected every time they reconnect.
     for round in 0..20 {
         let now = 300 + 1000 * round;
         let refused = |connection, epoch| [Output::Refuse(id(connection), duplicate(epoch))];
@@ -156,7 +157,8 @@ fn the_process_that_remains_is_accepted() {
     }
 }
 
-/// Another process with a copy of the directory. It has the same number of starts as the known one.
+/// A second process that runs on a copy of the data directory. It has the same boot epoch (startup
+/// counter) as the known process, but a different nonce.
 const COPY: Boot = Boot { incarnation: 1, epoch: 3, nonce: 7 };
 const COPIED: HelloReason = HelloReason::DuplicateIdentity { epoch: 3, nonce: 7 };
 
@@ -175,7 +177,7 @@ fn two_processes_with_equal_starts_are_refused_until_one_ends() {
         assert!(!fixture.hello(3900, 5, stays).contains(&Output::Accept(id(5))));
         assert!(fixture.hello(4000, 6, stays).contains(&Output::Accept(id(6))));
         assert_eq!(fixture.0.last_starts(), BTreeMap::from([(PEER, stays)]));
-        // It may connect again at any time.
+        // From now on, the remaining process may reconnect at any time.
         assert_eq!(fixture.closed(6), []);
         assert_eq!(fixture.hello(4100, 7, stays), [Output::Accept(id(7))]);
     }

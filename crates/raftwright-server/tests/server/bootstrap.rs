@@ -1,5 +1,5 @@
-//! Tests of the bootstrap of a cluster on a simulated network: connections in any order, lost
-//! connections, restarts, lost directories, and different lists of initial members.
+//! Tests cluster bootstrap on a simulated network: connections in any order, lost connections,
+//! restarts, lost data directories, and conflicting lists of initial members.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,17 +9,17 @@ use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
 
-/// A server: the contents of its directory, and its bootstrap while it runs.
+/// A simulated server: the contents of its data directory, and its `Bootstrap` while it is running.
 struct Server {
     list: Vec<String>,
     incarnation: u128,
-    /// The cluster, if the file NODE says that the server is a member.
+    /// The cluster, if the server's `NODE` file says that it is a member.
     formed: Option<Formed>,
     running: Option<Bootstrap>,
     obstacles: Vec<Obstacle>,
 }
 
-/// One direction of a connection, with the reports in transit in order.
+/// One direction of a connection, with the queue of reports that are in transit.
 struct Pipe {
     to: String,
     reports: VecDeque<Report>,
@@ -27,7 +27,8 @@ struct Pipe {
 
 struct Network {
     servers: BTreeMap<String, Server>,
-    /// Both directions of a connection have the same number. The address is that of the sender.
+    /// Keyed by connection number and sender address. Both directions of a connection have the same
+    /// number.
     pipes: BTreeMap<(u64, String), Pipe>,
     connections: u64,
     incarnations: u128,
@@ -38,8 +39,8 @@ fn addresses(count: u64) -> Vec<String> {
     (0..count).map(|n| format!(":999{n}")).collect()
 }
 
-/// Returns the bootstrap of a server whose cluster is formed. Like a member, it informs initial
-/// members that start late.
+/// Returns a `Bootstrap` for a server whose cluster already exists. Like a real member, it tells
+/// initial members that start late about the cluster.
 fn formed_bootstrap(own: InitialMember, formed: Formed) -> Bootstrap {
     let (connection, mut out) = (ConnectionId(0), Vec::new());
     let mut bootstrap = Bootstrap::new(own, &[], &mut out);
@@ -110,7 +111,7 @@ impl Network {
         }
     }
 
-    /// Removes the directory. The server will start with a new one.
+    /// Deletes the server's data directory, so that it restarts with a new one.
     fn wipe(&mut self, address: &str) {
         self.stop(address);
         self.incarnations += 1;
@@ -165,7 +166,7 @@ impl Network {
         }
     }
 
-    /// Delivers the next report of a random connection. Returns false if no report is in transit.
+    /// Delivers the next report on a random connection. Returns false if no report is in transit.
     fn deliver_one(&mut self) -> bool {
         let busy: Vec<_> = self
             .pipes
@@ -191,7 +192,7 @@ impl Network {
         while self.deliver_one() {}
     }
 
-    /// Connects all running servers with each other.
+    /// Connects all running servers to each other.
     fn connect_all(&mut self) {
         let all: Vec<String> = self.servers.keys().cloned().collect();
         for from in &all {
@@ -213,8 +214,8 @@ impl Network {
         self.connect_all();
     }
 
-    /// Checks that all members are in the same cluster, and that its list contains them with their
-    /// directories.
+    /// Checks that all members belong to the same cluster, and that the cluster lists each of them
+    /// with its current data directory.
     fn check(&self) {
         let mut formed = self.servers.iter().filter_map(|(a, s)| Some((a, s.formed.as_ref()?)));
         let first = formed.clone().next();
@@ -319,7 +320,8 @@ fn a_server_that_lost_its_directory_early_still_becomes_a_member() {
 
 #[test]
 fn directories_lost_during_a_bootstrap_never_make_two_clusters() {
-    // A server with an empty directory has forgotten its cluster. `check` compares only the others.
+    // A server with an empty directory has forgotten its cluster, so `check` compares only the
+    // other servers.
     for seed in 0..300 {
         let mut network = Network::same_list(3, seed);
         let all = addresses(3);
@@ -341,14 +343,14 @@ fn directories_lost_during_a_bootstrap_never_make_two_clusters() {
             }
         }
         network.restart_all();
-        // All servers, or all except the one that lost its directory.
+        // Every server must be a member now, except possibly the one that lost its directory.
         assert!(network.formed_count() >= 2, "seed {seed}");
     }
 }
 
 #[test]
 fn the_others_adopt_the_cluster_of_the_first_member() {
-    // One initial member finishes, and the reports to the others are lost.
+    // One initial member completes the bootstrap, but its reports to the other members are lost.
     let mut network = Network::same_list(3, 3);
     for address in addresses(3) {
         network.start(&address);
@@ -397,13 +399,10 @@ fn a_server_with_a_lost_directory_cannot_vote_and_asks_to_be_replaced() {
     let waiting =
         network.servers[":9991"].running.as_ref().expect("a running server").waiting_notice();
     let remedy = Remedy::replace(":9991", ":9991", ":9990");
-    let text = "waiting to be replaced".into();
-    assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy: remedy.clone() }));
     let text = "the cluster of :9990 already has a member at :9991, but this server does not have \
-                that member's data directory and will not vote; restart with that directory or, \
-                if it is lost, replace the member";
-    let obstacle = network.servers[":9991"].obstacles.first().expect("an obstacle");
-    assert_eq!(obstacle.operator_notice(), Notice::ChangeNeeded { text: text.into(), remedy });
+                that member's data directory and will not vote; restart with that directory if \
+                it still exists; waiting to be replaced";
+    assert_eq!(waiting, Some(Notice::ChangeNeeded { text: text.into(), remedy }));
 }
 
 #[test]
@@ -436,8 +435,7 @@ fn a_server_outside_the_list_asks_to_be_added() {
     let waiting =
         network.servers[":9993"].running.as_ref().expect("a running server").waiting_notice();
     let remedy = Remedy::add(":9993", ":9990");
-    let text = "waiting to be added".into();
-    assert_eq!(waiting, Some(Notice::ChangeNeeded { text, remedy }));
+    assert_eq!(waiting, Some(Notice::AwaitsAddition(remedy)));
     network.start(":9990");
     network.connect_all();
     assert_eq!(network.formed_count(), 1);

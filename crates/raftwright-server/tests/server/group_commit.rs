@@ -1,4 +1,4 @@
-//! Tests of the group commit: the order of its tasks, and what it reports.
+//! Tests `GroupCommit`: the order in which it schedules tasks, and what it reports.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use raftwright_log::{Write, WriteError};
 use raftwright_server::replica::Compaction;
 use raftwright_server::storage::group_commit::{CommitReport, GroupCommit, Task};
 
-/// A thread for the log with a simulated disk.
+/// Plays the role of the WAL thread, with a simulated disk.
 #[derive(Default)]
 struct Thread {
     commits: GroupCommit,
@@ -105,7 +105,7 @@ fn a_commit_without_room_waits_and_is_reported_once() {
     assert_eq!(thread.batch.len(), 1, "the same commit as before");
     assert_eq!(thread.written(601), Some(WriteId(1)));
     assert_eq!(thread.next(601), Task::Write);
-    // A stopping log does not wait for room.
+    // During shutdown, the log does not wait for free space.
     thread.commits.stop();
     thread.commits.handle_failure(Time(602), &no_space());
     assert!(thread.commits.take_report().failed.is_some());

@@ -1,4 +1,5 @@
-//! Tests of a state machine in use, and of the view that reads it.
+//! Tests `Hosted`, which wraps a running state machine, and the `StateView` through which the state
+//! is read.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -54,7 +55,8 @@ fn a_state_is_not_read_before_it_is_loaded_and_bumped() {
     assert!(is_readable());
 }
 
-/// A snapshot of a counter that tries a read of the state while it is restored.
+/// Supplies the bytes of a counter snapshot, and checks that the state is unreadable while it is
+/// being restored.
 struct Spy(StateView<Counter>, &'static [u8]);
 
 impl Read for Spy {

@@ -1,5 +1,5 @@
-//! Tests of the parts of a server, each of them alone: bindings, bootstrap, client, replica,
-//! sessions.
+//! Tests the components of a server in isolation: connection bindings, bootstrap, the client, the
+//! replica and sessions.
 #![allow(missing_docs, unreachable_pub)]
 
 mod binding;
@@ -21,7 +21,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raftwright_server::{Codec, Entry, Extensions, Queries, Snapshot, StateMachine};
 
-/// A state machine whose response is the command.
+/// A state machine that echoes each command.
 pub struct Echo;
 
 impl StateMachine for Echo {

@@ -1,4 +1,4 @@
-//! Tests of the messages for the operator.
+//! Tests the log messages that a server prints for the operator.
 
 use raftwright_core::NodeId;
 use raftwright_protocol::hello::{ExpectedIdentity, HelloReason, HelloRefused, PeerIdentity};

@@ -1,4 +1,5 @@
-//! Tests of recovery: a new cluster starts with the log of a member of an old one.
+//! Tests disaster recovery, in which a new cluster starts from the log of a surviving member of the
+//! old cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ fn entry(index: u64, term: u64, kind: Kind, payload: &[u8]) -> Bytes {
     encode_entry(Index(index), Term(term), kind, &[payload])
 }
 
-/// A command that adds to the counter, as a request of session 1.
+/// Encodes an entry in which session 1 adds `number` to the counter.
 fn add(index: u64, term: u64, sequence: u64, number: u64) -> Bytes {
     let header: Vec<u8> =
         [1, sequence, 1, 0, 0].iter().flat_map(|n: &u64| n.to_le_bytes()).collect();
@@ -55,8 +56,8 @@ fn write(entries: Vec<Bytes>, first: u64) -> Write {
     Write { first: Index(first), entries, count, ..Write::default() }
 }
 
-/// A directory of one of three initial members. Its log contains a session that added 5 and 2, a
-/// truncated command that added 100, and a vote.
+/// Creates the data directory of one of three initial members. Its log contains a session that
+/// added 5 and 2, a truncated command that added 100, and a vote.
 fn survivor(path: &Path, more: Vec<Bytes>) -> DataDir {
     let mut dir = DataDir::open(disk(path), holder()).expect("a directory");
     let incarnation = dir.identity().incarnation();
@@ -115,7 +116,7 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     )
     .expect("begun");
 
-    // Opens the directory like a starting server.
+    // Open the directory as a server does at startup.
     let mut dir = DataDir::open(disk(new.path()), holder()).expect("a directory");
     let NodeState::Member(me) = dir.identity().clone() else { panic!("a member") };
     assert_eq!(me, *alone().me());
@@ -131,7 +132,7 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     assert_eq!((*at, &**membership), (Index(0), &initial_membership(&me)));
     assert_eq!(membership.voters.len(), 1);
 
-    // The session still exists: a repeated request gets the first answer.
+    // The session has survived, so a retried request gets the original response.
     let again = decode_entries(&add(5, 5, 1, 5)).expect("an entry");
     let answer = machine.apply_entry(&again[0], &mut Output::default()).expect("taken");
     let Some(Answer::Written { at, response }) = answer else { panic!("{answer:?}") };
@@ -139,8 +140,8 @@ fn a_new_cluster_starts_with_all_entries_of_the_old_log() {
     assert_eq!(machine.query(b""), 7_u64.encode().unwrap());
 }
 
-/// A term near the maximum, in the vote or in the entries, still leaves enough terms for the new
-/// cluster.
+/// Even if the old vote or the old entries have a term near the maximum, the new cluster must have
+/// enough terms left.
 #[test]
 fn a_new_cluster_begins_in_a_low_term() {
     let last = (1 << 62) - 1;

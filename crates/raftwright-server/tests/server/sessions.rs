@@ -1,5 +1,5 @@
-//! Tests of the session table: each rule alone, and random operations compared with a simple second
-//! implementation.
+//! Tests the session table, both one rule at a time and by comparing random operations with a
+//! simple reference model.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Random};
@@ -12,7 +12,7 @@ fn response(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Begins a write at this index, and applies it if it is new.
+/// Begins a write at log index `at`, and records a response if the write is not a retry.
 fn write(sessions: &mut Sessions, at: u64, session: u64, sequence: u64, lowest: u64) -> Admission {
     let admission = sessions.begin_write(Index(at), session, sequence, lowest);
     if admission == Admission::Fresh {
@@ -122,7 +122,7 @@ fn answers_are_bounded_in_bytes_by_whole_sessions() {
     sessions.record_answer(second, 1, LogId::new(4, 1), large.clone());
     assert_eq!(sessions.begin_write(Index(5), first, 1, 1), Admission::Expired);
     assert!(sessions.stored_answer(second, 1).is_some());
-    // One session exceeds the limit alone. It is removed as a whole.
+    // A session that exceeds the limit on its own is evicted entirely.
     assert_eq!(sessions.begin_write(Index(6), second, 2, 1), Admission::Fresh);
     sessions.record_answer(second, 2, LogId::new(6, 1), large);
     assert_eq!(sessions.begin_write(Index(7), second, 2, 1), Admission::Expired);
@@ -140,12 +140,13 @@ fn large_answers_do_not_end_a_small_session() {
     assert_eq!(write(&mut sessions, 6, large, 1, 1), Admission::Expired);
 }
 
-/// The same rules with a plain list, without an index and without running totals.
+/// Implements the same rules with a plain list, without an index or running totals.
 struct ReferenceModel {
     sessions: Vec<ReferenceSession>,
 }
 
-/// Session, one-shot, last use, lowest unacknowledged request, answers, withdrawn requests.
+/// The fields are the session ID, the one-shot flag, the last use, the lowest unacknowledged
+/// request, the stored responses, and the withdrawn requests.
 struct ReferenceSession(u64, bool, u64, u64, Vec<(u64, LogId, Bytes)>, Vec<(u64, LogId)>);
 
 impl ReferenceModel {
@@ -260,7 +261,7 @@ fn the_table_agrees_with_a_simple_implementation() {
                     );
                 }
                 _ => {
-                    // Mostly existing sessions, so that most operations have an effect.
+                    // Prefer existing sessions, so that most operations have an effect.
                     let known = reference_model.sessions.len() as u64;
                     let pick = random.below(known) as usize;
                     let session = reference_model.sessions.get(pick).map_or(session, |s| s.0);

@@ -1,4 +1,4 @@
-//! Tests of snapshots that the disk cannot read.
+//! Tests what happens when a snapshot file cannot be read.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::Echo;
 const OLDER: LogId = LogId { term: Term(1), index: Index(1) };
 const NEWEST: LogId = LogId { term: Term(1), index: Index(2) };
 
-/// A restarted member whose log has two entries, with a snapshot after each.
+/// Returns a restarted member whose log has two entries, with a snapshot after each.
 fn two(path: &Path) -> (DataDir, Log, Machine) {
     let disk = Arc::new(RealDisk::open(path).expect("a disk"));
     let holder = LockHolder { pid: 1, address: ":1".into() };
@@ -72,13 +72,15 @@ fn a_start_skips_an_unreadable_snapshot() {
     assert_eq!(begins(&log).expect("the older snapshot is used"), (Index(1), 1));
     fs::write(temp.path().join("snap/1-1"), b"damaged").expect("written");
     assert_eq!(begins(&log).expect("the whole log is used"), (Index(0), 2));
-    // The log needs a snapshot. The start fails, because a later start may be able to read one.
+    // A compacted log needs a snapshot. Startup fails with an I/O error, because a later attempt
+    // may be able to read one.
     log.recovered.start = OLDER;
     let error = begins(&log).expect_err("no snapshot is left");
     assert!(matches!(error, LoadError::Snapshot(SnapshotError::Io { .. })), "{error}");
 }
 
-/// The log and the state in memory are intact, so a new snapshot will be written.
+/// The error is not fatal. The log and the in-memory state are intact, so the member can write a
+/// new snapshot.
 #[test]
 fn an_unreadable_snapshot_that_should_be_sent_is_only_reported() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -91,7 +93,7 @@ fn an_unreadable_snapshot_that_should_be_sent_is_only_reported() {
             other => panic!("{other:?}"),
         };
     assert_eq!(open(&mut worker), Some(NEWEST));
-    // A transfer keeps the file open.
+    // The transfer keeps the file open, so empty the file before replacing it.
     fs::write(temp.path().join("snap/2-1"), b"").expect("emptied");
     lose(temp.path(), NEWEST);
     let read = worker.run(SnapshotJob::Read { peer, offset: 0 });

@@ -1,4 +1,4 @@
-//! Tests of the users and roles: the effect of each command on rights and audit records.
+//! Tests users and roles: how each command affects permissions and audit records.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Tests of withdrawn requests and of the results of writes.
+//! Tests queries for the result of a write. If the write has not been applied, the query withdraws
+//! it by storing a *fence*, which prevents later copies from being applied.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
@@ -7,7 +8,7 @@ use raftwright_server::sessions::{Admission, Limits, Sessions};
 
 const NAME: RequestName = RequestName { session: 3, sequence: 1 };
 
-/// Returns a table with session 3, whose request 2 is applied.
+/// Returns a session table in which request 2 of session 3 has been applied.
 fn table() -> Sessions {
     let mut sessions = Sessions::default();
     sessions.register(Index(3), false);
@@ -30,10 +31,10 @@ fn later_copies_of_a_withdrawn_request_are_refused() {
     let at = LogId::new(5, 1);
     assert_eq!(write_result(&mut sessions, 5, 1), Ok(WriteResult::Withdrawn { at }));
     assert_eq!(sessions.begin_write(Index(6), 3, 1, 1), Admission::Withdrawn { at });
-    // The first fence remains valid.
+    // A second query reports the original fence.
     assert_eq!(write_result(&mut sessions, 7, 1), Ok(WriteResult::Withdrawn { at }));
-    // Other requests are not affected. Requests that the client acknowledged are removed, with
-    // the fence.
+    // Other requests are not affected. When the client acknowledges the withdrawn request, its
+    // fence is removed.
     assert_eq!(sessions.begin_write(Index(8), 3, 3, 3), Admission::Fresh);
     assert_eq!(sessions.begin_write(Index(9), 3, 1, 1), Admission::Forgotten);
     assert_eq!(write_result(&mut sessions, 10, 1), Ok(WriteResult::Forgotten));
@@ -75,7 +76,7 @@ fn the_write_that_would_move_the_window_can_be_withdrawn() {
 
 #[test]
 fn fences_use_space() {
-    // Each counts like an empty answer.
+    // Each fence takes as much space as an empty response.
     let bytes = 3 * 64;
     let limits = Limits { sessions_max: 2, answer_bytes_max: bytes };
     let mut small = Sessions::with_limits(limits, Limits::ONE_SHOTS);

@@ -1,11 +1,11 @@
-//! Tests and fuzz targets for the checks of HTTP headers: only names of this machine are accepted, and no
-//! request that a page of another site could send.
+//! Tests and fuzz targets for the HTTP header checks. The server must accept only local host names,
+//! and must reject any request that a page on another site could send.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use raftwright_service::http::{check_host, cross_site_refusal};
 use raftwright_testkit::fuzz::{Cap, Target, fuzz, named, within};
 
-/// Host of an address for this machine only.
+/// The host name of an address that is reachable only from this machine.
 const OWN: Option<&str> = Some("localhost");
 
 const MESSAGE_TYPE: &str = "application/octet-stream";

@@ -1,4 +1,4 @@
-//! Addresses at which the server cannot listen.
+//! Tests of addresses on which the server cannot listen.
 
 use std::net::{Ipv4Addr, TcpListener};
 

@@ -1,10 +1,11 @@
-//! The files of the console.
+//! Tests of the console's static files.
 
 use std::fs;
 
 use raftwright_service::http::page_file;
 
-/// Returns the path and the text of each file. All files of the folder must be served.
+/// Returns the URL path and the contents of each file. Panics if a file in the directory is not
+/// served.
 fn files() -> Vec<(String, &'static str)> {
     let served = |file: fs::DirEntry| {
         let path = format!("/{}", file.file_name().display());

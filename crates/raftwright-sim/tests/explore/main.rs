@@ -1,8 +1,12 @@
-//! Exhaustive searches of small clusters: each test visits every reachable state (see
-//! `model`). Those named `large_` take up to minutes and gigabytes of memory, so only
-//! `.ci/search` runs them. This command runs one search
-//! and prints its number of states:
-//! `cargo test -p raftwright-sim --test explore reconnect -- --nocapture`.
+//! Model checking of small clusters: each test visits every reachable state within its bounds (see
+//! `model`).
+//!
+//! The tests whose names begin with `large_` can take minutes and gigabytes of memory, so only
+//! `.ci/search` runs them. To run one search and print its number of states, use:
+//!
+//! ```text
+//! cargo test -p raftwright-sim --test explore reconnect -- --nocapture
+//! ```
 
 #![allow(clippy::print_stdout, reason = "the tests print the number of states")]
 
@@ -12,7 +16,8 @@ use std::time::Instant;
 
 use model::{Bounds, Closure, Fault, explore};
 
-/// Two terms, so that a new leader finds entries of an old one, and two campaigns.
+/// Two terms and two election campaigns, so that a new leader can encounter entries of an earlier
+/// leader.
 const TWO_TERMS: Bounds = Bounds { terms: 2, campaigns: 2, ..ONE_TERM };
 const ONE_TERM: Bounds = Bounds {
     members: 3,
@@ -31,15 +36,15 @@ const ONE_TERM: Bounds = Bounds {
     fault: None,
     states_max: 400_000_000,
 };
-/// More campaigns than two terms allow.
+/// More campaigns than are possible in two terms, which effectively removes the bound.
 const ANY: u8 = 9;
 
 fn long() -> bool {
     std::env::var_os("RAFT_TEST_LONG").is_some()
 }
 
-/// Runs a search. It must find no violation, and at least as many states as earlier versions found:
-/// otherwise a search that misses states would pass.
+/// Runs a search, which must find no violation. It must also visit at least `at_least` states, a
+/// number based on earlier runs, so that a search that skips states cannot pass.
 fn close(name: &str, bounds: &Bounds, at_least: u64) -> Closure {
     let start = Instant::now();
     let closure = explore(bounds, &mut |progress| {
@@ -56,13 +61,13 @@ fn close(name: &str, bounds: &Bounds, at_least: u64) -> Closure {
     closure
 }
 
-/// One command. One process crashes at any point.
+/// One command, and one crash at any point.
 #[test]
 fn large_crash() {
     close("crash", &Bounds { proposals: 1, crashes: 1, ..TWO_TERMS }, 9_000_000);
 }
 
-/// Two commands of one leader. One process crashes.
+/// Two commands from the same leader, and one crash.
 #[test]
 fn large_commands() {
     close("commands", &Bounds { proposals: 2, crashes: 1, ..ONE_TERM }, 8_000_000);
@@ -86,27 +91,28 @@ fn large_two_crashes() {
     close("two crashes", &Bounds { crashes: 2, ..TWO_TERMS }, 3_000_000);
 }
 
-/// Heartbeats at any time.
+/// Leaders may send heartbeats at any time.
 #[test]
 fn heartbeats() {
     close("heartbeats", &Bounds { heartbeats: true, ..TWO_TERMS }, 1_500_000);
 }
 
-/// One crash, and one broken connection. If it is a connection of the crashed process, one peer
-/// notices the crash later than the others.
+/// One crash and one broken connection. If the connection belongs to the crashed process, this
+/// models a peer that notices the crash later than the others.
 #[test]
 fn reconnect() {
     close("reconnect", &Bounds { reconnects: 1, crashes: 1, ..TWO_TERMS }, 3_000_000);
 }
 
-/// The leader reads entries from its disk that a follower lacks. Other events can happen meanwhile.
+/// The leader reads the entries that a follower lacks from its disk, and other events can happen
+/// during the read.
 #[test]
 fn slow_reads() {
     close("slow reads", &Bounds { slow_reads: true, reconnects: 1, ..TWO_TERMS }, 250_000);
 }
 
-/// The other searches remove the parts of messages that no member reads. With complete messages,
-/// the members reach the same states.
+/// The other searches strip the message fields that no receiver should read. This test checks that
+/// members reach the same states with complete messages.
 #[test]
 fn whole_messages() {
     let one_term = Bounds { campaigns: 2, proposals: 1, crashes: 1, ..ONE_TERM };
@@ -117,20 +123,20 @@ fn whole_messages() {
     }
 }
 
-/// Pre-votes are messages, and voters reject candidates while they hear from a leader.
+/// Pre-votes are sent as real messages, and voters reject candidates while they hear from a leader.
 #[test]
 fn large_pre_votes() {
     close("pre-votes", &Bounds { pre_votes: true, campaigns: 3, ..TWO_TERMS }, 5_000_000);
     close("pre-votes and a crash", &Bounds { pre_votes: true, crashes: 1, ..TWO_TERMS }, 3_500_000);
 }
 
-/// A member is removed through a joint configuration. One process crashes.
+/// A member is removed through joint consensus, and one process crashes.
 #[test]
 fn removal() {
     close("removal", &Bounds { removals: 1, crashes: 1, campaigns: 1, ..ONE_TERM }, 650_000);
 }
 
-/// Four entries: one command of each leader, or two of the same one.
+/// Up to four entries: two no-ops, and two commands from the same leader or from different leaders.
 #[test]
 fn large_two_commands() {
     close("two commands", &Bounds { proposals: 2, ..TWO_TERMS }, 25_000_000);
@@ -149,7 +155,7 @@ fn large_two_crashes_and_a_command() {
     close("two crashes and a command", &Bounds { proposals: 1, crashes: 2, ..TWO_TERMS }, 1);
 }
 
-/// Three terms, so that entries of two former leaders remain.
+/// Three terms, so that a leader can encounter entries of two earlier leaders.
 #[test]
 fn large_three_terms() {
     close("three terms", &Bounds { terms: 3, campaigns: 3, ..ONE_TERM }, 4_500_000);
@@ -161,50 +167,52 @@ fn large_removal() {
     close("removal in two terms", &Bounds { removals: 1, ..TWO_TERMS }, 3_300_000);
 }
 
-/// Pre-votes are messages. One command and one crash.
+/// Pre-votes are sent as real messages, with one command and one crash.
 #[test]
 fn large_pre_votes_and_a_command() {
     let bounds = Bounds { pre_votes: true, proposals: 1, crashes: 1, ..TWO_TERMS };
     close("pre-votes, a command and a crash", &bounds, 12_000_000);
 }
 
-/// Heartbeats continue while the leader reads from its disk. Only this search finds two faults: a
-/// follower acknowledges entries that it has not verified, or commits entries that the message does
-/// not cover.
+/// Heartbeats continue while the leader reads from its disk. This is the only search that detects
+/// two possible bugs: a follower that acknowledges entries that it has not verified, and a follower
+/// that commits entries that the message does not cover.
 #[test]
 fn large_slow_reads() {
     let bounds = Bounds { slow_reads: true, heartbeats: true, reconnects: 1, ..TWO_TERMS };
     close("slow reads and heartbeats", &Bounds { whole_messages: true, ..bounds }, 1);
 }
 
-/// Heartbeats as complete messages.
+/// Leaders send heartbeats, and no message fields are stripped.
 #[test]
 fn large_whole_messages() {
     let bounds = Bounds { whole_messages: true, heartbeats: true, ..TWO_TERMS };
     close("whole messages and heartbeats", &bounds, 1);
 }
 
-/// Each message carries at most one entry, so that a follower can be further behind.
+/// Each message carries at most one entry, so that a follower can lag further behind.
 #[test]
 fn large_one_by_one() {
     let bounds = Bounds { one_entry_a_message: true, proposals: 1, ..TWO_TERMS };
     close("one entry a message", &bounds, 1_000_000);
 }
 
-/// Members that only differ in their ids are interchangeable. A search that uses this symmetry and
-/// one that does not find the same states.
+/// Members that differ only in their IDs are interchangeable. A search that exploits this symmetry
+/// must find the same states as one that does not.
 #[test]
 fn symmetry_loses_nothing() {
     let bounds = Bounds { campaigns: 2, proposals: 1, crashes: 1, ..ONE_TERM };
     let with = close("symmetric", &bounds, 1);
     let without = close("by name", &Bounds { symmetry: false, ..bounds }, 1);
     assert_eq!(with.deepest, without.deepest);
-    // Three members have six orders. Fewer are distinct if two members are in the same state.
+    // Three members have six permutations, but fewer are distinct if two members are in the same
+    // state.
     assert!(without.states <= 6 * with.states && without.states > 5 * with.states);
 }
 
-/// Faults of the driver are found, each by the rule that it breaks. Otherwise a search without a
-/// violation would prove nothing.
+/// Injects bugs into the driver, the code around the Raft core, and checks that each is caught by
+/// the rule that it violates. Without this test, a search that finds no violation would prove
+/// nothing.
 #[test]
 fn faults_of_the_driver_are_found() {
     let bounds = Bounds { proposals: 1, crashes: 1, ..ONE_TERM };

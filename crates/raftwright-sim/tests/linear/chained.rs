@@ -1,5 +1,5 @@
-//! Tests of the check of histories with a known order: every kind of violation is reported, with
-//! the right message.
+//! Tests the checker for histories in which the order of writes is known. It must report every kind
+//! of violation with the right message.
 
 use raftwright_core::Random;
 use raftwright_sim::linear::chain::{Broken, ClientWrite, Known, check};
@@ -39,7 +39,8 @@ fn every_violation_is_reported() {
     assert_eq!(check([told(1, 5), told(2, 4)], &[1, 2]), Err(falls));
 }
 
-/// For a list of unique values that is read at the end, this check and the general search agree.
+/// If the values of a list are unique and the list is read at the end, this checker must agree with
+/// the general search.
 #[test]
 fn the_check_agrees_with_the_search() {
     let (mut legal, count) = ([0; 2], 3000);

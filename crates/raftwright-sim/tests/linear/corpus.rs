@@ -12,7 +12,7 @@ use crate::other;
 const REGISTERS: &str = include_str!("../corpus/registers.txt");
 const MAPS: &str = include_str!("../corpus/maps.txt");
 
-/// The histories in a file: name, expected verdict, and events.
+/// Parses a corpus file, and returns the name, the expected verdict and the events of each history.
 fn histories(file: &str) -> Vec<(&str, bool, Vec<&str>)> {
     let mut histories = Vec::new();
     for line in file.lines().filter(|line| !line.starts_with('#')) {
@@ -27,8 +27,8 @@ fn histories(file: &str) -> Vec<(&str, bool, Vec<&str>)> {
     histories
 }
 
-/// Builds a history from its events. `call` parses the text after the colon, and `answer` the text
-/// after the equals sign. `answer` returns none if the text contains no output.
+/// Builds a history from its events. `call` parses the text after a colon, and `answer` parses the
+/// text after an equals sign. `answer` returns `None` if the text contains no output.
 fn read<M: Model>(
     events: &[&str],
     call: impl Fn(&str) -> M::Input,
@@ -106,7 +106,7 @@ fn map(events: &[&str]) -> HistoryOf<Map<u64, String>> {
     })
 }
 
-/// Checks the verdict on a history. Returns the steps of the search and the size of the
+/// Checks the verdict on a history. Returns the number of search steps and the size of the
 /// counterexample.
 fn judge(name: &str, checked: Checked, legal: bool) -> (u64, usize) {
     match &checked.verdict {

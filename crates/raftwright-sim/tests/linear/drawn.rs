@@ -1,11 +1,11 @@
-//! Tests of the drawings of counterexamples, which users see.
+//! Tests the diagrams that show counterexamples to users.
 
 use raftwright_sim::linear::{
     self, HistoryOf, List, ListInput, Model, Place, Register, RegisterInput, RegisterOutput,
     SearchLimits, Verdict,
 };
 
-/// The drawing of an illegal history.
+/// Returns the diagram for a history that is not linearizable.
 fn drawing<M: Model>(model: &M, history: &HistoryOf<M>) -> String {
     match linear::check(model, history, SearchLimits::default()).verdict {
         Verdict::Illegal(example) => example.to_string(),

@@ -1,7 +1,12 @@
-//! Tests of the linearizability checker: with histories of known verdicts, against another checker
-//! and against brute force, and with a million operations.
+//! Tests the linearizability checker on histories with known verdicts, against another checker,
+//! against brute force, and on histories with a million operations. A history is called *legal* if
+//! it is linearizable.
 //!
-//! `RAFT_LINEAR_SEED=17 cargo test -p raftwright-sim --test linear reference_models` checks only history 17.
+//! To check only the random history with seed 17, run:
+//!
+//! ```text
+//! RAFT_LINEAR_SEED=17 cargo test -p raftwright-sim --test linear reference_models
+//! ```
 
 #![allow(
     clippy::print_stdout,

@@ -1,4 +1,5 @@
-//! Map from keys to texts. A text consists of pieces, and is replaced as a whole or appended to.
+//! A model of a key-value map for the linearizability checker. Each value is a text that consists
+//! of pieces. A put replaces the whole text, and an append adds one piece.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
@@ -8,45 +9,45 @@ use raftwright_sim::linear::{
     self, Checked, History, HistoryOf, Model, Operation, OperationOutcome, SearchLimits, Verdict,
 };
 
-/// One key of a map, whose value is empty at first.
+/// The model of a single key, whose value is initially empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Map<K, P> {
-    /// All texts that answers contain, as a tree: for each text, the longer text that each piece
-    /// makes of it. Other texts are not distinguished, because no answer contains them or anything
-    /// that they grow to.
+    /// A trie of all texts that reads have returned. For each node, it maps a piece to the node
+    /// that results from appending that piece. Texts outside the trie need not be distinguished,
+    /// because no read returns them or any extension of them.
     read: Vec<BTreeMap<P, usize>>,
     keys: PhantomData<K>,
 }
 
-/// Number of the empty text in the tree `Map::read`.
+/// The node of the empty text in the trie `Map::read`.
 const EMPTY: usize = 0;
 
-/// Operation on a map.
+/// An operation on the map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MapInput<K, P> {
-    /// Key that the operation is about.
+    /// The key that the operation accesses.
     pub(crate) key: K,
-    /// Operation on that key.
+    /// The operation on that key.
     pub(crate) change: KeyOperation<P>,
 }
 
-/// Operation on a key.
+/// An operation on a single key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyOperation<P> {
     /// Reads the text.
     Get,
-    /// Replaces the text by one piece.
+    /// Replaces the text with a single piece.
     Put(P),
     /// Appends a piece to the text.
     Append(P),
 }
 
-/// Answer of a map.
+/// The response to an operation on the map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MapOutput<P> {
-    /// Answer to a get: all pieces.
+    /// The response to a get, with all pieces of the text.
     Text(Vec<P>),
-    /// Answer to a put or an append.
+    /// The response to a put or an append.
     Done,
 }
 
@@ -60,7 +61,7 @@ impl<K, P> Default for Map<K, P> {
 }
 
 impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
-    /// Number of a text in the tree `Map::read`, or `None` for any other text.
+    /// The current text's node in the trie `Map::read`, or `None` if the text is not in the trie.
     type State = Option<usize>;
     type Input = MapInput<K, P>;
     type Output = MapOutput<P>;
@@ -90,8 +91,9 @@ impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
         input.change == Get
     }
 
-    /// Removes an appended piece from all appends and from every text that was read. Removes a put
-    /// only if no remaining text begins with its piece.
+    /// Removes the operations in `gone` from the history. The piece of a removed append is also
+    /// erased from all other appends and from every text that was read. A put is removed only if no
+    /// remaining read begins with its piece.
     fn without(&self, history: &HistoryOf<Self>, gone: &[usize]) -> HistoryOf<Self> {
         let operations = history.operations();
         let mut gone: Vec<bool> =
@@ -155,13 +157,12 @@ impl<K: Ord + Clone + Debug, P: Ord + Clone + Display> Model for Map<K, P> {
 }
 
 impl<K, P: Ord> Map<K, P> {
-    /// Returns the number of the text that results when a piece is appended, if any answer contains
-    /// it.
+    /// Returns the trie node that results from appending `piece` to `text`, if there is one.
     fn text_with_piece(&self, text: Option<usize>, piece: &P) -> Option<usize> {
         self.read.get(text?)?.get(piece).copied()
     }
 
-    /// Returns the number of a text, if any answer contains it.
+    /// Returns the trie node of `text`, if there is one.
     fn number_of_text(&self, text: &[P]) -> Option<usize> {
         text.iter().try_fold(EMPTY, |at, piece| self.text_with_piece(Some(at), piece))
     }
@@ -169,8 +170,7 @@ impl<K, P: Ord> Map<K, P> {
 
 type MapOperation<K, P> = Operation<MapInput<K, P>, MapOutput<P>>;
 
-/// Returns the text that a get returned, in the history of a map, or `None` for any other
-/// operation.
+/// Returns the text that a get returned, or `None` for any other operation.
 const fn text_read<K, P>(one: &MapOperation<K, P>) -> Option<&Vec<P>> {
     match &one.outcome {
         OperationOutcome::Ok { output: Text(text), .. } => Some(text),
@@ -186,7 +186,8 @@ const fn put_value<K, P>(one: &MapOperation<K, P>) -> Option<&P> {
     }
 }
 
-/// Returns the history of every key. A history is linearizable if and only if that of each key is.
+/// Splits a history by key. A history is linearizable if and only if the history of each key is
+/// linearizable.
 pub(crate) fn by_key<K: Ord + Clone, P: Clone>(
     history: &History<MapInput<K, P>, MapOutput<P>>,
 ) -> Vec<History<MapInput<K, P>, MapOutput<P>>> {
@@ -197,7 +198,7 @@ pub(crate) fn by_key<K: Ord + Clone, P: Clone>(
     keys.into_values().map(History::of).collect()
 }
 
-/// Checks one key after the other, up to the first one that is not legal.
+/// Checks each key separately, and stops at the first key that is not found to be linearizable.
 pub(crate) fn check<P: Ord + Clone + Display>(history: &HistoryOf<Map<u64, P>>) -> Checked {
     let mut all = Checked { verdict: Verdict::Legal, steps: 0 };
     for part in by_key(history) {

@@ -1,10 +1,10 @@
-//! A brute-force checker of linearizability: it tries every order of all operations.
+//! A brute-force linearizability checker, which tries every order of the operations.
 
 use raftwright_sim::linear::{HistoryOf, ListInput, Model, OperationOutcome, Place};
 
 use crate::map::{KeyOperation, MapInput, MapOutput};
 
-/// Returns true if some order explains the history. Only fast enough for a few operations.
+/// Returns true if the history is linearizable. This is only fast enough for a few operations.
 pub(crate) fn is_legal<M: Model>(model: &M, history: &HistoryOf<M>) -> bool {
     let left: Vec<usize> = (0..history.len()).collect();
     is_legal_from(model, history, &model.initial(), &left)
@@ -32,8 +32,8 @@ fn is_legal_from<M: Model>(
     })
 }
 
-/// Returns true if the order that the search found is valid: it contains every answered operation
-/// once, within the time of the operation, and with the right answer.
+/// Returns true if `order` is a valid linearization. It must contain every completed operation
+/// exactly once, respect real-time order, and produce the recorded responses.
 pub(crate) fn proves<M: Model>(model: &M, history: &HistoryOf<M>, order: &[usize]) -> bool {
     let operations = history.operations();
     let answered = |number: &usize| operations[*number].answer().is_some();
@@ -51,7 +51,7 @@ pub(crate) fn proves<M: Model>(model: &M, history: &HistoryOf<M>, order: &[usize
     missing.is_none() && state.is_some() && !order.iter().any(|n| operations[*n].has_failed())
 }
 
-/// A list whose state is the complete list. It uses no knowledge about later reads.
+/// A naive model of a list. It stores the complete list, and does not look ahead at later reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WholeList;
 
@@ -94,7 +94,7 @@ impl Model for WholeList {
     }
 }
 
-/// One key of a map. Its state is the complete history of the key.
+/// A naive model of a single key of a map, which stores the complete value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WholeMap;
 

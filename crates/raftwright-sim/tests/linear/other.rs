@@ -1,4 +1,4 @@
-//! Adapter to a linearizability checker of another project: `todc-utils`.
+//! An adapter for `todc-utils`, a third-party linearizability checker.
 
 use raftwright_sim::linear::{
     HistoryOf, Model, OperationOutcome, Register, RegisterInput, RegisterOutput,
@@ -10,8 +10,7 @@ use todc_utils::specifications::Specification;
 type Input = RegisterInput<u64>;
 type Output = RegisterOutput<u64>;
 
-/// The register as a specification for that checker. An operation contains its answer, if there is
-/// one.
+/// The register specification for `todc-utils`. An operation includes its response, if it has one.
 struct Theirs;
 
 impl Specification for Theirs {
@@ -35,8 +34,9 @@ impl Specification for Theirs {
     }
 }
 
-/// The verdict of the other checker. It does not support unknown outcomes, so such operations end
-/// after all others, where no read can see them.
+/// Returns the verdict of `todc-utils`. That checker does not support unknown outcomes, so such
+/// writes are treated as completing after all other operations. The checker can then order them
+/// last, where no read sees them.
 pub(crate) fn is_legal(history: &HistoryOf<Register<u64>>) -> bool {
     let mut events = Vec::new();
     for (number, one) in history.operations().iter().enumerate() {

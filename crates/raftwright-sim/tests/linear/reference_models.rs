@@ -1,4 +1,5 @@
-//! Random legal and illegal histories: the search, brute force and the other checker agree.
+//! Checks that our search, the brute-force checker and the third-party checker agree on random
+//! legal and illegal histories.
 
 use raftwright_core::Random;
 use raftwright_sim::linear::{
@@ -9,7 +10,7 @@ use crate::map::Map;
 use crate::world::{Thing, history, mutated};
 use crate::{naive, other};
 
-/// The seeds of a run. `RAFT_LINEAR_SEED` selects a single one.
+/// Returns the seeds to test. Set `RAFT_LINEAR_SEED` to run a single seed.
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let long = std::env::var_os("RAFT_TEST_LONG").is_some();
@@ -25,7 +26,7 @@ fn replay(seed: u64, test: &str) -> String {
     )
 }
 
-/// Draws a random history. Those with odd seeds are changed afterwards, and may be illegal.
+/// Generates a random history. If the seed is odd, the history is then mutated and may be illegal.
 fn draw<T: Thing>(seed: u64, clients: u64, count: u64) -> HistoryOf<T> {
     let mut random = Random::new(seed);
     let (clients, count) = (1 + random.below(clients), 1 + random.below(count));
@@ -33,7 +34,8 @@ fn draw<T: Thing>(seed: u64, clients: u64, count: u64) -> HistoryOf<T> {
     if seed.is_multiple_of(2) { history } else { mutated::<T>(&mut random, &history) }
 }
 
-/// The verdict of the search. If it is legal, the order that the search found is verified.
+/// Returns whether the search finds the history legal. If it does, also verifies the order that it
+/// found.
 fn verdict<M: Model>(model: &M, history: &HistoryOf<M>, why: &str) -> bool {
     match search(model, history, SearchLimits::default()).0 {
         SearchOutcome::Order(order) => {
@@ -45,8 +47,8 @@ fn verdict<M: Model>(model: &M, history: &HistoryOf<M>, why: &str) -> bool {
     }
 }
 
-/// Compares the search with brute force on small histories. `reference_model` is a simpler model of the same
-/// object.
+/// Compares the search with brute force on small histories. `reference_model` is a simpler model of
+/// the same object.
 fn agree<T, N>(reference_model: &N, count: u64, test: &str)
 where
     T: Thing,
@@ -112,7 +114,8 @@ fn drawn<T: Thing>(history: &HistoryOf<T>) -> Timeline {
     Timeline::of(&T::default(), history, None)
 }
 
-/// A legal history stays legal when operations are removed. Counterexamples depend on this.
+/// Checks that a legal history stays legal when operations are removed. Minimizing counterexamples
+/// depends on this property.
 fn stays_legal<T: Thing>(count: u64, test: &str) {
     for seed in seeds(count) {
         let why = replay(seed, test);
@@ -127,7 +130,8 @@ fn stays_legal<T: Thing>(count: u64, test: &str) {
     }
 }
 
-/// A counterexample is illegal, and becomes legal if any operation is removed.
+/// Checks that a counterexample is minimal: it is illegal, but becomes legal if any operation is
+/// removed.
 fn is_minimal<T: Thing>(count: u64, test: &str) {
     let (mut illegal, mut from, mut to) = (0, 0, 0);
     for seed in seeds(count) {

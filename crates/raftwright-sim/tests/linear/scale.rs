@@ -1,4 +1,4 @@
-//! Histories of a million operations are checked in reasonable time.
+//! Tests that histories with a million operations are checked in a reasonable time.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::world::Thing;
 
 const MILLION: u64 = 1_000_000;
 
-/// A history of many keys and twelve clients. Some answers are lost.
+/// Generates a history with many keys and twelve clients, in which some responses are lost.
 fn history() -> HistoryOf<Map<u64, u64>> {
     let mut random = Random::new(1);
     let mut history = HistoryOf::<Map<u64, u64>>::default();

@@ -1,4 +1,4 @@
-//! Generates random histories of real objects, for the tests of the checkers.
+//! Generates random histories for the checker tests, by running operations on real implementations.
 
 use raftwright_core::Random;
 use raftwright_sim::linear::{
@@ -8,7 +8,7 @@ use raftwright_sim::linear::{
 
 use crate::map::{KeyOperation, Map, MapInput, MapOutput, by_key};
 
-/// A model with a real implementation, from which random histories are made.
+/// A model that also has a real implementation, from which random histories can be generated.
 pub(crate) trait Thing: Model + Default {
     /// The implementation.
     type Real: Default;
@@ -31,7 +31,8 @@ struct Called<O> {
     output: Option<O>,
 }
 
-/// Runs random operations on the implementation. Some overlap, fail or lose their answers.
+/// Runs random operations on the implementation. Some of them overlap, fail, or lose their
+/// responses.
 pub(crate) fn history<T: Thing>(random: &mut Random, clients: u64, count: u64) -> HistoryOf<T> {
     let mut history = HistoryOf::<T>::default();
     let mut real = T::Real::default();
@@ -121,7 +122,7 @@ impl Thing for Register<u64> {
 impl Thing for List<u64> {
     type Real = Vec<u64>;
 
-    /// One value is appended often, because real clients also repeat commands.
+    /// Appends the value 1 repeatedly, because real clients also send identical commands.
     fn ask(random: &mut Random, number: u64) -> Self::Input {
         match random.below(6) {
             0 => ListInput::Read,

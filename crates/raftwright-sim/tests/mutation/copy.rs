@@ -1,5 +1,6 @@
-//! Copies the sources, applies all mutants in the copy, and builds it once. An environment variable
-//! selects the active fault. Released sources contain no faults.
+//! Copies the sources, applies all mutants to the copy, and builds it once. At run time, an
+//! environment variable selects which mutant is active. The real sources therefore never contain
+//! any mutant code.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -9,10 +10,10 @@ use std::process::Command;
 
 use crate::mutants::{Edit, Mutant};
 
-/// The environment variable with the name of the active fault.
+/// The environment variable that names the active mutant.
 pub(crate) const VARIABLE: &str = "RAFT_MUTANT";
 
-/// Code that is added to the copy of raftwright-core.
+/// The `is_mutated` switch, which is added to the copy of raftwright-core.
 const SWITCH: &str = r#"
 extern crate std;
 
@@ -23,10 +24,11 @@ pub fn is_mutated(name: &str) -> bool {
 }
 "#;
 
-/// Crates whose copies export the switch again, for the crates above them that do not depend on raftwright-core.
+/// The crates whose copies re-export the switch, for their dependents that do not depend directly
+/// on raftwright-core.
 const REEXPORTING: [&str; 2] = ["raftwright-server", "raftwright-store"];
 
-/// The root of the repository.
+/// Returns the root of the repository.
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -50,7 +52,7 @@ pub(crate) fn mutate(text: &str, name: &str, edit: &Edit) -> Result<String, Stri
     Ok(text.replace(edit.find, &edit.replace.replace("MUTATED", &question)))
 }
 
-/// Returns the crate through which the code at this path below `crates/` reaches the switch.
+/// Returns the crate from which a file imports the switch. `path` is relative to `crates/`.
 fn home_of_switch(path: &str) -> &'static str {
     match path.split('/').next() {
         Some("raftwright-core") => "crate",
@@ -60,7 +62,7 @@ fn home_of_switch(path: &str) -> &'static str {
     }
 }
 
-/// Copies the sources below `target`, applies all mutants, and returns the path of the copy.
+/// Copies the sources into `target`, applies all mutants, and returns the path of the copy.
 pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     let copy = target.join("source");
     let mut files = BTreeSet::new();
@@ -73,7 +75,7 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     for krate in members("crates").chain(members("examples")) {
         let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
         files.extend(single.into_iter().filter(|file| root().join(file).exists()));
-        // The manifest of the testkit is valid without its sources.
+        // The testkit's manifest is valid even without its sources.
         for part in ["src", "examples", "proto"] {
             collect(&krate.join(part), &mut files);
         }
@@ -134,16 +136,17 @@ pub(crate) fn without_tests(manifest: &str) -> String {
     lines
 }
 
-/// Builds the example `hunter` in the copy. All its dependencies were built for this test already,
-/// so it needs no network.
+/// Builds the `hunter` example in the copy. This needs no network, because all its dependencies
+/// were already built for this test.
 pub(crate) fn build(copy: &Path, target: &Path) -> PathBuf {
     let target = target.join("built");
-    // In a debug build, an assertion that users do not have might stop a fault before the checker sees it.
+    // Use a release build. A debug assertion, which users do not have, could otherwise catch a
+    // mutant before the checker sees it.
     compile(copy, &target, &["build", "--release"]);
     target.join("release/examples/hunter").with_extension(std::env::consts::EXE_EXTENSION)
 }
 
-/// Checks that the mutated copy compiles, which is much quicker than to build it.
+/// Checks that the mutated copy compiles, which is much faster than building it.
 pub(crate) fn check(copy: &Path, target: &Path) {
     compile(copy, &target.join("checked"), &["check"]);
 }
@@ -164,13 +167,13 @@ fn compile(copy: &Path, target: &Path, command: &[&str]) {
     assert!(output.status.success(), "the mutated copy does not compile:\n{said}");
 }
 
-/// The cargo that runs this test, or else the one in `PATH`.
+/// Returns a command for the cargo that is running this test, or else for the cargo in `PATH`.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned()))
 }
 
-/// Writes a file only if its contents changed, so that cargo does not compile unchanged files
-/// again.
+/// Writes a file only if its contents have changed, so that cargo does not recompile unchanged
+/// files.
 fn write(path: &Path, bytes: &[u8]) {
     if fs::read(path).is_ok_and(|present| present == bytes) {
         return;
@@ -190,7 +193,7 @@ fn collect(folder: &Path, files: &mut BTreeSet<PathBuf>) {
     }
 }
 
-/// Removes files that only an earlier copy had.
+/// Removes stale files that were left over from an earlier copy.
 fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<PathBuf>) {
     for name in list(&copy.join(folder)) {
         let path = folder.join(name);
@@ -202,7 +205,7 @@ fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<PathBuf>) {
     }
 }
 
-/// The names in a folder; none if the folder does not exist.
+/// Lists the names in a directory. Returns an empty list if the directory does not exist.
 fn list(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten();
     entries.map(|entry| entry.expect("a folder entry").file_name().into()).collect()

@@ -1,24 +1,25 @@
-//! Runs the mutated copy with one fault active, and reads the result.
+//! Runs the mutated simulator with one mutant active, and parses the result.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::copy;
 
-/// The result of the search for one fault.
+/// The result of the search for one mutant.
 #[derive(Clone, Debug)]
 pub(crate) struct Hunt {
-    /// The message of the checker that caught the fault.
+    /// The message of the checker that caught the mutant, if it was caught.
     pub(crate) caught: Option<String>,
-    /// Number of runs, including the last.
+    /// The number of simulator runs, including the last one.
     pub(crate) runs: u64,
-    /// Processor time in seconds.
+    /// CPU time in seconds.
     pub(crate) seconds: f64,
-    /// Violations that other checkers reported before.
+    /// Violations that other checkers reported in earlier runs.
     pub(crate) others: Vec<String>,
 }
 
-/// Searches for one fault until `checker` reports it, in at most `runs_max` runs.
+/// Runs the simulator with the mutant `name` until `checker` reports a violation, for at most
+/// `runs_max` runs.
 pub(crate) fn hunt(hunter: &Path, name: &str, checker: &str, runs_max: u64) -> Hunt {
     let output = Command::new(hunter)
         .args([checker, &runs_max.to_string()])

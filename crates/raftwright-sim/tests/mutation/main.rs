@@ -1,5 +1,6 @@
-//! Mutation tests: faults that once escaped the tests of Raft systems, put into a copy of these
-//! sources. The simulator must catch each fault with the checker that its row names.
+//! Mutation tests for the simulator. Each mutant injects a bug into a copy of the sources, and most
+//! of these bugs once escaped the tests of a real Raft system. The simulator must catch each mutant
+//! with the checker that the mutant names.
 //!
 //! ```console
 //! $ cargo test -p raftwright-sim --test mutation
@@ -7,9 +8,12 @@
 //! $ UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation
 //! ```
 //!
-//! The first command takes about twenty minutes, so only `.ci/search` runs it; `.ci/run` skips the search, and
-//! checks that all mutants still apply and compile. The second command searches only for the faults in a list with commas, and prints what other checkers report. The third
-//! writes the table of `docs/internals/mutation-tests.md` again, with the times of this machine.
+//! 1. The first command tests all mutants. It takes about twenty minutes, so only `.ci/search` runs
+//!    it. `.ci/run` only checks that all mutants still apply and compile.
+//! 2. The second command tests only the mutants in a comma-separated list, and prints what other
+//!    checkers report.
+//! 3. The third command regenerates the table in `docs/internals/mutation-tests.md`, with the
+//!    timings of this machine.
 
 #![allow(
     clippy::print_stdout,
@@ -29,17 +33,17 @@ use std::thread;
 use hunt::{Hunt, hunt};
 use mutants::{Edit, Mutant, all};
 
-/// Maximum number of simulated clusters for each fault. A limit on time would give different
-/// results on different machines.
+/// The maximum number of simulator runs per mutant. A time limit would give different results on
+/// different machines.
 const RUNS_MAX: u64 = 5000;
 
-/// Half of the faults are caught within this number of runs.
+/// Half of the mutants must be caught within this number of runs.
 const MEDIAN_RUNS_MAX: u64 = 100;
 
-/// Runs without any mutant, in which no checker may find anything.
+/// The number of runs without any mutant. No checker may report a violation in them.
 const CLEAN_RUNS: u64 = 50;
 
-/// Number of faults that are searched for at the same time.
+/// The number of mutants that are tested in parallel.
 const HUNTERS: usize = 2;
 
 fn is_set(variable: &str) -> bool {
@@ -75,7 +79,7 @@ fn every_mutant_is_caught_by_its_checker() {
     }
 }
 
-/// Returns the mutants whose names are in a list with commas.
+/// Returns the mutants that are named in a comma-separated list.
 fn named(list: &str) -> Vec<Mutant> {
     let find = |name: &str| {
         let found = all().into_iter().find(|mutant| mutant.name == name);
@@ -84,9 +88,10 @@ fn named(list: &str) -> Vec<Mutant> {
     list.split(',').map(str::trim).map(find).collect()
 }
 
-/// Searches for all faults, several at a time. The results are in the order of the mutants.
+/// Tests all mutants, several at a time. The results are in the same order as `mutants`.
 fn hunt_all(hunter: &Path, mutants: &[Mutant]) -> Vec<Hunt> {
-    // A search that has no time for all of them begins with another one each time.
+    // Start at a mutant that depends on the seed, so that searches that run out of time do not
+    // always skip the same mutants.
     let seed = std::env::var("RAFT_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
     let order = mutants.iter().enumerate().cycle().skip(seed % mutants.len());
     let next = Mutex::new(order.take(mutants.len()));

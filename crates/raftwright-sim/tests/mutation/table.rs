@@ -1,5 +1,5 @@
-//! The table of `docs/internals/mutation-tests.md`, with one row for each fault. The numbers of runs and seconds are
-//! those of the last time that the table was written.
+//! Generates and checks the table in `docs/internals/mutation-tests.md`, which has one row per
+//! mutant. Its run counts and timings are from the last time that the table was generated.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use crate::copy::root;
 use crate::hunt::Hunt;
 use crate::mutants::Mutant;
 
-/// The environment variable that makes the test write the table.
+/// The environment variable that makes the test regenerate the table.
 pub(crate) const UPDATE: &str = "UPDATE_GOLDENFILES";
 
-/// The lines before and after the table.
+/// The markers that enclose the table.
 const BEGIN: &str = "<!-- written by the test: UPDATE_GOLDENFILES=1 cargo test -p raftwright-sim --test mutation -->";
 const END: &str = "<!-- end -->";
 
@@ -19,7 +19,7 @@ fn document() -> PathBuf {
     root().join("docs/internals/mutation-tests.md")
 }
 
-/// The rows of the table, with the results of the searches.
+/// Formats the table, including the search results.
 pub(crate) fn rows(mutants: &[Mutant], hunts: &[Hunt]) -> String {
     let head = "| mutant | origin | caught by | runs | seconds |\n|---|---|---|---:|---:|\n";
     let mut text = head.to_owned();
@@ -33,7 +33,7 @@ pub(crate) fn rows(mutants: &[Mutant], hunts: &[Hunt]) -> String {
     text
 }
 
-/// The columns that do not depend on the machine.
+/// Formats the columns that do not depend on the search results.
 fn known(mutant: &Mutant) -> String {
     let Mutant { name, what, escaped, caught_by, .. } = mutant;
     format!("| **{name}**: {what} | {escaped} | {caught_by} |")
@@ -47,7 +47,7 @@ pub(crate) fn explains(checker: &str) -> bool {
     firsts.flat_map(|names| names.split(", ")).any(|name| name == checker)
 }
 
-/// The median number of runs until a fault was caught.
+/// Returns the median number of runs needed to catch a mutant.
 pub(crate) fn median_runs(hunts: &[Hunt]) -> u64 {
     let mut runs: Vec<u64> = hunts.iter().map(|hunt| hunt.runs).collect();
     runs.sort_unstable();
@@ -75,7 +75,7 @@ pub(crate) fn write(mutants: &[Mutant], hunts: &[Hunt]) {
     fs::write(document(), text).expect("docs/internals/mutation-tests.md can be written");
 }
 
-/// Checks that the document has exactly one row for each fault, with its checker.
+/// Checks that the document has exactly one row for each mutant, with the right checker.
 pub(crate) fn compare(mutants: &[Mutant]) {
     let [_, table, _] = parts();
     let written: Vec<&str> = table.lines().filter(|line| line.starts_with("| **")).collect();

@@ -1,4 +1,4 @@
-//! The choice of the disks that may be damaged.
+//! Tests how the simulator chooses the disks that it may corrupt.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Sequence diagrams of a trace.
+//! Tests drawing a trace as a sequence diagram.
 
 use raftwright_core::{NodeId, Time};
 use raftwright_sim::Participant;
@@ -17,7 +17,7 @@ fn trace() -> Vec<TraceLine> {
     let trace = [
         TraceEvent::Started { host: 0, id: NodeId(1) },
         TraceEvent::Started { host: 1, id: NodeId(2) },
-        TraceEvent::Told("not shown in the diagram".into()),
+        TraceEvent::Note("not shown in the diagram".into()),
         TraceEvent::Fault { number: 4, text: "power cut at :7002".into() },
         frame(first, second, "RequestVote t1; now"),
         frame(second, first, "vote granted"),

@@ -1,5 +1,5 @@
-//! Tests of the simulated disk: the possible contents after a power cut, a failed sync, a full disk
-//! and a slow disk. The other simulations depend on this disk losing as much as a real one.
+//! Tests the simulated disk: its possible contents after a power failure, failed fsyncs, a full
+//! disk and a slow disk. The simulations rely on this disk losing as much data as a real disk can.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,10 +11,10 @@ use raftwright_sim::disk::{FailureMode, PAGE_BYTES, SECTOR_BYTES, SimulatedDisk}
 
 const OLD: u8 = b'o';
 const NEW: u8 = b'n';
-/// Marks a sector with bytes that were never written.
+/// Stands for a sector that contains garbage.
 const GARBAGE: u8 = b'!';
 
-/// Creates a file of old bytes. Its name and its contents are durable.
+/// Creates a file that is filled with `OLD`, and makes its name and contents durable.
 fn file(sim_disk: &SimulatedDisk, name: &str, bytes: usize) -> (Arc<dyn Disk>, Arc<dyn DiskFile>) {
     let disk = sim_disk.mount();
     let file = disk.create(name).unwrap();
@@ -34,7 +34,7 @@ fn open(sim_disk: &SimulatedDisk, name: &str) -> io::Result<Vec<u8>> {
     Ok(contents(&*sim_disk.mount().open(name)?))
 }
 
-/// The contents of each sector: [`OLD`] or [`NEW`] bytes, zeros, or [`GARBAGE`].
+/// Summarizes each sector as one byte: [`OLD`], [`NEW`], zero, or [`GARBAGE`].
 fn sectors(bytes: &[u8]) -> Vec<u8> {
     let of = |sector: &[u8]| {
         let whole = sector.iter().all(|byte| *byte == sector[0]);
@@ -43,7 +43,8 @@ fn sectors(bytes: &[u8]) -> Vec<u8> {
     bytes.chunks(SECTOR_BYTES).map(of).collect()
 }
 
-/// All contents of a file of two pages that power cuts can leave after `writes`.
+/// Runs `writes` on a two-page file, followed by a power failure, with many seeds. Returns all
+/// distinct contents that result.
 fn left(writes: impl Fn(&dyn DiskFile)) -> BTreeSet<Vec<u8>> {
     let mut seen = BTreeSet::new();
     for seed in 0..3000 {

@@ -1,4 +1,4 @@
-//! The hash of a trace.
+//! Tests the hash of a trace.
 
 use raftwright_sim::hash::TraceHash;
 

@@ -1,4 +1,4 @@
-//! Tests of single parts of the simulator.
+//! Tests individual components of the simulator.
 
 mod damage_plan;
 mod diagram;

@@ -1,4 +1,4 @@
-//! Plans as the options of `raft sim`.
+//! Tests formatting a simulation plan as `raft sim` options, and parsing lists of fault numbers.
 
 use raftwright_sim::plan::parse_fault_numbers;
 use raftwright_sim::{Plan, Reach, Schedule, Storage};

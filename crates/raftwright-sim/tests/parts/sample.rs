@@ -1,4 +1,5 @@
-//! A few whole runs of each kind. The test `seeds` and `raft sim` make thousands in CI, with an optimised build.
+//! Runs a few complete simulations of each kind. In CI, the `seeds` test and `raft sim` run
+//! thousands more with an optimized build.
 
 use raftwright_sim::{Plan, run};
 

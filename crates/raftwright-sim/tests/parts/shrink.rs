@@ -1,9 +1,9 @@
-//! The search for a smaller run that fails.
+//! Tests shrinking, which reduces a failing run to a smaller run that still fails.
 
 use raftwright_sim::{InjectedFault, Plan, RunFailure, Shrunk, Violation, shrink};
 
-/// Simulates ten faults per second. The run fails if all `guilty` ones occurred and the cluster
-/// has at least three members.
+/// Fakes a run with ten faults per second. The run fails if all `guilty` faults occurred and the
+/// cluster has at least three members.
 fn run(plan: &Plan, guilty: &[u32]) -> Result<(), Box<RunFailure>> {
     let length = plan.length.unwrap_or(10_000);
     let faults: Vec<InjectedFault> = (0..100)

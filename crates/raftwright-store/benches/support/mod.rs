@@ -1,4 +1,4 @@
-//! Functions for all benchmarks of the store: a clock, and the lines of the table.
+//! Helpers for the store's benchmarks: a clock, and functions that print the results.
 
 use std::fs;
 use std::hint::black_box;
@@ -8,8 +8,8 @@ use raftwright_core::LogId;
 use raftwright_server::{Entry, Output, Snapshot, StateMachine};
 use raftwright_store::Store;
 
-/// Processor time of this thread in nanoseconds. Other load on the machine affects it less than
-/// real time.
+/// Returns this thread's CPU time in ns. Other load on the machine affects it less than wall-clock
+/// time.
 pub(crate) fn clock() -> u64 {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     text.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or_default()
@@ -22,8 +22,8 @@ pub(crate) fn apply(store: &mut Store, command: &Bytes) {
     black_box(response).expect("no error");
 }
 
-/// Takes a snapshot and prints the time that this blocks the applying thread. The clock has a
-/// resolution of milliseconds, so the snapshot is taken many times.
+/// Takes a snapshot, and prints how long that blocks the thread that applies commands. The time is
+/// averaged over many snapshots, because the clock only has a resolution of milliseconds.
 pub(crate) fn snapshot(store: &Store) -> Box<dyn Snapshot> {
     const TIMES: u64 = 200_000;
     let begin = clock();
@@ -32,12 +32,12 @@ pub(crate) fn snapshot(store: &Store) -> Box<dyn Snapshot> {
     store.snapshot().expect("no error")
 }
 
-/// Prints the time of an operation that was repeated.
+/// Prints the average time of a repeated operation.
 pub(crate) fn report(what: &str, nanoseconds: f64) {
     println!("{what:>28} {nanoseconds:>8.0} ns");
 }
 
-/// Prints the time of an operation that was done once.
+/// Prints the time of an operation that ran once.
 pub(crate) fn report_once(what: &str, nanoseconds: u64) {
     println!("{what:>28} {:>8.1} ms", nanoseconds as f64 / 1e6);
 }

@@ -1,7 +1,10 @@
-//! Fuzz tests of a checkpoint and its files. Anybody can write a backup file, so all checksums are made right after the
-//! changes. The store may refuse it or give any answers, but must not panic, loop or allocate much.
+//! Fuzz tests for a checkpoint and its files.
 //!
-//! `RAFT_FUZZ_SEED=N` runs only variation N.
+//! An attacker can craft a backup with valid checksums, so the test recomputes all checksums after
+//! mutating the data. The store may reject the checkpoint or return arbitrary results, but it must
+//! not panic, loop forever, or allocate excessive memory.
+//!
+//! Set `RAFT_FUZZ_SEED=N` to run only variation N.
 
 use std::io;
 use std::panic::catch_unwind;
@@ -16,19 +19,19 @@ use crate::support::chance::Chance;
 use crate::support::member::{Member, TINY, apply_at, empty_store};
 use crate::support::written;
 
-/// Bytes of an entry before its key, and of a pointer.
+/// The sizes of the header that precedes an SSTable entry's key, and of a page pointer.
 const HEADER_BYTES: usize = 24;
 const POINTER_BYTES: usize = 24;
 
 const MEMORY_MAX: u64 = 4 << 20;
 
-/// The last part of a checkpoint, and its files.
+/// The store's own section of a checkpoint, and the files that the checkpoint lists.
 struct Checkpoint {
     rest: Vec<u8>,
     files: Vec<ListedFile>,
 }
 
-/// Changes about one in so many of the things that it gets.
+/// Mutates each piece of data with a probability of about 1 in `one_in`.
 struct Mutator {
     random: Random,
     one_in: u64,
@@ -52,7 +55,8 @@ impl Mutator {
         }
     }
 
-    /// Sets a number of an entry to an extreme: its revision, its weight, or one in its value.
+    /// Occasionally sets one of an entry's numbers to an extreme value: its revision, its weight,
+    /// or a number in its value.
     fn change_number(&mut self, entry: &mut [u8]) {
         if !self.random.chance(4 * self.one_in) {
             return;
@@ -67,7 +71,8 @@ impl Mutator {
         }
     }
 
-    /// Appends a page and those below it to a new file, and corrects the pointer to it.
+    /// Copies a page and its descendants to a new file, possibly mutating them, and updates
+    /// `pointer`.
     fn copy_page(&mut self, from: &ListedFile, pointer: &mut [u8], height: u8, to: &mut Vec<u8>) {
         let mut numbers = &*pointer;
         let (offset, stored, bytes) =
@@ -147,7 +152,8 @@ fn intact_checkpoint() -> Checkpoint {
     Checkpoint { rest: written(&*state), files }
 }
 
-/// Does what a server and the tools do with a store. A server ends at the first error of a command or of the work.
+/// Performs the operations that a server and the tools perform on a store. Like a server, it stops
+/// at the first error from a command or from background work.
 fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
     let store = &member.store;
     for revision in [0, store.oldest_revision(), store.revision() - 1] {
@@ -186,7 +192,7 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns `true` if the store has opened this variation.
+/// Mutates the checkpoint according to `seed`, and returns `true` if the store opened it.
 fn try_variation(intact: &Checkpoint, seed: u64) -> bool {
     let mut mutator = Mutator { random: Random(seed), one_in: [30, 60, 200][seed as usize % 3] };
     let in_memory_bytes = if mutator.random.chance(4) { 1 << 20 } else { 0 };
@@ -228,7 +234,7 @@ fn checkpoint_with_valid_checksums() {
     assert!(alone.is_some() || (runs / 4..runs).contains(&opened), "{opened} of {runs} opened");
 }
 
-/// Returns a page whose entries have these keys, and all this value.
+/// Returns a page with one entry for each byte in `keys`. All entries have the same value.
 fn page_of(keys: &[u8], value: &[u8]) -> Vec<u8> {
     let (mut page, mut offsets) = (Vec::new(), Vec::new());
     for key in keys {
@@ -244,7 +250,8 @@ fn page_of(keys: &[u8], value: &[u8]) -> Vec<u8> {
     [page, offsets].concat()
 }
 
-/// If both entries of each inner page point to the same page, a few kilobytes stand for 2^60 entries.
+/// If both entries of each inner page point to the same child, a file of a few kilobytes appears to
+/// contain 2^60 entries.
 #[test]
 fn a_table_whose_pointers_share_pages_is_damage() {
     let intact = intact_checkpoint();

@@ -1,6 +1,6 @@
-//! Fuzz tests of the decoders of the store: commands, queries, answers and snapshots. They must not
-//! panic, and must not use more memory than allowed. An accepted input keeps its meaning when it is
-//! encoded and decoded again.
+//! Fuzz tests for the store's decoders of commands, queries, responses and snapshots. A decoder
+//! must not panic or exceed its memory limit. If it accepts an input, encoding the result and
+//! decoding it again must give the same value.
 #![allow(missing_docs)]
 
 mod checkpoint;
@@ -20,12 +20,12 @@ use raftwright_testkit::fuzz::{Cap, Named, Target, Verdict, fuzz, within};
 use support::chance::Chance;
 use support::{apply, saved, try_apply};
 
-/// The type of a value: the start of its `Debug` text.
+/// Returns the variant name at the start of a value's `Debug` output.
 fn name(debug: &str) -> String {
     debug.chars().take_while(|c| c.is_alphanumeric() || *c == '(').collect()
 }
 
-/// A store after random commands, and these commands.
+/// Applies random commands to a new store, and returns the store and the commands.
 fn lived(seed: u64, steps: u64) -> (Store, Vec<Bytes>) {
     let mut store = support::keeping(6);
     let mut chance = Chance::new(seed, 8);
@@ -37,17 +37,17 @@ fn lived(seed: u64, steps: u64) -> (Store, Vec<Bytes>) {
     (store, commands)
 }
 
-/// The snapshot of such a store.
+/// The snapshot of a store after 30 random transactions.
 static OLD: LazyLock<Vec<u8>> = LazyLock::new(|| saved(&lived(2, 30).0));
 
-/// A store with some contents.
+/// Returns a store that was restored from `OLD`.
 fn old() -> Store {
     let mut store = support::keeping(6);
     store.restore(&mut &OLD[..]).expect("a snapshot");
     store
 }
 
-/// Each kind of step, in an order in which a standby accepts most of them.
+/// Returns a standby command of each kind, in an order in which a standby accepts most of them.
 fn steps() -> Vec<Bytes> {
     let record = Record::checked(b"k", b"v", RecordMeta { lease: 5, ..RecordMeta::created_at(2) })
         .expect("a record");
@@ -81,7 +81,7 @@ fn steps() -> Vec<Bytes> {
     steps.map(|step| Command::Standby(step).encode()).into()
 }
 
-/// A standby after some of these steps.
+/// Returns a standby that has applied the first `count` commands from `steps`.
 fn standby(count: usize) -> Store {
     let mut store = Store::default();
     steps().iter().take(count).for_each(|step| drop(apply(&mut store, step)));
@@ -112,7 +112,8 @@ fn check_command(input: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(input);
     let cap = Cap { base: 4096, each: 40 };
     let command = within(cap, input.len(), || Command::decode(&bytes));
-    // Any input is applied and answered, except a newer format. A refused input changes nothing.
+    // Applying any input must produce a response, unless the input has a newer format. A rejected
+    // input must change nothing.
     let mut store = old();
     let (before, said) = (store.version(Index(0)), store.messages().count());
     let response = try_apply(&mut store, &bytes);
@@ -132,7 +133,8 @@ fn check_command(input: &[u8]) -> Verdict {
     };
     assert_eq!(command.encode(), bytes);
     if let Command::Standby(_) = command {
-        // Whatever a step does to a standby, that can be saved and restored.
+        // Whatever state the command leaves a standby in, that state must survive a snapshot and a
+        // restore.
         for mut standby in [1, 3, 4, 12, 13].map(standby) {
             apply(&mut standby, &bytes);
             Store::default().restore(&mut &*saved(&standby)).expect("a valid snapshot");
@@ -226,7 +228,7 @@ fn snapshot() {
 
 fn check_snapshot(input: &[u8]) -> Verdict {
     let mut store = support::keeping(6);
-    // Two buffers, and the memory of the records and the tree.
+    // The limit allows for two buffers, the records and the tree.
     let cap = Cap { base: 1 << 18, each: 60 };
     let before = saved(&store);
     let restored = within(cap, input.len(), || store.restore(&mut &input[..]));
@@ -235,7 +237,7 @@ fn check_snapshot(input: &[u8]) -> Verdict {
         return Err(error.to_string());
     }
     assert!(saved(&store) == input, "the restored store has another snapshot");
-    // The restored store works: it answers queries and applies changes.
+    // The restored store must be able to serve queries and apply changes.
     let mut chance = Chance::new(9, 8);
     for revision in store.revision().saturating_sub(8)..=store.revision() {
         let range = Query::Range(chance.range(revision));

@@ -1,4 +1,4 @@
-//! Messages, alarms and limits, and the outlines of commands.
+//! Tests messages, alarms, limits, and the short descriptions of commands.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use raftwright_store::{
     OPS_MAX, Op, RECORD_BYTES, Store, Txn, message, outline, watcher,
 };
 
-/// Applies a message. Returns the response and the lines.
+/// Applies a message, and returns the response and the printed lines.
 fn apply(store: &mut Store, message: &[u8], is_wanted: bool) -> (Bytes, Vec<String>) {
     let (id, command) = (LogId::new(1, 1), raftwright_store::message(message));
     let mut output = Output::new(is_wanted);
@@ -48,8 +48,8 @@ fn the_example_of_the_tutorial() {
     assert_eq!(print, (Bytes::new(), vec!["Logs [I like beer. count print]".into()]));
 }
 
-/// Without this limit, all members could run out of memory at the same time, because they have
-/// the same data.
+/// Without this limit, all members could run out of memory at the same time, because they store the
+/// same data.
 #[test]
 fn the_limit_on_memory_is_kept() {
     let limits = Limits { memory_bytes_max: Some(100), ..Limits::default() };
@@ -88,10 +88,10 @@ fn unwanted_lines_are_not_rendered_and_the_answer_is_the_same() {
     assert_eq!(lines, ["Logs [count print print]"]);
 }
 
-/// These limits decide the effect of a command, the stored part of its answer, and the content
-/// of a snapshot. During a rolling upgrade, members of two versions apply the same log: with
-/// different limits they would reach different states. So a limit may only be changed by a log
-/// entry, from which on the new one applies on all members.
+/// These limits determine the effect of a command, the stored part of its response, and the
+/// contents of a snapshot. During a rolling upgrade, members of two versions apply the same log,
+/// and different limits would make their states diverge. A limit may therefore be changed only
+/// through a log entry, so that all members switch at the same index.
 #[test]
 fn limits_that_are_equal_on_all_members() {
     assert_eq!((OPS_MAX, KEY_BYTES_MAX), (128, 2 << 20));
@@ -166,7 +166,7 @@ fn commands_in_a_few_words() {
     assert_eq!(txn(other), "txn beer");
 }
 
-/// Only the first bytes of a command may be available.
+/// `outline` may be given only the first bytes of a command.
 #[test]
 fn a_command_may_end_anywhere() {
     let commands = [

@@ -1,4 +1,4 @@
-//! Transactions above the default limits of etcd.
+//! Tests transactions that exceed etcd's default limits.
 
 use bytes::Bytes;
 use raftwright_server::{Admission, Entry, LogId, Output, StateMachine};

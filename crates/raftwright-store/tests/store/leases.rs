@@ -1,16 +1,16 @@
-//! Tests of leases, of the other operations of transactions, and of compaction.
+//! Tests leases, updates, nested transactions and history compaction.
 
 use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{Admission, Entry, Output, StateMachine};
 use raftwright_store::{
-    Answer, Command, Compare, Done, Is, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
+    Answer, Command, Compare, CompareOp, Done, Keys, LARGE_OPS_MAX, Limits, Only, Op, Query, Range,
     Refusal, Store, Test, Txn,
 };
 
 use crate::support;
 
-/// Applies a command at this cluster time.
+/// Applies a command at the given cluster time.
 fn at(store: &mut Store, time_ms: u64, command: Command) -> Answer {
     let (id, mut output) = (LogId::new(1, 1), Output::default());
     let mut entry = Entry::new(id, command.encode(), &mut output);
@@ -57,7 +57,7 @@ fn the_keys_of_a_lease_end_with_it() {
     let renewed = at(&mut store, 900, Command::RenewLeases(vec![7, 8]));
     assert_eq!(renewed, Answer::Renewed { revision: 3, ttls_ms: vec![1000, 0] });
     assert_eq!(store.next_wake(), Some(1900));
-    // A put without a lease takes the key off its lease.
+    // A put without a lease detaches the key from its lease.
     at(&mut store, 900, Command::from(Txn::put("a", "4")));
     wake(&mut store, 1899);
     assert_eq!(contents(&store).len(), 3);
@@ -105,7 +105,8 @@ fn events_of_a_full_transaction_are_in_the_order_of_its_operations() {
     assert_eq!(before, Some(b"2".to_vec()));
 }
 
-/// All conditions are evaluated first. An older revision is read without the changes of the transaction.
+/// All conditions, including nested ones, are evaluated before any operation runs. A read at an
+/// older revision does not see the transaction's changes.
 #[test]
 fn an_inner_transaction_sees_the_changes_but_not_its_conditions() {
     let mut store = Store::default();
@@ -113,7 +114,10 @@ fn an_inner_transaction_sees_the_changes_but_not_its_conditions() {
     let get =
         |revision| Op::Get(Range { revision, only: Only::All, ..Range::of(Keys::One("a".into())) });
     let inner = Txn {
-        compares: vec![Compare { key: "a".into(), test: Test::Value(Is::Equal, "old".into()) }],
+        compares: vec![Compare {
+            key: "a".into(),
+            test: Test::Value(CompareOp::Equal, "old".into()),
+        }],
         success: vec![get(0), get(2)],
         failure: Vec::new(),
     };

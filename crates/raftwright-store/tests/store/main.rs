@@ -1,4 +1,4 @@
-//! Tests of the store as a state machine: its commands, limits and permissions.
+//! Tests the store as a state machine: its commands, limits and permissions.
 #![allow(missing_docs)]
 
 mod commands;

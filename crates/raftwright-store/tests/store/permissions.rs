@@ -1,4 +1,4 @@
-//! The permissions that commands and queries need.
+//! Tests which permissions commands and queries require.
 
 use raftwright_server::{
     Authorization, Entry, LogId, Output, Permission, Permissions, Scope, StateMachine,

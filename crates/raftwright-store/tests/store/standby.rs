@@ -1,4 +1,6 @@
-//! The rules of a standby and of a fence, one by one. The simulator tests them together, with `raft sim --standby`.
+//! Tests the individual rules for a standby, which is a read-only replica of a source cluster, and
+//! for the fence that stops writes during a cutover. `raft sim --standby` tests the rules in
+//! combination.
 
 use bytes::Bytes;
 use raftwright_server::{
@@ -12,11 +14,11 @@ use raftwright_testkit::fuzz::hex;
 
 use crate::support::{apply, saved};
 
-/// Id of the source, and the first epoch at the date 0.
+/// The ID of the source cluster, and the first epoch of a standby that begins at wall-clock time 0.
 const SOURCE: u64 = 7;
 const EPOCH: u64 = 1;
 
-/// A key, the revisions that created and changed it, its version, and its lease.
+/// A key with its `create_revision`, `mod_revision`, version and lease.
 type Change = (&'static str, [u64; 4]);
 
 fn encode(changes: &[Change]) -> Bytes {
@@ -44,7 +46,7 @@ fn run(store: &mut Store, command: impl Into<Command>) -> Answer {
     Answer::decode(&apply(store, &command.into().encode())).expect("an answer")
 }
 
-/// Returns a standby after some steps, each of which it must accept.
+/// Returns a standby that has applied `steps`. Panics if it rejects one of them.
 fn after(steps: &[Step]) -> Store {
     let mut store = Store::default();
     for step in [Step::Begin].iter().chain(steps) {
@@ -54,7 +56,7 @@ fn after(steps: &[Step]) -> Store {
     store
 }
 
-/// The same for a standby that has imported the key `a` at revision 2.
+/// Like `after`, but the standby first imports the key `a` at revision 2.
 fn following(steps: &[Step]) -> Store {
     after(&[&[import(SOURCE, 1, &[("a", [2, 2, 1, 0])]), Step::Users(1)], steps].concat())
 }
@@ -166,7 +168,7 @@ fn a_revision_that_does_not_fit_ends_following() {
 const REIMPORT: Step = Step::Reimport { epoch: EPOCH };
 const UPLOAD: Step = Step::Stage { after: 0, bytes: Bytes::new() };
 
-/// The import of another, empty source, in the first upload after [`following`].
+/// Imports a different, empty source. It is valid in the first upload after [`following`].
 const REPLACE: Step =
     Step::Import { after: 2, source: SOURCE + 1, compacted: 1, bytes: Bytes::new() };
 
@@ -321,7 +323,8 @@ fn an_unknown_lease_outlasts_the_loss_of_the_source() {
     assert!(store.revision() > 1_000_000_000 && !store.is_standby());
 }
 
-/// Each line of the golden file has a step, and the snapshot after it. `UPDATE_GOLDENFILES=1` writes the file again.
+/// Each line of the golden file contains a step and the snapshot after it. Set
+/// `UPDATE_GOLDENFILES=1` to regenerate the file.
 #[test]
 fn steps_and_snapshots_keep_their_bytes() {
     let begin = [

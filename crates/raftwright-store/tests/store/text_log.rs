@@ -1,4 +1,4 @@
-//! The text of the log, as `print` shows it.
+//! Tests how the `print` command renders the message log.
 
 use bytes::Bytes;
 use raftwright_server::Render;
@@ -10,7 +10,7 @@ fn text(view: &View) -> Vec<u8> {
     text
 }
 
-/// Renders messages in a simple way, for comparison.
+/// Renders messages in a simple way, as a reference for the real implementation.
 fn reference_model(messages: &[Vec<u8>]) -> Vec<u8> {
     let shown = messages.iter().map(|message| {
         let shown = |byte: &u8| match byte {
@@ -24,7 +24,8 @@ fn reference_model(messages: &[Vec<u8>]) -> Vec<u8> {
     [&b"Logs ["[..], &joined, b"]"].concat()
 }
 
-/// A small random generator (xorshift64*). These tests need variety, not quality.
+/// Returns a pseudorandom number (xorshift64*). Its statistical quality does not matter for these
+/// tests.
 fn random(state: &mut u64) -> u64 {
     *state ^= *state >> 12;
     *state ^= *state << 25;

@@ -1,4 +1,4 @@
-//! The queries of a client that watches keys.
+//! Tests the queries that a client sends to watch keys.
 
 use raftwright_store::{Answer, Keys, Query, Watch};
 
@@ -12,10 +12,10 @@ fn a_watch_continues_after_the_last_reported_change() {
     let asks = |watch: &Watch| (watch.after(), watch.version());
     assert_eq!(watch.handle_answer(events(9, 9), 20), Ok(Vec::new()));
     assert_eq!(asks(&watch), (9, 20));
-    // There are more changes than fit into an answer, so the next query must not wait.
+    // There are more changes than fit into one response, so the next query must not wait.
     assert_eq!(watch.handle_answer(events(15, 12), 30), Ok(Vec::new()));
     assert_eq!(asks(&watch), (12, 0));
-    // The answer of a server that is behind.
+    // A response from a lagging server must not move the watch backward.
     assert_eq!(watch.handle_answer(events(10, 10), 21), Ok(Vec::new()));
     assert_eq!(asks(&watch), (12, 21));
     assert_eq!(watch.handle_answer(Answer::Count(3), 40), Err(Answer::Count(3)));

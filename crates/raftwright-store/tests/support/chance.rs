@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use raftwright_core::Random;
-use raftwright_store::{Command, Compare, Is, Keys, Only, Op, Range, Test, Txn};
+use raftwright_store::{Command, Compare, CompareOp, Keys, Only, Op, Range, Test, Txn};
 
-/// A generator of commands for a limited number of keys.
+/// Generates random commands over a limited number of keys.
 pub struct Chance {
     pub random: Random,
     pub keys: u64,
@@ -19,8 +19,8 @@ impl Chance {
         self.random.below(bound)
     }
 
-    /// Keys with common beginnings, keys that end with 0xff, and keys that are a prefix of another
-    /// key.
+    /// Returns a random key. The keys share prefixes, some end with 0xff, and some are a prefix of
+    /// another key.
     pub fn key(&mut self) -> Bytes {
         let mut number = self.below(self.keys);
         let mut key = vec![b'k'];
@@ -46,7 +46,7 @@ impl Chance {
         vec![b'0' + self.below(4) as u8; length].into()
     }
 
-    /// Most deletions affect a single key, so that the map grows.
+    /// Returns a random operation. Most deletions affect a single key, so that the store grows.
     fn op(&mut self) -> Op {
         match self.below(16) {
             0..10 => Op::Put(self.key(), self.value()),
@@ -57,7 +57,8 @@ impl Chance {
     }
 
     fn compare(&mut self, revision: u64) -> Compare {
-        let is = [Is::Equal, Is::NotEqual, Is::Less, Is::Greater][self.below(4) as usize];
+        let is = [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater]
+            [self.below(4) as usize];
         let near = self.below(revision + 2);
         let test = match self.below(5) {
             0 => Test::Exists(self.below(2) == 0),
@@ -69,8 +70,8 @@ impl Chance {
         Compare { key: self.key(), test }
     }
 
-    /// A valid transaction with all kinds of operations, but without leases. Revisions from
-    /// `oldest` to `newest` can be read.
+    /// Returns a valid transaction that may use every kind of operation, but no leases. It may read
+    /// the revisions from `oldest` to `newest`.
     pub fn full_txn(&mut self, oldest: u64, newest: u64) -> Txn {
         loop {
             let txn = self.full_parts(oldest, newest, 2);
@@ -117,7 +118,7 @@ impl Chance {
         Range { keys: self.some_keys(), revision, limit, only }
     }
 
-    /// A valid transaction. Most contain a single put or delete.
+    /// Returns a valid transaction. Most contain a single put or delete.
     pub fn txn(&mut self, revision: u64) -> Txn {
         loop {
             let length = if self.below(2) == 0 { 1 } else { self.below(5) };

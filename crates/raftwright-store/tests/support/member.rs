@@ -1,4 +1,5 @@
-//! A store with files on a disk in memory, and with the part of a server that writes and sends its checkpoints.
+//! A test member: a file-backed store on an in-memory disk, together with the server logic that
+//! writes and transfers its checkpoints.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use raftwright_server::{Entry, FileStorage, Maintenance, Output, Snapshot, State
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 use raftwright_testkit::log::{MemDisk, open};
 
-/// Sizes at which a few commands fill pages, memtables and segments.
+/// Sizes so small that a few commands fill pages, memtables and value-log files.
 pub const TINY: StorageOptions = StorageOptions {
     cache_bytes: 0,
     in_memory_bytes: 0,
@@ -22,9 +23,10 @@ pub struct Member {
     pub store: Store,
     pub disk: MemDisk,
     pub snapshots: Snapshots,
-    /// Number of commands that the store has applied.
+    /// The number of commands that the store has applied.
     pub applied: usize,
-    /// A checkpoint that is captured and not written yet, with the number of its commands.
+    /// A checkpoint that has been captured but not yet written, with the number of commands that it
+    /// covers.
     pub captured: Option<(usize, Box<dyn Snapshot>)>,
     storage: Arc<Storage>,
     _dir: DataDir,
@@ -34,7 +36,7 @@ pub fn empty_store() -> Store {
     Store::new(Limits { history: Retention::MANUAL, ..Limits::default() })
 }
 
-/// Applies the command at this position of the log. Each takes a millisecond.
+/// Applies a command at the given log position. The cluster time advances by 1 ms per position.
 pub fn apply_at(store: &mut Store, position: usize, command: &Bytes) -> std::io::Result<Bytes> {
     let (id, output) = (id_after(position + 1), &mut Output::default());
     let mut wake = Entry::new(id, (), output);
@@ -50,12 +52,13 @@ fn id_after(commands: usize) -> LogId {
 }
 
 impl Member {
-    /// Creates a member whose store uses no files yet.
+    /// Creates a member whose store does not use files yet.
     pub fn new(seed: u64, options: StorageOptions) -> Self {
         Self::on(MemDisk::default(), seed, options)
     }
 
-    /// Like [`Self::new`], on a disk that may have been used. Each start needs another seed.
+    /// Like [`Self::new`], but on a disk that may already contain data. Each startup needs a
+    /// different seed.
     pub fn on(disk: MemDisk, seed: u64, options: StorageOptions) -> Self {
         let (dir, log) = open(&disk, seed).expect("a directory");
         let storage = Storage::new(options);
@@ -98,13 +101,13 @@ impl Member {
         self.store.reclaim();
     }
 
-    /// Does a step of the background work. Returns `false` if none is due.
+    /// Performs one step of background work. Returns `false` if no work is due.
     pub fn work(&mut self) -> bool {
         let work = self.store.file_needs().work;
         work.inspect(|work| work.step().expect("no error")).is_some()
     }
 
-    /// Does all that the store asks for.
+    /// Performs all checkpoints and background work that the store requests.
     pub fn settle(&mut self) {
         loop {
             self.store.reclaim();
@@ -116,7 +119,7 @@ impl Member {
         }
     }
 
-    /// Replaces the store by that of the newest checkpoint, if there is one.
+    /// Simulates a restart by restoring the store from the newest checkpoint, if there is one.
     pub fn restart(&mut self) -> std::io::Result<()> {
         self.captured = None;
         let Some(&id) = self.snapshots.list().expect("a list").first() else { return Ok(()) };
@@ -130,7 +133,8 @@ impl Member {
         Ok(())
     }
 
-    /// Installs a new checkpoint of a member that is ahead. Returns the bytes that were sent, and those of the checkpoint.
+    /// Takes a checkpoint on `leader`, which must be ahead, and installs it on this member. Returns
+    /// the number of bytes that were transferred, and the total size of the checkpoint.
     pub fn catch_up(&mut self, leader: &mut Self) -> (u64, u64) {
         self.write_captured();
         leader.checkpoint();

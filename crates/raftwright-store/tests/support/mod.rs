@@ -1,5 +1,5 @@
-//! Functions for the tests of the store: random commands, and a simple second implementation of the
-//! map.
+//! Helpers for the store's tests, including random commands and a simple reference model of the
+//! key-value store.
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 pub mod chance;
@@ -42,13 +42,13 @@ pub fn apply(store: &mut Store, command: &Bytes) -> Bytes {
     answer
 }
 
-/// Returns a store that keeps about this many revisions.
+/// Returns a store that retains approximately the given number of revisions.
 pub fn keeping(revisions: u64) -> Store {
     let history = Retention { revisions, ..Retention::of_age(0) };
     Store::new(Limits { history, ..Limits::default() })
 }
 
-/// Encodes and runs a transaction, and decodes the answer.
+/// Encodes and applies a transaction, and decodes the response.
 pub fn run(store: &mut Store, txn: Txn) -> Answer {
     let answer = apply(store, &Command::from(txn).encode());
     Answer::decode(&answer).expect("an answer")

@@ -1,22 +1,24 @@
-//! A simple second implementation of the map. It keeps a list of all states of each key.
+//! A simple reference model of the key-value store. It keeps a list of all versions of each key.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_store::{Compare, Is, Keys, Only, Op, RECORD_BYTES, Range, Refusal, Test, Txn};
+use raftwright_store::{
+    Compare, CompareOp, Keys, Only, Op, RECORD_BYTES, Range, Refusal, Test, Txn,
+};
 
 use super::Row;
 
-/// The result of a transaction: the revision, `true` if all conditions held, and for each operation
-/// the number of deleted keys and the rows.
+/// The result of a transaction: the revision, whether all conditions held, and each operation's
+/// count and rows.
 pub type Outcome = (u64, bool, Vec<(u64, Vec<Row>)>);
 
 pub struct ReferenceModel {
-    /// Number of revisions that are kept.
+    /// The number of revisions to retain.
     kept: u64,
     pub revision: u64,
     pub oldest: u64,
-    /// All states of each key since its first put.
+    /// All versions of each key since its first put.
     keys: BTreeMap<Bytes, Vec<Row>>,
 }
 
@@ -74,8 +76,8 @@ impl ReferenceModel {
         (self.revision, succeeded, done)
     }
 
-    /// Adds the operations that run, also those of inner transactions. Returns `true` if all conditions
-    /// of the outer one hold.
+    /// Collects the operations that the conditions select, including those of nested transactions.
+    /// Returns `true` if all conditions of `txn` itself hold.
     fn choose<'a>(&self, txn: &'a Txn, ops: &mut Vec<&'a Op>) -> bool {
         let succeeded = txn.compares.iter().all(|compare| self.holds(compare));
         for op in if succeeded { &txn.success } else { &txn.failure } {
@@ -87,14 +89,14 @@ impl ReferenceModel {
         succeeded
     }
 
-    /// The history is compacted in steps of a tenth.
+    /// Compacts the history in steps of a tenth of the retained revisions.
     fn forget(&mut self) {
         let step = (self.kept / 10).max(1);
-        // A watch from the first kept revision needs the one before it.
+        // A watch that starts at the first retained revision also needs the preceding revision.
         self.oldest = (self.revision.saturating_sub(self.kept) / step * step).max(2) - 1;
     }
 
-    /// Bytes of the former states that the history must keep.
+    /// Returns the size in bytes of the old versions that the history must retain.
     pub fn kept_bytes(&self) -> u64 {
         let mut bytes = 0;
         for states in self.keys.values() {
@@ -140,7 +142,8 @@ impl ReferenceModel {
         }
     }
 
-    /// Revision 1 is the empty store, so a history that begins after it was never compacted.
+    /// Returns the oldest revision that can be read. Revision 1 is the empty store, so a history
+    /// that begins right after it has never been compacted.
     pub fn oldest_readable(&self) -> u64 {
         if self.oldest == 1 { 1 } else { self.revision.min(self.oldest + 1) }
     }
@@ -179,12 +182,12 @@ impl ReferenceModel {
     }
 }
 
-fn holds<T: Ord>(is: Is, left: &T, right: &T) -> bool {
+fn holds<T: Ord>(is: CompareOp, left: &T, right: &T) -> bool {
     match is {
-        Is::Equal => left == right,
-        Is::NotEqual => left != right,
-        Is::Less => left < right,
-        Is::Greater => left > right,
+        CompareOp::Equal => left == right,
+        CompareOp::NotEqual => left != right,
+        CompareOp::Less => left < right,
+        CompareOp::Greater => left > right,
     }
 }
 

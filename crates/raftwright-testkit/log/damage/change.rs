@@ -1,4 +1,4 @@
-//! The kinds of damage that the sweep applies to a directory.
+//! The kinds of corruption that the corruption sweep applies to a data directory.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The damaged directory, or `None` if nothing changed.
+    /// Returns a copy of `whole` with this change applied, or `None` if the change has no effect.
     pub fn of(&self, whole: &MemDisk) -> Option<MemDisk> {
         let image = whole.fork();
         let bytes = |file: &str| whole.contents(file).unwrap().to_vec();
@@ -77,7 +77,8 @@ fn segment_names(fixture: &Fixture) -> Vec<String> {
     fixture.image.names().into_iter().filter(|name| name.ends_with(".seg")).collect()
 }
 
-/// Each page is zeroed, swapped with every other page, and restored to each earlier state.
+/// Returns changes that overwrite each page with zeros or ones, swap it with every other page, or
+/// revert it to each of its earlier states.
 pub fn page_changes(fixture: &Fixture) -> Vec<Change> {
     let (mut changes, mut pages) = (Vec::new(), Vec::new());
     for name in segment_names(fixture) {
@@ -101,8 +102,8 @@ pub fn page_changes(fixture: &Fixture) -> Vec<Change> {
     changes
 }
 
-/// Each file is truncated at every page (NODE at every byte), extended and removed, and segments
-/// are exchanged.
+/// Returns changes that truncate, extend or remove each file, or exchange two segments. `NODE` and
+/// snapshots are truncated at every byte, and other files at every page.
 pub fn file_changes(fixture: &Fixture) -> Vec<Change> {
     let mut changes = Vec::new();
     for file in fixture.image.names() {
@@ -120,7 +121,7 @@ pub fn file_changes(fixture: &Fixture) -> Vec<Change> {
     changes
 }
 
-/// A selection of the changes of pages and files, for a slower reader.
+/// Returns a sample of the page and file changes, for a reader that is too slow to try them all.
 pub fn samples(fixture: &Fixture, step: usize) -> Vec<Change> {
     let pages = page_changes(fixture);
     let files = file_changes(fixture);

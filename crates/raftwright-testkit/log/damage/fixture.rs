@@ -1,4 +1,5 @@
-//! The directories for the sweep. They are small, and together use every feature of the format.
+//! The data directories that the corruption sweep starts from. They are small, but together they
+//! use every feature of the disk format.
 
 use raftwright_core::{Index, LogId, NodeId, Term};
 use raftwright_log::{
@@ -14,9 +15,10 @@ pub struct Fixture {
     pub name: &'static str,
     pub image: MemDisk,
     pub layout: Layout,
-    /// The state that a start recovers.
+    /// The state that recovery finds in the intact directory.
     pub recovered: RecoveredLog,
-    /// The first block of the newest segment that no later data proves to be durable.
+    /// The position of the first block in the newest segment that no later block proves to be
+    /// durable.
     pub unproven: usize,
     /// Earlier contents of pages: file, page, bytes.
     pub older: Vec<(String, usize, Vec<u8>)>,
@@ -35,7 +37,7 @@ fn peer(id: u64) -> PeerBoot {
     PeerBoot { id: NodeId(id), incarnation: 7 << 100, epoch: id, nonce: 8 }
 }
 
-/// A series of operations, with the contents of all files after each of them.
+/// Runs a series of log operations, and records the contents of all files after each one.
 struct History {
     disk: MemDisk,
     log: Option<(DataDir, Log)>,
@@ -98,8 +100,8 @@ impl History {
         self.write(&[entries(first, count, term, size)]);
     }
 
-    /// Two starts with segments of all sizes, a truncation, a large entry, and entries that are
-    /// copied to a new segment.
+    /// Simulates two process runs. They produce segments of all sizes, a truncation, a large entry,
+    /// and entries that are copied to a new segment.
     fn two_starts(&mut self) {
         self.start(1);
         self.write(&[vote(1, Some(1))]);
@@ -119,7 +121,7 @@ impl History {
         self.append(2, 400);
     }
 
-    /// Two more starts with short logs, which reuse segments.
+    /// Like [`Self::two_starts`], followed by two short runs that reuse segments.
     fn four_starts(&mut self) {
         self.two_starts();
         self.start(3);
@@ -128,7 +130,8 @@ impl History {
         self.append(1, 900);
     }
 
-    /// A full segment, and the next one in the same start.
+    /// Like [`Self::two_starts`], and then fills a segment so that the log moves to the next one
+    /// without a restart.
     fn full_segment(&mut self) {
         self.two_starts();
         let segments = format::segments(&self.disk).len();
@@ -137,7 +140,7 @@ impl History {
         }
     }
 
-    /// A snapshot of this entry.
+    /// Writes a snapshot as of this entry.
     fn snapshot(&mut self, id: LogId) {
         let (dir, _) = self.log.as_ref().unwrap();
         let state = |to: &mut dyn std::io::Write| write!(to, "state as of {id}");
@@ -145,7 +148,7 @@ impl History {
         self.remember();
     }
 
-    /// A log that was reset to a snapshot and continued, with another snapshot after it.
+    /// Resets the log to a snapshot, appends more entries, and writes a second snapshot.
     fn installed(&mut self) {
         self.start(1);
         self.write(&[vote(1, Some(1)), entries(1, 3, 1, 600)]);
@@ -157,7 +160,8 @@ impl History {
         self.snapshot(LogId::new(22, 3));
     }
 
-    /// A commit with a vote, peers, and a truncation with entries of several pages.
+    /// Writes a group commit that contains a vote, peers, a truncation, and entries that span
+    /// several pages.
     fn last_commit(&mut self) {
         let (term, last) = (self.acked.hard_state.term.0 + 1, self.acked.last());
         let mut cut = entries(last, 2, term, 3000);
@@ -169,7 +173,7 @@ impl History {
     }
 
     fn fixture(mut self, name: &'static str, unproven: usize) -> Fixture {
-        // A spare segment that was never used.
+        // Add a spare segment that has never been used.
         self.log.take().unwrap().1.spares.make(32 << 10).unwrap();
         let image = self.disk.fork();
         let mut older: Vec<(String, usize, Vec<u8>)> = Vec::new();
@@ -204,8 +208,8 @@ impl History {
     }
 }
 
-/// All directories. The newest segment was empty before, was reused, or follows a full one. The
-/// last commit may be followed by an ATTEST block.
+/// Returns all fixtures. They differ in whether the newest segment is fresh, is reused or follows a
+/// full segment, and in whether an ATTEST block follows the last commit.
 pub fn fixtures() -> Vec<Fixture> {
     let build = |name, begin: fn(&mut History), attested: bool| {
         let mut history = History::new();
@@ -214,7 +218,7 @@ pub fn fixtures() -> Vec<Fixture> {
         if attested {
             history.attest();
         }
-        // The last commit consists of two votes, peers, and entries.
+        // The last commit has four blocks: two copies of the vote, the peers, and the entries.
         let fixture = history.fixture(name, if attested { 1 } else { 4 });
         let used = fixture.image.contents(&fixture.layout.newest().name).unwrap()[92] != 0;
         assert_eq!(used, name.starts_with("recycled"), "{name}");

@@ -1,5 +1,6 @@
-//! A simple second reader of the disk format, with the offsets of `docs/reference/disk-format.md`. It
-//! computes the expected result for a damaged directory.
+//! A simple, independent reader of the disk format, based on the offsets in
+//! `docs/reference/disk-format.md`. It predicts what recovery should do with a corrupt data
+//! directory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,9 +46,10 @@ pub struct Segment {
     salt: u64,
     used: bool,
     hard_state: HardState,
-    /// All blocks in the current use of the segment. The next segment may replace the last ones.
+    /// All blocks written since the segment was last reused. The next segment may supersede the
+    /// last few.
     pub blocks: Vec<Block>,
-    /// The last index at the start of the next segment, as its header says.
+    /// The log's last index when the next segment was started, according to that segment's header.
     last_certified: Option<u64>,
     /// Number of blocks that belong to the log.
     pub counted: usize,
@@ -69,20 +71,20 @@ pub struct Layout {
     pub snapshots: Vec<Stored>,
     /// The segments of the log, oldest first.
     pub chain: Vec<Segment>,
-    /// The log before each block of the newest segment, and after the last one: the entries, and
-    /// the body of the last PEERS block.
+    /// The state of the log before each block of the newest segment, and after the last block. A
+    /// state consists of the entries and the body of the latest PEERS block.
     pub states: Vec<(Entries, Vec<u8>)>,
     image: MemDisk,
     /// Earlier contents of NODE.
     nodes: Vec<Vec<u8>>,
 }
 
-/// The expected result for a directory.
+/// The expected result of opening a data directory.
 #[derive(Debug, PartialEq)]
 pub enum Expected {
     Refused {
-        /// The error names one of these files. A missing file may be reported with its own name or
-        /// with that of its neighbour.
+        /// The error must mention one of these files. A missing file may be reported under its own
+        /// name or under the name of its neighbor.
         files: Vec<String>,
         offset: usize,
         /// The first affected index, and the last one if it is known.
@@ -128,7 +130,7 @@ fn vote_at(bytes: &[u8], at: usize) -> HardState {
     HardState { term: Term(u64_at(bytes, at)), voted_for }
 }
 
-/// The bytes of a block, from its first sector on. The trailers do not decide whether a block is valid.
+/// Strips the sector trailers from a block. The trailers do not affect whether the block is valid.
 fn without_trailers(sectors: &[u8]) -> Vec<u8> {
     let data = sectors.chunks(SECTOR).map(|sector| &sector[..sector.len().min(SECTOR_DATA)]);
     data.collect::<Vec<_>>().concat()
@@ -186,7 +188,7 @@ impl Segment {
         }
     }
 
-    /// The end of the last block.
+    /// Returns the offset at which the last block ends.
     pub fn end(&self) -> usize {
         self.blocks.last().map_or(DATA, |block| block.next)
     }
@@ -255,7 +257,7 @@ impl Layout {
         self.chain.last().unwrap()
     }
 
-    /// The expected result for a damaged directory.
+    /// Returns the expected result of opening the corrupt directory `image`.
     pub fn expected(&self, image: &MemDisk) -> Expected {
         if let Some(refused) = self.judge_node(image).or_else(|| self.judge_headers(image)) {
             return refused;
@@ -274,9 +276,10 @@ impl Layout {
         }
     }
 
-    /// The snapshots that a start accepts. It checks only their ends.
+    /// Returns the snapshots that are accepted at startup, when only the header and the last
+    /// section of each are checked.
     pub fn usable(&self, image: &MemDisk) -> Vec<LogId> {
-        /// Bytes of the last section.
+        /// Size of the last section, in bytes.
         const END: usize = 64;
         let has_same_ends = |stored: &&Stored| {
             let whole = self.image.contents(&stored.file).unwrap();
@@ -291,7 +294,7 @@ impl Layout {
         ends.map(|stored| stored.id).collect()
     }
 
-    /// Returns true if the file of the snapshot did not change.
+    /// Returns `true` if the snapshot's file is unchanged.
     pub fn is_kept(&self, image: &MemDisk, id: LogId) -> bool {
         let stored = self.snapshots.iter().find(|stored| stored.id == id).unwrap();
         image.contents(&stored.file) == self.image.contents(&stored.file)
@@ -356,7 +359,7 @@ impl Layout {
         let page = &bytes[at..at + PAGE];
         let resembles_block = u64_at(page, 24) == segment.salt
             || (page.starts_with(b"RBLK") && u64_at(page, 16) == segment.order);
-        // In a segment that was used before, the trailers tell old sectors from corrupt ones.
+        // In a reused segment, the trailers distinguish stale sectors from corrupt ones.
         let is_unwritten = |at| sector_at(&bytes, at, segment.salt) == Sector::Unwritten;
         let is_old = is_unwritten(at) || (at + SECTOR..at + PAGE).step_by(SECTOR).all(is_unwritten);
         let strange = if segment.used { !is_old } else { page.iter().any(|byte| *byte != 0) };
@@ -375,8 +378,8 @@ impl Layout {
         }
     }
 
-    /// Returns true if two pages in a row are corrupt, from `at` on and before any sign of a torn write. They may have
-    /// held both copies of a vote.
+    /// Returns `true` if two consecutive pages are corrupt, at or after `at` and before any sign of
+    /// a torn write. These pages may have held both copies of a vote.
     fn may_have_lost_a_vote(&self, image: &MemDisk, segment: &Segment, mut at: usize) -> bool {
         let bytes = image.contents(&segment.name).unwrap();
         let sectors = |from: usize, to: usize| -> Vec<Sector> {
@@ -447,7 +450,7 @@ impl Layout {
     }
 }
 
-/// The snapshots, newest first.
+/// Returns the snapshots, newest first.
 fn stored(image: &MemDisk) -> Vec<Stored> {
     let id = |name: &str| {
         let (index, term) = name.strip_prefix("snap/")?.split_once('-')?;
@@ -466,7 +469,7 @@ fn refused(files: Vec<String>) -> Expected {
     Expected::Refused { files, offset: 0, first: None, last: None }
 }
 
-/// The highest index in SHOWN, or `None` if both copies are lost.
+/// Returns the highest index in the `SHOWN` file, or `None` if both of its copies are lost.
 pub fn shown(image: &MemDisk) -> Option<u64> {
     let bytes = image.contents("SHOWN")?;
     let copies = [0, PAGE].into_iter().filter_map(|at| bytes.get(at..at + 64));

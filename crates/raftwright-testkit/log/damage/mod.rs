@@ -1,4 +1,5 @@
-//! Small data directories, damage to them, and the result that the format document demands.
+//! Support for the corruption sweep: small data directories, ways to corrupt them, and the results
+//! that the disk format specification requires.
 
 pub mod change;
 pub mod fixture;

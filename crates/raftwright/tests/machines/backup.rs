@@ -1,4 +1,4 @@
-//! Backups and recovery, for a state in memory and for one on disk.
+//! Tests backup, restore and recovery, for in-memory and on-disk state machines.
 
 use std::fs;
 use std::io::{self, Read};
@@ -15,7 +15,7 @@ use raftwright::{
 
 use crate::TIMEOUT;
 
-/// What a bump adds to the sum.
+/// The amount that a revision bump adds to the sum.
 const BUMP: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -24,14 +24,15 @@ enum State {
     OnDisk,
 }
 
-/// A sum. On disk, a file has the committed sum and the commit record.
+/// A state machine that adds up numbers. The on-disk variant stores the committed sum and the
+/// commit record in a file.
 #[derive(Default)]
 struct Sum {
     sum: u64,
     database: Option<PathBuf>,
 }
 
-/// A state machine that would understand the commands and snapshots of [`Sum`].
+/// A different state machine that could decode the commands and snapshots of [`Sum`].
 struct Other;
 
 /// The files and the address of a member.
@@ -67,7 +68,7 @@ impl StateMachine for Sum {
     }
 
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
-        // Like a read transaction, a snapshot on disk lacks what is not committed.
+        // An on-disk snapshot behaves like a read transaction: it omits uncommitted changes.
         Ok(Box::new(
             if self.database.is_some() { self.committed_sum() } else { self.sum }.encode()?,
         ))
@@ -121,7 +122,7 @@ impl Member {
         self.home.path().join(name)
     }
 
-    /// Returns the names in this member's home.
+    /// Lists the file names in this member's home directory.
     fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.home.path()).expect("listed").flatten();
         entries.map(|entry| entry.file_name().to_string_lossy().into()).collect()
@@ -166,7 +167,8 @@ impl Member {
         }
     }
 
-    /// Runs a cluster of this member alone, and returns a backup with the sum 7.
+    /// Runs this member as a single-member cluster, and returns the path of a backup in which the
+    /// sum is 7.
     fn back_up(&self) -> PathBuf {
         let node = self.start(&[self]);
         add(&node, 7);
@@ -198,7 +200,7 @@ fn refusal<T>(result: Result<T, Failure>) -> FailureClass {
     result.map(drop).expect_err("refused").class
 }
 
-/// Runs a test for both kinds of state.
+/// Runs each test twice, with the state in memory and on disk.
 macro_rules! for_both {
     ($($test:ident),*) => {$(
         mod $test {
@@ -228,7 +230,7 @@ fn three_members_are_restored_from_one_backup(state: State) {
     let nodes = old.each_ref().map(|member| member.start(&old.each_ref()));
     let safe = tempfile::tempdir().expect("a directory");
     let file = |number: usize| safe.path().join(number.to_string());
-    // One of the two is a follower.
+    // Save a snapshot on each of the two members, so that a follower saves one of them.
     for (number, (writer, saver)) in nodes.iter().zip(nodes.iter().rev()).enumerate() {
         add(writer, 5);
         block_on(saver.save_snapshot(file(number))).expect("saved");
@@ -266,7 +268,7 @@ fn a_continuous_backup_is_restored(state: State) {
     while block_on(node.status()).expect("a status").stats.backup.is_none_or(|it| it.index == 0) {
         assert!(Instant::now() < deadline, "there is no checkpoint");
     }
-    // Only an object with entries has this.
+    // This write follows the checkpoint, so the backup contains it only as a log entry.
     add(&node, 20);
     stop([node]);
 
@@ -308,7 +310,7 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
     }
     assert!(new.names().is_empty());
 
-    // A directory that is filled between the two steps stays, too.
+    // A directory that is filled between the check and the creation must not be overwritten either.
     let late = new.restore(&file, &[], "").expect("checked");
     new.restore(&file, &[], "").and_then(Restore::create).expect("restored");
     assert_eq!(refusal(late.create()), FailureClass::Directory);
@@ -319,7 +321,7 @@ fn a_restore_that_could_do_harm_is_refused(state: State) {
 }
 
 fn one_survivor_is_recovered_and_another_member_joins(state: State) {
-    // With two members, each has all acknowledged writes.
+    // In a two-member cluster, each member has every acknowledged write.
     let (survivor, lost) = (Member::new(state), Member::new(state));
     let both = [&survivor, &lost];
     let run = |number| {
@@ -332,7 +334,7 @@ fn one_survivor_is_recovered_and_another_member_joins(state: State) {
     let database = fs::read(survivor.path("database"));
     run(2);
     if state == State::OnDisk {
-        // As after a crash, the last write is only in the log.
+        // Roll back the database, so that the last write is only in the log, as after a crash.
         fs::write(survivor.path("database"), database.expect("read")).expect("written");
     }
 

@@ -1,4 +1,4 @@
-//! The memory and the places that the clients of a node share.
+//! Tests the budget of memory and connection slots that a node's clients share.
 
 use std::io::stdin;
 use std::iter;
@@ -37,14 +37,14 @@ fn a_refused_charge_stays_as_it_is() {
     assert_eq!((charge.bytes(), budget.bytes()), (100, 100));
 }
 
-/// Admits a connection from the machine with this number.
+/// Admits a connection from the IP address `10.0.0.{machine}`.
 async fn admit(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
     budget.admit(&stdin(), [10, 0, 0, machine].into(), 1000).await.expect("descriptors")
 }
 
 #[tokio::test]
 async fn a_new_stranger_displaces_the_oldest_of_the_largest_crowd() {
-    // The smallest budget has eight places for strangers.
+    // The smallest budget has eight slots for unauthenticated connections.
     let budget = Budget::new(1 << 20, 1024);
     let lone = admit(&budget, 1).await;
     let oldest = admit(&budget, 2).await;

@@ -1,4 +1,4 @@
-//! `testing::check` passes a correct state machine, and finds each flaw.
+//! Tests that `testing::check` accepts a correct state machine and detects each kind of flaw.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ fn a_wall_clock_is_found() {
 
 #[test]
 fn a_measured_duration_is_found() {
-    // A machine that stalls for a second shows the flaw in another round, with another likely cause.
+    // The reported cause is not checked. If the test machine stalls for a second, the flaw appears
+    // in a different round, and the check suggests a different cause.
     find(Flaw::Stopwatch);
 }
 
@@ -91,7 +92,8 @@ fn the_flaws_of_a_database_are_found() {
     }
 }
 
-/// A sum whose snapshots share its memory, and whose response may tell the additions since the last commit.
+/// A sum with two flaws. Its snapshots share memory with the live state. If `tells_commits` is set,
+/// its response is also the number of additions since the last commit.
 struct Careless {
     sum: Arc<AtomicU64>,
     uncommitted: u64,

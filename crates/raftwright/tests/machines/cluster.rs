@@ -1,4 +1,4 @@
-//! `testing::Cluster`, with a state in memory and on disk.
+//! Tests `testing::Cluster` with in-memory and on-disk state machines.
 
 use std::io::ErrorKind;
 use std::net::{TcpListener, TcpStream};
@@ -31,7 +31,7 @@ fn survive_crashes(mut cluster: Cluster<Leases>) {
     assert_ne!(cluster.leader(), leader);
     assert_eq!(take(cluster.node((leader + 1) % 3), 2), 2);
     (0..3).for_each(|member| cluster.crash(member));
-    // The old handle does not keep a database open.
+    // The handle `old` still exists, but must not keep the crashed member's database open.
     (0..3).for_each(|member| cluster.restart(member));
     assert_eq!(take(cluster.node(leader), 3), 3);
     for node in cluster.nodes() {
@@ -71,7 +71,7 @@ fn a_lease_of_an_hour_ends_when_the_test_advances_the_time() {
     cluster.advance_time(HOUR / 2);
     take(cluster.node(1), 2);
     assert_eq!(keys(cluster.node(2), Consistency::Linearizable), [1, 2]);
-    // The time that has passed is in the log.
+    // The elapsed time is recorded in the log, so it survives the restarts.
     (0..3).for_each(|member| cluster.restart(member));
     cluster.advance_time(HOUR / 2);
     for node in cluster.nodes() {
@@ -84,7 +84,7 @@ async fn a_cluster_works_in_an_async_test() {
     let mut cluster = Cluster::start_on_disk(Leases::open);
     let write = cluster.node(0).write(Command::Take { key: 1, for_ms: 3_600_000 });
     assert_eq!(write.await.ok(), Some(1));
-    // More waits than tokio allows a task without a pause.
+    // Block more often than tokio's cooperative scheduling lets a task proceed without yielding.
     (0..200).for_each(|_| _ = cluster.node(0).status().wait());
     cluster.restart(0);
     cluster.advance_time(HOUR);

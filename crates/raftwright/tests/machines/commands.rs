@@ -1,5 +1,8 @@
-//! Commands that take long or fail. A slow one must not disturb the cluster: the leader stays, and all other
-//! functions of the node answer. A failed one stops the member, and a repaired program applies it.
+//! Tests commands that are slow or fail.
+//!
+//! A slow command must not disturb the cluster: the leader keeps its leadership, and the node's
+//! other functions still respond. A failed command stops the member, and a fixed version of the
+//! application can then apply the command.
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -18,7 +21,7 @@ use raftwright_protocol::fill;
 
 use crate::TIMEOUT;
 
-/// That of a `Cluster`.
+/// The election timeout that `Cluster` uses.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A gate that stays closed until the test opens it.
@@ -31,8 +34,11 @@ struct GateState {
     waiting: usize,
 }
 
-/// A state machine that counts commands. The command `wait` is applied when the gate is open, and the
-/// command `half` only by a repaired program. The command `fail` is never applied.
+/// A state machine that counts commands. Three commands are special:
+///
+/// - `wait` blocks until the gate is open.
+/// - `half` panics unless `is_repaired` is set, which stands for a fixed application.
+/// - `fail` always returns an error.
 struct Counter {
     count: u64,
     gate: Gate,
@@ -54,7 +60,7 @@ impl Gate {
         drop(changed.wait_while(state, |state| !state.is_open).expect("no panic"));
     }
 
-    /// Waits until this many state machines wait at the gate.
+    /// Waits until `count` state machines are blocked at the gate.
     fn wait_for(&self, count: usize) {
         let (state, changed) = &*self.0;
         let waits = |state: &mut GateState| state.waiting < count;
@@ -105,7 +111,7 @@ fn a_slow_command_costs_no_election() {
     let slow = leader.write("wait".into());
     gate.wait_for(3);
     let other = leader.write("other".into());
-    // All state machines are at work for several election timeouts.
+    // Keep all state machines blocked for several election timeouts.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let changed = runtime
         .block_on(async { tokio::time::timeout(3 * ELECTION_TIMEOUT, changes.next()).await });
@@ -132,7 +138,7 @@ fn changes_of_leadership_are_a_stream_that_ends_with_the_node() {
     block_on(follower.shutdown()).expect("stopped");
 
     let changes: Vec<_> = block_on(changes.collect());
-    // On a busy machine, there may have been an election meanwhile.
+    // On a busy machine, there may have been an election in the meantime.
     let term = status.term;
     let expected = match status.leader {
         None => Leadership::Unknown,
@@ -255,7 +261,8 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
         let gate = theirs.clone();
         builder.start(move || Counter { count: 0, gate: gate.clone(), is_repaired: true })
     });
-    // One write has to reach this limit, and all others must stay below it on a busy machine.
+    // The first write must hit this timeout, but the others must finish within it even on a busy
+    // machine.
     let options = fill!(ClientOptions { timeout: Duration::from_secs(15) });
     let client = Client::new([cluster.address(0).clone()], options).expect("a client");
     let token = *client.write("wait").wait().expect_err("a closed gate").request.expect("a token");
@@ -269,7 +276,8 @@ fn a_client_gets_the_result_of_a_write_after_later_ones() {
     assert_eq!(u64::decode(&response), Ok(1));
 }
 
-/// A state machine that doubles numbers in an async task, as the guide advises for an async database.
+/// A state machine that doubles numbers in an async task. The embedding guide recommends this
+/// pattern for async databases.
 struct Doubler(tokio::runtime::Handle);
 
 impl StateMachine for Doubler {
@@ -279,7 +287,7 @@ impl StateMachine for Doubler {
 
     fn apply(&mut self, Entry { command, .. }: Entry<'_, u64>) -> io::Result<u64> {
         let query = async move {
-            // The task resumes only if its runtime goes on while `apply` blocks.
+            // The task resumes only if its runtime keeps running while `apply` blocks.
             tokio::task::yield_now().await;
             command * 2
         };
@@ -300,7 +308,8 @@ fn a_command_may_wait_for_a_task_of_the_program() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let handle = runtime.handle().clone();
     let cluster = Cluster::start(move || Doubler(handle.clone()));
-    // Each member waits for the runtime, so it must run until all have applied the command.
+    // Every member's `apply` waits for the runtime, so keep the runtime running until all members
+    // have applied the command.
     runtime.block_on(async {
         assert_eq!(cluster.node(0).write(21).await, Ok(42));
         for node in cluster.nodes() {

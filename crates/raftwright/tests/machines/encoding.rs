@@ -1,4 +1,5 @@
-//! A command, a response or a state that cannot be encoded gives a clear error, stops no member, and loses no data.
+//! Tests commands, responses and states that cannot be encoded. They must cause a clear error,
+//! without stopping a member or losing data.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -31,7 +32,7 @@ enum Command {
     PushByPriority(Value),
     Push(Value),
     Charge(f64),
-    /// Adds 1 to the cost, and responds with a number that JSON does not have.
+    /// Adds 1 to the cost, and responds with a number that JSON cannot represent.
     ChargeBadly,
     Clear,
 }
@@ -41,7 +42,8 @@ struct Numbers(HashMap<u64, f64>);
 
 json_codec!(Jobs, Command, Numbers);
 
-/// Returns numbers that cannot be encoded. The position that the error names depends on the order of the map.
+/// Returns numbers that cannot be encoded, because one of them is NaN. The position in the error
+/// message depends on the iteration order of the hash map.
 fn bad_numbers() -> Numbers {
     Numbers((0..200).map(|key| (key, if key == 0 { f64::NAN } else { 1.0 })).collect())
 }
@@ -85,7 +87,7 @@ impl Queries for Jobs {
     }
 }
 
-/// A database that stores nothing, which is enough for a node that is not restarted.
+/// A database that stores nothing. This is sufficient because the node is never restarted.
 impl DiskStateMachine for Jobs {
     fn committed(&self) -> io::Result<Option<Bytes>> {
         Ok(None)
@@ -97,7 +99,7 @@ impl DiskStateMachine for Jobs {
 }
 
 impl Maintenance for Jobs {
-    /// Proposes a command that cannot be encoded, as long as the cost is negative.
+    /// Proposes a command that cannot be encoded whenever the cost is negative.
     fn leader_proposal(&self, _time_ms: u64) -> Option<Command> {
         (self.cost < 0.0).then_some(Command::Charge(f64::NAN))
     }
@@ -107,7 +109,7 @@ fn state_of<M: StateMachine + Clone>(node: &Node<M>) -> M {
     node.read(Consistency::Linearizable, M::clone).wait().expect("a state")
 }
 
-/// Returns the details of the node's problem with snapshots, if it has one.
+/// Returns the details of the node's `SnapshotFailed` problem, if it reports one.
 fn snapshot_problem<M: StateMachine>(node: &Node<M>) -> Option<String> {
     let status = node.status().wait().expect("a status");
     Some(status.stats.problem(ProblemKind::SnapshotFailed)?.details.clone())
@@ -121,7 +123,8 @@ fn nested_arrays(depth: usize) -> Value {
 fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
     for (command, cause) in [
         (Command::PushByPriority("job".into()), "key must be a string"),
-        // The command is just within the limit of the decoder, and the state is one level deeper.
+        // The command is just within the decoder's recursion limit. The state nests it one level
+        // deeper, which exceeds the limit.
         (Command::Push(nested_arrays(126)), "recursion limit exceeded"),
     ] {
         let mut cluster = Cluster::start_with(1, |builder, _| {
@@ -146,7 +149,7 @@ fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
         let file = dir.path().join("backup");
         let failure = block_on(node.save_snapshot(&file)).expect_err("no backup");
         assert!(failure.what.contains(cause) && !file.exists(), "{failure}");
-        // A comparison of the members needs the encoded state too, and must not stop the member either.
+        // Verification also needs the encoded state, and must not stop the member either.
         drop(node.verify().wait());
 
         let before = state_of(node);
@@ -154,7 +157,7 @@ fn a_state_that_cannot_be_encoded_keeps_its_log_and_survives_a_restart() {
         cluster.restart(0);
         assert_eq!(state_of(cluster.node(0)), before);
 
-        // Snapshots work again once the value is gone.
+        // Snapshots work again after the offending value is removed.
         let node = cluster.node(0);
         node.snapshot().wait().expect_err("no snapshot");
         node.write(Command::Clear).wait().expect("written");
@@ -198,7 +201,7 @@ fn bad_commands_are_not_applied_and_bad_responses_are_equal_on_all_members() {
     for node in cluster.nodes() {
         assert_eq!(state_of(node), Jobs { cost: 3.0, ..Jobs::default() });
     }
-    // The hash includes the stored responses.
+    // The state hash includes the responses stored in sessions.
     let verification = node.verify().wait().expect("a comparison");
     assert!(
         verification.members.iter().all(|it| it.verdict == Verdict::Agrees),
@@ -236,7 +239,8 @@ const RESTORE_FAILS: u8 = 1;
 const RESTORE_PANICS: u8 = 2;
 const RESTORE_LOSES_A_KEY: u8 = 3;
 
-/// A set with a hand-written snapshot in the order of a `HashMap`. The test can break its `restore`.
+/// A set whose hand-written snapshot lists the keys in `HashMap` order. The test can break
+/// `restore` by setting `mode`.
 #[derive(Clone)]
 struct Keys {
     keys: HashMap<u8, ()>,
@@ -294,11 +298,12 @@ fn a_snapshot_is_stored_only_after_it_was_restored() {
         assert_eq!(node.status().wait().expect("a status").snapshots.newest.index.0, 0);
     }
 
-    // The keys come back in another order, which is no failure.
+    // The restored set iterates in a different order, which does not count as a failure.
     mode.store(CORRECT, Ordering::Relaxed);
     node.snapshot().wait().expect("a snapshot");
 
-    // A program that cannot read an intact snapshot is the state machine's fault, and not that of a newer version.
+    // If the application cannot read an intact snapshot, the error must blame the state machine
+    // rather than a newer version.
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("backup");
     block_on(node.save_snapshot(&file)).expect("a backup");

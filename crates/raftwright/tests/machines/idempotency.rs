@@ -1,4 +1,5 @@
-//! Idempotency keys with real nodes: repeats at other members and from other processes, and after failures.
+//! Tests idempotency keys with real nodes. Writes are repeated at other members, from other
+//! processes, and after failures.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ fn a_write_is_applied_once_at_any_member_and_after_any_failure() {
         assert_eq!(call.wait().expect("written"), 1);
     }
 
-    // Member 2 misses a key, and can only get it from a snapshot.
+    // Member 2 is down during a keyed write, and can then learn the key only from a snapshot.
     cluster.crash(2);
     assert_eq!(add(&cluster, 0, "second"), 2);
     on_disk::compact(&cluster);

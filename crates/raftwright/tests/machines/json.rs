@@ -1,4 +1,4 @@
-//! `json_codec!` either preserves a value exactly, or refuses to encode it.
+//! Tests that `json_codec!` either preserves a value exactly or fails to encode it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::error::Error;
@@ -9,7 +9,7 @@ use raftwright::{Codec, json_codec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// A value with every part of serde's data model, and with the attributes that change its representation.
+/// A value that covers serde's whole data model, and the attributes that change its representation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Tree {
     Unit,
@@ -85,14 +85,14 @@ struct Skipped {
 
 json_codec!(Tree);
 
-/// Generates trees, and records if it has made a choice that JSON may not preserve.
+/// Generates random trees, and records whether it has generated a value that JSON may not preserve.
 struct Generator {
     random: Random,
     is_risky: bool,
 }
 
 impl Generator {
-    /// Returns bits that are often at an edge of their range.
+    /// Returns random bits, biased toward boundary values.
     fn bits(&mut self) -> u128 {
         match self.random.below(4) {
             0 => {
@@ -186,8 +186,9 @@ impl Generator {
     }
 }
 
-/// Returns the characters of a value's debug output, in order of their codes. Unlike `==`, which the codec itself
-/// uses, this tells -0.0 from 0.0. It ignores the order of hash tables.
+/// Returns the sorted bytes of a value's debug output. Unlike `==`, which the codec itself uses,
+/// this distinguishes -0.0 from 0.0. Sorting makes the result independent of the order of hash
+/// tables.
 fn fingerprint(value: &impl Debug) -> Vec<u8> {
     let mut text = format!("{value:?}").into_bytes();
     text.sort_unstable();

@@ -1,4 +1,5 @@
-//! A correct state machine, which can live in memory or in a file, and can be given one flaw.
+//! A lease state machine for the tests. It keeps its state in memory or in a file, and is correct
+//! unless a test injects a flaw.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// Responds with a token that rises, or with zero if the key is taken.
+    /// Acquires the lease on a key. Responds with an increasing token, or with zero if the key is
+    /// already taken.
     Take {
         key: u64,
         for_ms: u64,
@@ -38,7 +40,7 @@ pub(crate) enum Flaw {
     Reclaim,
     Panic,
     RestoreKeepsKeys,
-    /// Shows only if a later state is replaced by an earlier one.
+    /// Has an effect only when `restore` replaces a later state with an earlier one.
     RestoreKeepsHigherToken,
     RestoreStores,
     ApplyStores,
@@ -46,7 +48,7 @@ pub(crate) enum Flaw {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// The end of each lease.
+    /// The expiry time of each lease in ms, by key.
     pub(crate) ends: BTreeMap<u64, u64>,
     pub(crate) token: u64,
     record: Option<Vec<u8>>,
@@ -56,7 +58,7 @@ pub(crate) struct Leases {
     pub(crate) state: State,
     flaw: Option<Flaw>,
     created: Instant,
-    /// The database, and a file that is locked while it is open.
+    /// The path of the database, and a file that is locked while the database is open.
     files: Option<(PathBuf, fs::File)>,
 }
 

@@ -1,5 +1,5 @@
-//! State machines of a program: their commands and reads in real nodes, and the module `testing`. Also the
-//! budget and the metrics of a node.
+//! Tests application-defined state machines: their commands and reads on real nodes, and the
+//! `testing` module. Also covers a node's budget and metrics.
 
 mod backup;
 mod budget;
@@ -17,5 +17,5 @@ mod verification;
 
 use std::time::Duration;
 
-/// Limit for every wait. Nothing takes this long on a working system.
+/// The timeout for every wait. Nothing takes this long on a working system.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! The metrics of a node, in the format of Prometheus.
+//! Tests a node's metrics in the Prometheus text format.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +51,8 @@ fn example_status() -> NodeStatus {
     })
 }
 
-/// Parses metrics, and returns each sample with the kind of its family. Panics on anything that
-/// Prometheus would not accept.
+/// Parses metrics, and returns each sample with the type of its metric family. Panics on anything
+/// that Prometheus would not accept.
 fn parse_metrics(text: &str) -> BTreeMap<String, (String, f64)> {
     let (mut help, mut kinds, mut samples) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for line in text.lines() {

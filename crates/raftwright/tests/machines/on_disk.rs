@@ -1,4 +1,5 @@
-//! A state machine on disk in real nodes: restarts, snapshots for a member that lags, and refused databases.
+//! Tests an on-disk state machine on real nodes: restarts, snapshots for a lagging member, and the
+//! rejection of mismatched databases.
 
 use std::fs;
 use std::io::{self, Read};
@@ -14,12 +15,13 @@ use raftwright::{
 
 use crate::TIMEOUT;
 
-/// A count of commands. Its file has the committed count and the commit record.
+/// A state machine that counts commands. Its file contains the committed count and the commit
+/// record.
 pub(crate) struct Tally {
     file: PathBuf,
     count: u64,
     committed_count: u64,
-    /// Calls of `apply` and of `restore` since it was opened.
+    /// The number of `apply` calls and of `restore` calls since the database was opened.
     calls: (u64, u64),
 }
 
@@ -65,7 +67,8 @@ impl DiskStateMachine for Tally {
     }
 }
 
-/// Starts members that keep no log below their commits. Also returns their folders for snapshots.
+/// Starts a cluster whose members retain no log entries that their databases have committed. Also
+/// returns the members' snapshot directories.
 pub(crate) fn cluster(members: usize) -> (Cluster<Tally>, Vec<PathBuf>) {
     let folders = Arc::new(Mutex::new(Vec::new()));
     let found = Arc::clone(&folders);
@@ -85,12 +88,13 @@ fn add(node: &Node<Tally>) -> u64 {
     node.write(Bytes::new()).wait().expect("written")
 }
 
-/// Returns the count, and the calls of `apply` and of `restore`.
+/// Returns the count, and the numbers of `apply` and `restore` calls.
 pub(crate) fn look(node: &Node<Tally>) -> (u64, (u64, u64)) {
     block_on(node.read(Consistency::Linearizable, |it| (it.count, it.calls))).expect("read")
 }
 
-/// Writes until something is true, which may take the minute for which a former leader keeps a file.
+/// Keeps writing until `is_true` returns true. This can take a minute, because a former leader
+/// keeps a snapshot file for that long.
 fn write_until(node: &Node<Tally>, is_true: impl Fn() -> bool) {
     let until = Instant::now() + 3 * TIMEOUT;
     while !is_true() {

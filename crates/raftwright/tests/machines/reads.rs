@@ -1,4 +1,4 @@
-//! Reads run beside each other, on threads of the node.
+//! Tests that reads run concurrently on the node's threads.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::TIMEOUT;
 use crate::leases::{Command, Leases};
 
-/// A barrier that fails the test instead of waiting for ever.
+/// A barrier that fails the test instead of blocking forever.
 #[derive(Clone, Default)]
 struct Meeting(Arc<(Mutex<usize>, Condvar)>);
 
@@ -39,7 +39,7 @@ const fn take(key: u64) -> Command {
     Command::Take { key, for_ms: 3_600_000 }
 }
 
-/// Begins a read that ends when the returned sender is dropped.
+/// Starts a read that blocks until the returned sender is dropped.
 fn begin_long_read(node: &Node<Leases>) -> mpsc::Sender<()> {
     let ((end, ended), (begin, begun)) = (mpsc::channel(), mpsc::channel());
     let read = move |_: &Leases| _ = begin.send(()).map(|()| ended.recv());
@@ -110,7 +110,7 @@ fn no_read_overtakes_a_command_that_waits() {
     let cluster = lone_member();
     let (node, long) = (cluster.node(0), begin_long_read(cluster.node(0)));
     let write = node.write(take(1));
-    // Reads succeed until the command has come to the lock.
+    // Reads succeed until the command starts waiting for the lock.
     let impatient = node.with_timeout(Duration::from_millis(50));
     let until = Instant::now() + TIMEOUT;
     while block_on(impatient.read(Consistency::Local, |_| ())).is_ok() {
@@ -147,7 +147,8 @@ fn a_handle_may_be_shared_by_threads() {
 
 type Read<'a> = Pin<Box<dyn Future<Output = Result<(), ClientError>> + 'a>>;
 
-/// Begins a read of a batched node. It reaches the server when the test waits for the next time.
+/// Starts a read on a batched handle. The read reaches the server the next time the test's task
+/// yields.
 fn begin_read(node: &Node<Leases>, consistency: Consistency) -> Read<'_> {
     let mut read = Box::pin(node.read_inline_for_any_user(consistency, |_| ()));
     assert!(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

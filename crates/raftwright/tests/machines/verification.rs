@@ -1,4 +1,4 @@
-//! A member whose state differs is found, stops, and is resynced.
+//! Tests that a member with a different state is detected, stops serving, and can be resynced.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use raftwright::{
     Verdict, block_on,
 };
 
-/// A sum to which a faulty member adds too much. On disk, it is a file with the sum and the commit record.
+/// A state machine that adds up numbers. On a faulty member, it also adds `error`. The on-disk
+/// variant stores the sum and the commit record in a file.
 struct Sum {
     sum: u64,
     error: u64,
@@ -51,7 +52,8 @@ impl DiskStateMachine for Sum {
     }
 }
 
-/// Calls `is_reached` until it returns `true`. A member learns of a committed entry after the leader.
+/// Polls `is_reached` until it returns `true`. Polling is needed because followers learn later than
+/// the leader that an entry is committed.
 fn wait_until(mut is_reached: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !is_reached() {
@@ -69,7 +71,8 @@ fn sum(node: &Node<Sum>, consistency: Consistency) -> Option<u64> {
 }
 
 fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<Sum>) {
-    // Only the third member is restarted.
+    // The third start and all later ones are faulty. They all belong to the third member, because
+    // no other member is restarted.
     let starts = AtomicUsize::new(0);
     let mut cluster = Cluster::start_with(3, move |builder, dir| {
         let error = u64::from(starts.fetch_add(1, Ordering::Relaxed) >= 2);
@@ -88,7 +91,7 @@ fn a_wrong_state_stops_until_its_resync(start: fn(Builder, &Path, u64) -> Node<S
     let metrics = String::from(MetricsPage::default().with_node(&status, cluster.node(2).budget()));
     assert!(metrics.contains("\nraft_diverged 1\n"), "{metrics}");
 
-    // A member may apply an entry before it has it on disk.
+    // A member may apply an entry before its own copy is durable, so wait for the fsync.
     let is_durable = |node: &Node<Sum>| {
         node.status().wait().expect("a status").durable_index >= status.applied_index
     };

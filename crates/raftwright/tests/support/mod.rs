@@ -1,5 +1,5 @@
-//! A cluster of two members for the tests: a real node, and a second member that the test simulates
-//! on real sockets.
+//! A two-member cluster for tests. The first member is a real node, and the test plays the second
+//! member over real sockets.
 #![allow(missing_docs, unreachable_pub, dead_code)]
 
 use std::fmt::Debug;
@@ -25,14 +25,14 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::with_default;
 use tracing::{Dispatch, Event, Metadata, Subscriber};
 
-/// Limit for every wait. Nothing takes this long on a working system.
+/// The timeout for every wait. Nothing takes this long on a working system.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub const CLUSTER: u128 = 0xc1 << 64;
-/// The incarnation of the second member.
+/// The incarnation (data directory ID) of the second member.
 pub const OTHER: u128 = 0x0e;
 
-/// A state machine whose response is the command.
+/// A state machine that echoes each command.
 pub struct Echo;
 
 impl StateMachine for Echo {
@@ -53,7 +53,7 @@ impl StateMachine for Echo {
     }
 }
 
-/// The data directory of member 1 in a cluster of two, and the ports of both members.
+/// The data directory of member 1, and the ports of both members.
 pub struct Place {
     pub dir: TempDir,
     pub incarnation: u128,
@@ -63,15 +63,14 @@ pub struct Place {
     pub other: TcpListener,
 }
 
-/// A running member 1, with its notices.
+/// Member 1 while it is running, and its log messages.
 pub struct Running {
     pub place: Place,
     pub node: Node<Echo>,
     pub notices: mpsc::Receiver<String>,
 }
 
-/// Returns a free port. It is below the range from which the system assigns ports to outgoing
-/// connections.
+/// Returns a free port below the system's ephemeral port range.
 pub fn free_port(salt: u16) -> (u16, TcpListener) {
     let start = 10_000 + (std::process::id() as u16 % 1000) * 20 + salt;
     (start..32_000)
@@ -107,7 +106,7 @@ impl Place {
         Self { dir, incarnation, port, other_port, other }
     }
 
-    /// Changes the identity in the directory.
+    /// Changes the identity that is stored in the data directory.
     pub fn set_state(&self, change: impl FnOnce(MemberIdentity) -> NodeState) {
         let disk = Arc::new(RealDisk::open(self.dir.path()).expect("a disk"));
         let holder = LockHolder { pid: 0, address: String::new() };
@@ -116,7 +115,7 @@ impl Place {
         data.set_identity(change(identity)).expect("another state");
     }
 
-    /// Writes entries to the log, without a term or vote before them.
+    /// Writes entries to the log without first storing a term or a vote.
     pub fn write_log(&self, entries: &[Bytes]) {
         let disk = Arc::new(RealDisk::open(self.dir.path()).expect("a disk"));
         let holder = LockHolder { pid: 0, address: String::new() };
@@ -127,7 +126,7 @@ impl Place {
         log.writer.write(&[write]).expect("written");
     }
 
-    /// The frame that a leader sends to a server that the entry at `at` added.
+    /// Returns the `Admit` frame that a leader sends to a server after adding it at log index `at`.
     pub fn admit(&self, at: u64, address: &str) -> Frame {
         let initial_member =
             |port: u16, incarnation| InitialMember { address: format!(":{port}"), incarnation };
@@ -157,7 +156,7 @@ impl Place {
         Running { place: self, node, notices }
     }
 
-    /// The identity of the second member in its start `epoch`.
+    /// Returns the identity of the second member with the given boot epoch (startup counter).
     pub fn other(&self, epoch: u64) -> PeerIdentity {
         PeerIdentity {
             former_id: None,
@@ -184,7 +183,7 @@ impl Place {
         Wire::new(TcpStream::connect(("127.0.0.1", self.port)).expect("a connection"))
     }
 
-    /// Connects as the second member, and does not wait for the answer.
+    /// Connects as the second member and sends the hello, without waiting for the response.
     pub fn dial_as(&self, epoch: u64) -> Wire {
         let mut wire = self.dial();
         wire.say(&self.hello(Role::Peer, self.other(epoch)));
@@ -200,13 +199,13 @@ impl Place {
     }
 }
 
-/// Sends the messages of a node's events to the test.
+/// A `tracing` subscriber that forwards a node's log messages to the test.
 struct Messages(mpsc::Sender<String>, LevelFilter);
 
-/// Runs a function, and returns the messages of the nodes that it starts.
+/// Calls `run`, and captures the log messages of the nodes that it starts.
 pub fn with_messages<T>(run: impl FnOnce() -> T) -> (T, mpsc::Receiver<String>) {
-    // While only one subscriber exists, `tracing` turns an event off for all threads if a thread without it is the
-    // first to reach that event. Other tests have such threads.
+    // Keep a second subscriber alive. If only one exists, and a thread without it reaches an event
+    // first, `tracing` disables that event for all threads. Other tests run such threads.
     static SECOND: OnceLock<Dispatch> = OnceLock::new();
     SECOND.get_or_init(|| Dispatch::new(Messages(mpsc::channel().0, LevelFilter::OFF)));
     let (sender, messages) = mpsc::channel();
@@ -226,7 +225,7 @@ impl Subscriber for Messages {
         event.record(&mut Message(&self.0));
     }
 
-    // No span is enabled.
+    // Spans are never enabled, so the span methods do nothing.
     fn new_span(&self, _: &Attributes<'_>) -> Id {
         Id::from_u64(1)
     }
@@ -267,7 +266,7 @@ impl Wire {
         }
     }
 
-    /// Returns the next frame, or none if the connection is closed.
+    /// Returns the next frame, or `None` if the connection is closed.
     pub fn hear(&mut self) -> Option<Frame> {
         loop {
             if let Some(raw) = self.decoder.next_frame().expect("frames") {
@@ -283,7 +282,7 @@ impl Wire {
         }
     }
 
-    /// Returns the next frame that `wanted` accepts, and ignores others.
+    /// Skips frames until `wanted` returns a value for one, and returns that value.
     pub fn hear_until<T>(&mut self, mut wanted: impl FnMut(&Frame) -> Option<T>) -> T {
         loop {
             let frame = self.hear().expect("a frame before the end of the connection");
@@ -299,7 +298,8 @@ impl Wire {
     }
 }
 
-/// Returns the users with which a node takes unencrypted connections from the test, on any system.
+/// Returns the local users that a node must allow in order to accept the test's unencrypted
+/// connections on this operating system.
 pub fn plain_users() -> LocalUsers {
     if LocalUsers::are_identified() { LocalUsers::default() } else { LocalUsers::all() }
 }

@@ -1,8 +1,9 @@
-// Package embed takes the place of etcd's package of this name, with which the tests of Kubernetes
-// run a server in their own process. It starts the program etcd instead, so the tests stay unchanged.
+// Package embed replaces etcd's embed package, which Kubernetes' tests use to run a server in
+// process. This version starts the `etcd` binary on the PATH instead, so the tests can run
+// unchanged against Raftwright.
 //
-// If KUBEADM_PKI names a folder with kubeadm's certificates, the server listens at the address in
-// KUBEADM_ADDRESS, and requires a certificate of its clients.
+// If KUBEADM_PKI is set to a directory with kubeadm's certificates, the server listens on the
+// address in KUBEADM_ADDRESS, and requires client certificates.
 package embed
 
 import (
@@ -28,7 +29,7 @@ type Config struct {
 	WatchProgressNotifyInterval           time.Duration
 	UnsafeNoFsync                         bool
 	ZapLoggerBuilder                      *zap.Logger
-	// The tests take the settings of their client from here.
+	// The tests read their client's TLS settings from this field.
 	ClientTLSInfo transport.TLSInfo
 }
 
@@ -79,14 +80,14 @@ func (c *Config) arguments() []string {
 
 // Etcd is a running server.
 type Etcd struct {
-	// Server is this same value: the tests reach some methods through it.
+	// Server points to this same value, because the tests call some methods through this field.
 	Server  *Etcd
 	url     string
 	command *exec.Cmd
 	ended   chan error
 }
 
-// StartEtcd returns when the server is healthy.
+// StartEtcd starts the server, and waits until it is healthy.
 func StartEtcd(config *Config) (*Etcd, error) {
 	client, err := config.ClientTLSInfo.ClientConfig()
 	if err != nil {

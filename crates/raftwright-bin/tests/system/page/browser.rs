@@ -1,5 +1,5 @@
-//! A headless browser that is controlled with the WebDriver protocol. This is JSON over HTTP, so it
-//! needs no library.
+//! Controls a headless browser with the WebDriver protocol. The protocol is JSON over HTTP, so no
+//! client library is needed.
 
 use std::env;
 use std::fs;
@@ -24,7 +24,7 @@ pub(crate) struct Browser {
     _stdout: BufReader<ChildStdout>,
 }
 
-/// Options that prevent network access of the browser, among others.
+/// The browser's flags. Among other things, they disable its background network access.
 const FLAGS: [&str; 9] = [
     "--headless",
     "--no-sandbox",
@@ -58,7 +58,7 @@ impl Browser {
             Self { driver, port, session: String::new(), _profile: profile, _stdout: stdout };
         let wanted = json!({
             "goog:chromeOptions": { "args": flags },
-            // The issuer of the servers' certificates is made by the test.
+            // The servers' certificates are issued by the test's own CA.
             "acceptInsecureCerts": true,
             "goog:loggingPrefs": { "browser": "ALL" },
             "timeouts": { "script": TIMEOUT.as_millis() as u64 },
@@ -82,7 +82,8 @@ impl Browser {
         self.post("/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// Records in the page that an expression became true. It may be true only for a short time.
+    /// Sets the data attribute `name` on the page's body as soon as `expression` becomes true. Use
+    /// this for conditions that may hold only briefly.
     pub(crate) fn mark(&self, name: &str, expression: &str) {
         self.run(&format!(
             "new MutationObserver((_, watch) => {{
@@ -98,20 +99,20 @@ impl Browser {
         self.prefer(&[("prefers-color-scheme", "dark")]);
     }
 
-    /// Sets the preferences of the user, as names and values of media features.
+    /// Emulates user preferences, given as the names and values of CSS media features.
     pub(crate) fn prefer(&self, features: &[(&str, &str)]) {
         let features: Value =
             features.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
         self.emulate("setEmulatedMedia", &json!({ "features": features }));
     }
 
-    /// Gives the page the size of a small laptop.
+    /// Sets the viewport to the size of a small laptop.
     pub(crate) fn use_laptop(&self) {
         let size = json!({ "width": 1366, "height": 768, "deviceScaleFactor": 1, "mobile": false });
         self.emulate("setDeviceMetricsOverride", &size);
     }
 
-    /// Gives the page the size of a phone.
+    /// Sets the viewport to the size of a phone.
     pub(crate) fn use_phone(&self) {
         let size = json!({ "width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true });
         self.emulate("setDeviceMetricsOverride", &size);
@@ -138,8 +139,8 @@ impl Browser {
         self.post(&format!("{}/click", self.find(element)), &json!({}));
     }
 
-    /// Waits until an expression is true in the page. It is evaluated again after each change, and
-    /// after a navigation.
+    /// Waits until `expression` is true in the page. It is reevaluated after each DOM change and
+    /// after each navigation.
     pub(crate) fn until(&self, expression: &str) {
         let script = format!(
             "const done = arguments[0];
@@ -158,7 +159,8 @@ impl Browser {
         let until = Instant::now() + TIMEOUT;
         let is_gone = |answer: &Value| {
             let message = answer["value"]["message"].as_str().unwrap_or_default();
-            // The driver may also report the end of a document as a timeout, before that is due.
+            // The driver may also report an unloaded document as a script timeout, before the
+            // timeout has expired.
             let signs = ["unload", "navigation", "context", "script timeout"];
             signs.iter().any(|sign| message.contains(sign)) && Instant::now() < until
         };
@@ -178,7 +180,7 @@ impl Browser {
         self.post(&format!("{}/value", self.find(element)), &json!({ "text": keys }));
     }
 
-    /// Returns the path of an element in the protocol.
+    /// Returns the WebDriver path of the element that matches this CSS selector.
     fn find(&self, element: &str) -> String {
         let found = self.post("/element", &json!({ "using": "css selector", "value": element }));
         let id = found.as_object().and_then(|found| found.values().next()).expect("an element");
@@ -190,7 +192,7 @@ impl Browser {
         let log = self.post("/se/log", &json!({ "type": "browser" }));
         let entries = log.as_array().cloned().unwrap_or_default();
         let messages = entries.iter().filter_map(|entry| entry["message"].as_str());
-        // The first page of the browser is not part of the test.
+        // Ignore messages from the browser's own start page.
         messages.filter(|message| !message.starts_with("chrome://")).map(str::to_owned).collect()
     }
 

@@ -1,9 +1,9 @@
-//! Checks the contrast of texts in the page, with the formula of the accessibility guidelines
-//! (WCAG).
+//! Checks the contrast of the text on a page, using the formula from the Web Content Accessibility
+//! Guidelines (WCAG).
 
 use super::browser::Browser;
 
-/// A script that returns all texts with a contrast below 4.5.
+/// A script that returns all text with a contrast ratio below 4.5.
 const FAINT: &str = "
 const canvas = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
 const painted = (colors) => {

@@ -1,5 +1,5 @@
-//! Tests of the console of `raft dev`, which shows the whole cluster and continues to work when
-//! servers are killed.
+//! Tests of the `raft dev` console, which shows the whole cluster and keeps working when servers
+//! are killed.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -18,12 +18,12 @@ struct Dev {
     url: String,
     endpoints: String,
     dir: TempDir,
-    /// The lock for the ports from 9990 on.
+    /// The lock on the ports from 9990 up.
     _ports: File,
 }
 
 impl Dev {
-    /// Starts three servers, and waits until the table is printed.
+    /// Starts three servers, and waits until the server table is printed.
     fn start() -> Self {
         Self::start_with("3")
     }
@@ -45,7 +45,7 @@ impl Dev {
                 break;
             }
         }
-        // The thread reads the lines of the servers, because a full pipe would block them.
+        // Keep draining the output, because a full pipe would block the servers.
         std::thread::spawn(move || shown.map_while(Result::ok).for_each(drop));
         let (url, endpoints) = (url.expect("the page"), addresses.join(","));
         Self { process, url, endpoints, dir, _ports: ports }
@@ -95,11 +95,11 @@ fn the_live_page_works_while_servers_are_killed() {
     browser.go(&dev.url);
     browser.mark("lost", "!document.querySelector('#banner').hidden");
     browser.until("document.querySelector('#rate .plot-now b').textContent === '0'");
-    // The labels of the scale, from bottom to top. This is the smallest scale.
+    // The axis labels are ordered from bottom to top. An idle cluster uses the smallest scale.
     let scale = "return [...document.querySelectorAll('#rate svg text')][2].textContent";
     assert_eq!(browser.run(scale), "5", "the scale of an idle cluster");
     browser.until(&boxes("put beer", 3));
-    // The entries of sessions are not shown.
+    // Session entries are not displayed.
     browser.until("!document.querySelector('#logs [data-kind=session]')");
 
     let latency = "document.querySelector('#latency .plot-now b').textContent";
@@ -167,7 +167,8 @@ fn buttons_and_commands_disturb_the_servers() {
     let old = leader_on(&browser);
     assert!(dev.raft(&["dev", "slow"]).starts_with("slow motion"));
     press(&format!("Kill {old}"));
-    // Without slow motion, a candidate wins between two updates.
+    // Without slow motion, a candidate would win between two page updates, and would never be
+    // displayed.
     browser.until("document.querySelector('#members tr[data-role$=candidate]')");
     wait_for_other_leader(&old);
     press(&format!("Pause {old}"));
@@ -249,7 +250,8 @@ fn the_console_explains_its_terms_and_links_to_the_lessons() {
     assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
-/// A script that records the signal of each stream of events, and can hide the page.
+/// A script that records the abort signal of each event stream, and defines `hide` to simulate a
+/// hidden page.
 const RECORD_STREAMS: &str = "
 const plain = fetch;
 window.streams = [];
@@ -283,7 +285,7 @@ fn a_hidden_page_closes_its_stream_and_a_dead_server_is_healed() {
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
 }
 
-/// A script that returns the parts of the view of the cluster that are not completely on the screen.
+/// A script that returns the parts of the cluster view that are not fully on screen.
 const OFF_SCREEN: &str = "
 const parts = '#ring, #logs, .members-card, #fault-rows, #faults button, #append, #lost-write';
 return [...document.querySelectorAll(parts)].filter((part) => {
@@ -347,7 +349,8 @@ fn other_sites_cannot_disturb_the_servers() {
     assert_eq!(logs["error"]["what"], "this request is not available from the console");
 }
 
-/// Kills the leader, and compares the votes in the drawing with the votes in the list of events.
+/// Kills the leader, and checks that the diagram shows the same votes as the event list. Returns
+/// the address of the killed leader.
 fn an_election_is_seen(browser: &Browser, dev: &Dev) -> String {
     let leader = leader_on(browser);
     let term =
@@ -381,7 +384,8 @@ fn an_election_is_seen(browser: &Browser, dev: &Dev) -> String {
     leader
 }
 
-/// An expression that is true if this number of entries in the logs have this text.
+/// Returns a JavaScript expression that is true if exactly `many` of the displayed log entries have
+/// this text.
 fn boxes(text: &str, many: usize) -> String {
     format!(
         "[...document.querySelectorAll('#logs .entry b')]

@@ -1,4 +1,5 @@
-//! Tests of the views of keys and leases, of logins, and of hostile data and hostile sites.
+//! Tests of the console's key and lease views, its login, and its defenses against malicious data
+//! and cross-site attacks.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -12,7 +13,7 @@ use raftwright_testkit::e2e::{Ca, Server, TestDir, free_ports, http};
 use super::browser::Browser;
 use super::contrast::faint_texts;
 
-/// The last character is the Enter key.
+/// The password, followed by the WebDriver code for the Enter key.
 const PASSWORD: &str = "pw\u{e007}";
 
 fn put(port: u16, token: &str, key: &str, value: &str) {
@@ -20,7 +21,7 @@ fn put(port: u16, token: &str, key: &str, value: &str) {
     assert!(answer["error"].is_null(), "{answer}");
 }
 
-/// Waits until the elements of a selector have these texts, with bars between them.
+/// Waits until the elements that match `selector` have these texts, which are separated by `|`.
 pub(super) fn wait_for(browser: &Browser, selector: &str, texts: &str) {
     let (selector, texts) = (json!(selector), json!(texts));
     browser.until(&format!(
@@ -112,7 +113,8 @@ fn the_page_reads_the_objects_of_kubernetes() {
         GgoHUnVubmluZxoAIgAqADIASgBaAHIAiAEAGgAiAA==";
     let (browser, test_dir) = (Browser::open(), TestDir::new());
     let (_server, port) = start_raft(&test_dir);
-    // The keys are `pod` and `cut`. The second version has another image.
+    // In base64, the keys are `pod` and `cut`. The second version of `pod` has a different
+    // container image, and `cut` is a truncated value.
     for (key, value) in
         [("cG9k", POD), ("cG9k", &POD.replace("MjcqAEI", "MjgqAEI")), ("Y3V0", &POD[..80])]
     {
@@ -139,7 +141,7 @@ fn the_page_reads_the_objects_of_kubernetes() {
     assert_eq!(browser.complaints(), Vec::<String>::new());
 }
 
-/// Opens the view of `raft top` for the last minute.
+/// Opens the `raft top` view for the last minute.
 fn open_top(browser: &Browser) {
     click(browser, "#tab-top");
     browser.click("#top-last [value='60']");
@@ -196,7 +198,7 @@ fn keys_and_values_are_never_markup() {
     shows("#lease-rows");
     click(&browser, "#lease-rows a");
     ["#tree", "#key-name", "#value", "#changes"].into_iter().for_each(shows);
-    // A key cannot reverse the direction of the text.
+    // A Unicode right-to-left override in a key is escaped, so it cannot reverse the text.
     browser.until(r"document.querySelector('#key-name').textContent.endsWith('\\xe2\\x80\\xae')");
     browser.press("#search", "<img id=evil>");
     wait_for(&browser, "#no-keys", "No key contains this text.");
@@ -226,7 +228,8 @@ pub(super) fn other_site() -> String {
     url
 }
 
-/// From another site, tries to put the key `evil` at a page, to read its answers, and to show it in a frame.
+/// From a different site, tries to put the key `evil` through `page`, to read the responses, and to
+/// embed the page in a frame.
 pub(super) fn attack(browser: &Browser, page: &str) {
     browser.go(&other_site());
     let outcomes = browser.run(&format!(
@@ -248,7 +251,7 @@ pub(super) fn attack(browser: &Browser, page: &str) {
     assert!(browser.complaints().iter().any(|complaint| complaint.contains("frame-ancestors")));
 }
 
-/// Starts a server that also speaks https, and so HTTP/2 with a browser.
+/// Starts a server that also serves https, over which browsers use HTTP/2.
 fn start_with_https(test_dir: &TestDir) -> (Server, u16) {
     Ca::create(test_dir).issue("server", "DNS:localhost", 9);
     let [own, port] = free_ports();
@@ -256,7 +259,7 @@ fn start_with_https(test_dir: &TestDir) -> (Server, u16) {
     let [cert, key] =
         ["server.pem", "server.key"].map(|file| test_dir.join(file).display().to_string());
     server.add_arguments(&["--http", &format!(":{port}"), "--cert", &cert, "--key", &key]);
-    server.start(test_dir).wait_err("this server leads");
+    server.start(test_dir).wait_err("this server is the leader");
     (server, port)
 }
 
@@ -266,7 +269,7 @@ fn other_sites_can_neither_read_nor_write() {
     let (_server, port) = start_with_https(&test_dir);
     for scheme in ["http", "https"] {
         attack(&browser, &format!("{scheme}://localhost:{port}/"));
-        // The other site has made its own name resolve to this machine.
+        // Simulate DNS rebinding, in which the other site's name resolves to this machine.
         browser.go(&format!("{scheme}://other.localhost:{port}/v1/session"));
         let refusal = browser.run("return document.body.textContent").to_string();
         assert!(refusal.contains("does not accept the host name 'other.localhost'"), "{refusal}");

@@ -1,4 +1,5 @@
-//! Tests of `raft learn`: a browser follows docs/learn/lessons.md, visits every step, and opens the written file.
+//! Tests of `raft learn`. A browser follows `docs/learn/lessons.md`, visits every step, and opens
+//! the lessons as a standalone file.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -55,7 +56,7 @@ fn is_at_end(browser: &Browser) -> bool {
     browser.run("return document.body.dataset.atEnd") == "true"
 }
 
-/// Steps forward until the sentence contains a text.
+/// Steps forward until the displayed sentence contains `text`.
 fn read_until(browser: &Browser, text: &str) {
     while !text_of(browser, "document.querySelector('#sentence')").contains(text) {
         assert!(!is_at_end(browser), "the lesson ends without: {text}");
@@ -63,7 +64,8 @@ fn read_until(browser: &Browser, text: &str) {
     }
 }
 
-/// Goes to the end of the lesson, presses a button with the keyboard, and waits for the run that it opens.
+/// Steps to the end of the lesson, presses the button `label` with the keyboard, and waits for the
+/// simulation run that it opens.
 fn press_at_end(browser: &Browser, label: &str) {
     while !is_at_end(browser) {
         browser.key(RIGHT);
@@ -77,7 +79,8 @@ fn press_at_end(browser: &Browser, label: &str) {
     browser.until("document.body.dataset.atEnd === 'false'");
 }
 
-/// Presses each button that the guide has in bold, and reads each sentence that it quotes.
+/// Presses each button that the guide shows in bold, and checks that each sentence it quotes is
+/// displayed.
 fn follow_guide(browser: &Browser, url: &str) {
     browser.go(url);
     let mut quotes = 0;
@@ -92,7 +95,8 @@ fn follow_guide(browser: &Browser, url: &str) {
     assert!(quotes >= 8, "the guide quotes only {quotes} sentences");
 }
 
-/// Checks that every step fits the screen, is counted by the slider, and shows no idea before its introduction.
+/// Checks that every step fits the screen, is counted by the slider, and shows no concept before it
+/// has been introduced.
 fn visit_all_steps(browser: &Browser) {
     let visited = browser.run(include_str!("learn_steps.js"));
     assert_eq!(visited["faults"], json!([]));
@@ -128,7 +132,7 @@ fn each_press_counts_while_the_picture_moves() {
     let browser = Browser::open();
     let learn = Learn::start();
     browser.go(&format!("{}#election", learn.url));
-    // No frame is drawn within one script, so no animation finishes on its own.
+    // The browser draws no frames while a script runs, so each click arrives during an animation.
     browser.run("for (let left = 6; left; left -= 1) document.querySelector('#next').click()");
     browser.until("document.querySelector('#step').value === '7'");
     browser.run("for (const id of ['next', 'next', 'back']) document.getElementById(id).click()");
@@ -197,7 +201,7 @@ fn messages_and_the_progress_of_followers_can_be_inspected() {
     read_until(&browser, "Normal replication resumes");
     assert_eq!(browser.run(row_of_n3), "snapshot,x=4,7,6");
 
-    // The keyboard reaches the same dialog through the button, and moves through its list.
+    // The same dialog can be opened with the keyboard, and the arrow keys move through its list.
     browser.go(&format!("{}#election", learn.url));
     read_until(&browser, "votes for n2");
     browser.press("#inspect", &ENTER.to_string());

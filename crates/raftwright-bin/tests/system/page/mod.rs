@@ -22,7 +22,7 @@ fn the_live_page_shows_an_election() {
     browser.go(&format!("http://localhost:{}/", pages[0]));
     browser.until("document.querySelectorAll('#members tr[data-role=follower]').length === 2");
     let leader = cluster.position_of(&leader_on(&browser));
-    // A server that will not be killed next.
+    // Open the console of a follower, because the leader is about to be killed.
     let own = (0..3).find(|place| *place != leader).expect("a follower");
     browser.go(&format!("http://localhost:{}/", pages[own]));
     browser.until("document.querySelector('#link').dataset.state === 'live'");
@@ -54,20 +54,20 @@ fn the_live_page_shows_an_election() {
     browser.until("document.querySelector('#members tr[data-role=leader]')");
     let next = cluster.position_of(&leader_on(&browser));
     assert_ne!(next, leader);
-    let said = format!("({}) leads in term", cluster.servers[next].address());
+    let said = format!("({}) is the leader in term", cluster.servers[next].address());
     browser.until(&format!("document.querySelector('#events').textContent.includes('{said}')"));
     browser.until("document.querySelector('#ring .node[data-role=silent]')");
     append(&browser, "I like wine.");
     browser.until(&format!("{ANSWER}.textContent.includes('term') && {ANSWERS} === 2"));
     browser.screenshot("an-election.png");
 
-    // The server of the page is killed. The browser opens the page of the last running server.
+    // Kill the server that serves the page. The page then redirects to the last running server.
     let last = (0..3).find(|place| ![leader, own].contains(place)).expect("the third server");
     cluster.servers[own].kill();
     browser.until(&format!("location.port === '{}'", pages[last]));
     browser.until("document.querySelector('#link').dataset.state === 'live'");
-    // The last server is killed too. The page shows a warning, which disappears when servers run
-    // again.
+    // Kill the last server too. The page shows a warning, which disappears when the servers are
+    // back.
     cluster.servers[last].kill();
     browser.until("!document.querySelector('#banner').hidden");
     cluster.start_with_console(last);
@@ -89,7 +89,7 @@ fn append(browser: &Browser, message: &str) {
     browser.press("body", "/");
     browser.until("document.activeElement.id === 'message'");
     browser.run("document.activeElement.value = ''");
-    // The last character is the Enter key.
+    // The last character is the WebDriver code for the Enter key.
     browser.press("#message", &format!("{message}\u{e007}"));
 }
 
@@ -102,7 +102,8 @@ fn the_console_shows_how_far_the_backup_is_behind() {
     cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
     cluster.start_with_console(0);
     browser.go(&format!("http://localhost:{http}/"));
-    // A plain server does not serve the lessons, so it names the command instead of linking to them.
+    // An ordinary server does not serve the lessons, so the console shows the command instead of a
+    // link.
     browser.until("document.querySelector('#lessons-link[hidden]') && document.querySelector('#lessons-hint:not([hidden])')");
     browser.until("/target is [0-9.]+ s behind/.test(document.querySelector('#backup:not([hidden])')?.textContent)");
 }

@@ -1,5 +1,6 @@
-//! Random tests of a client with an unreliable server: requests are lost, repeated, delayed and
-//! refused. Every write takes effect at most once, and the client reports a correct outcome.
+//! Randomized tests of a client against an unreliable server, which loses, duplicates, delays and
+//! rejects requests. Every write must take effect at most once, and the client must report its
+//! outcome correctly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +11,12 @@ use raftwright_server::sessions::{Admission, Sessions};
 
 use super::fixture::Fixture;
 
-/// A cluster behind one connection. It uses the real session table for its commits. It may lose,
-/// repeat, delay and refuse requests, but all its answers are true.
+/// A simulated cluster behind one connection, which uses the real session table. It may lose,
+/// duplicate, delay and reject requests, but its responses are always truthful.
 struct Cluster {
     sessions: Sessions,
     index: u64,
-    /// The number of times that each command was applied, and the entry of the last time.
+    /// For each command, how often it was applied, and the entry in which it was last applied.
     applied: BTreeMap<Bytes, (u64, LogId)>,
     /// Requests that the cluster has received and may execute at any time.
     held: Vec<Request>,
@@ -76,7 +77,7 @@ fn writes_take_effect_once_and_reported_outcomes_are_correct() {
     );
 }
 
-/// Runs one client until all its operations have ended. Returns the outcomes that it reported.
+/// Runs one client until all its operations have finished. Returns the outcomes that it reported.
 fn run(seed: u64) -> BTreeSet<String> {
     let mut random = Random::new(seed);
     let mut fixture = Fixture::new(1 + random.below(3) as usize);
@@ -88,7 +89,7 @@ fn run(seed: u64) -> BTreeSet<String> {
     };
     let writes = 1 + random.below(30);
     let mut submitted = 0;
-    // In some runs the errors stop after a while.
+    // The server misbehaves until this time, and is reliable afterward.
     let bad_until = random.below(3) * 4000;
     let mut dials = 0;
     let mut connected = false;
@@ -128,14 +129,14 @@ fn run(seed: u64) -> BTreeSet<String> {
         }
         fixture.wait(random.below(60));
     }
-    // Requests that are still held are executed at the end.
+    // Execute the requests that are still delayed.
     for request in std::mem::take(&mut cluster.held) {
         cluster.commit(&request);
     }
     judge(&fixture, &cluster, seed)
 }
 
-/// Answers the first request in a random way.
+/// Handles the oldest pending request in a randomly chosen way.
 fn serve(
     fixture: &mut Fixture,
     cluster: &mut Cluster,
@@ -154,10 +155,10 @@ fn serve(
             fixture.disconnect();
             *connected = false;
         }
-        // Certainly not executed.
+        // The request is definitely not executed.
         2 => drop(fixture.refuse(Outcome::NotApplied, Reason::NoLeader)),
         3 => drop(fixture.refuse(Outcome::NotApplied, Reason::NotLeader { leader: None })),
-        // Executed later or never.
+        // The request is executed later, or never.
         4 | 5 => {
             cluster.held.push(request);
             if way == 4 {

@@ -1,5 +1,5 @@
-//! Tests of membership changes and leadership transfers in the client: a change keeps its name when
-//! it is repeated, and takes effect once.
+//! Tests how the client handles membership changes and leadership transfers. A retried membership
+//! change keeps its request ID, so that it takes effect only once.
 
 use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::client_core::{Op, OpId};

@@ -1,4 +1,4 @@
-//! Tests of the outcomes that a client reports: applied, not applied, nothing sent, unknown.
+//! Tests the outcomes that a client reports: applied, not applied, not sent, and unknown.
 
 use bytes::Bytes;
 use raftwright_core::Index;
@@ -71,7 +71,7 @@ fn an_error_with_an_unknown_outcome_contains_the_request_name() {
     let error = fixture.done[&1].as_ref().expect_err("the cluster has no leader");
     let name = RequestName { session, sequence };
     assert_eq!(error.request.as_deref(), Some(&RequestToken { name, secret: 5 }));
-    // A request that was certainly not applied has no name in the error.
+    // If the request was definitely not applied, the error contains no request token.
     let mut fixture = Fixture::writing(1, &[1]);
     fixture.refuse(Outcome::NotApplied, Reason::DiskFull);
     assert_eq!(fixture.done[&1].as_ref().expect_err("refused").request, None);
@@ -152,7 +152,8 @@ fn the_error_explains_why_nothing_was_sent() {
     assert_eq!((error.outcome, &error.reason), (Outcome::NotSent, &Some(Reason::NoLeader)));
 }
 
-/// Returns the error of a write if each endpoint refuses with this reason, or cannot be reached.
+/// Returns the error message of a write that fails at every endpoint. Each endpoint rejects the
+/// write with the given reason, or is unreachable if the reason is `None`.
 fn told(endpoints: &[Option<Reason>]) -> String {
     let mut fixture = Fixture::new(endpoints.len());
     fixture.write(1);

@@ -1,5 +1,4 @@
-//! Tests of the choice of the server: when the client stays with an endpoint, and when it tries the
-//! next one.
+//! Tests client failover: when the client stays with an endpoint, and when it tries the next one.
 
 use bytes::Bytes;
 use raftwright_core::Index;
@@ -31,7 +30,7 @@ fn a_silent_server_is_disconnected() {
     fixture.connect();
     fixture.answer(written(8));
     assert!(fixture.done[&1].is_ok());
-    // A server that has no request may be silent.
+    // A server may be silent while no request is pending.
     fixture.wait(60_000);
     fixture.write(2);
     fixture.answer(written(9));
@@ -77,7 +76,8 @@ fn a_read_goes_to_the_next_endpoint_if_one_is_slow() {
     fixture.submit(1, read(None));
     fixture.connect();
     let asked = fixture.sent[0].1.clone();
-    // The server answers pings, but not the read. Its disk or its state machine may be slow.
+    // The server responds to pings but not to the read, as if its disk or its state machine were
+    // slow.
     fixture.wait_heard(TIMEOUT / 9);
     assert_eq!((fixture.closes, fixture.dials.as_slice()), (0, &[0][..]));
     fixture.wait_heard(100);
@@ -106,7 +106,8 @@ fn servers_have_more_time_in_later_rounds() {
         }
         left.push(fixture.now - from);
     }
-    // A third of the timeout for the first round, and the rest for the second.
+    // The first round over the endpoints gets a third of the timeout, and the second round gets the
+    // rest.
     assert_eq!(left, [900, 900, 1700, 1500]);
     let error = fixture.done[&1].as_ref().expect_err("no endpoint answers");
     assert_eq!(error.what, "no answer within 5 s: :9990 and :9991: no answer in time");

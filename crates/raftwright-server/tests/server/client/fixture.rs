@@ -1,4 +1,4 @@
-//! A client core with a simulated connection, for the tests of the client.
+//! A `ClientCore` with a simulated connection, for the client tests.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,11 @@ pub(crate) fn settings(endpoints: usize, seed: u64) -> Settings {
     }
 }
 
-/// A client and its operations, with short methods for the tests.
+/// A client and its recorded outputs, with shorthand methods.
 pub(crate) struct Fixture {
     pub(crate) client: ClientCore,
     pub(crate) now: u64,
-    /// Requests on the connection that have no answer yet, in order.
+    /// The requests on the connection that have no response yet, oldest first.
     pub(crate) sent: Vec<(u64, Request)>,
     pub(crate) dials: Vec<usize>,
     pub(crate) closes: usize,
@@ -51,7 +51,7 @@ impl Fixture {
         }
     }
 
-    /// Returns a connected client with the open session 7 and these writes in flight.
+    /// Returns a connected client that has opened session 7 and has the given writes in flight.
     pub(crate) fn writing(endpoints: usize, writes: &[u64]) -> Self {
         let mut fixture = Self::new(endpoints);
         for id in writes {
@@ -101,7 +101,7 @@ impl Fixture {
         self.step(&|client, now, out| client.disconnected(now, out));
     }
 
-    /// Answers the oldest request without an answer, and returns that request.
+    /// Responds to the oldest pending request, and returns that request.
     pub(crate) fn answer(&mut self, answer: Answer) -> Request {
         let (request, body) = self.sent.remove(0);
         let reply = Reply { answer, forwarded_to: None };
@@ -113,7 +113,7 @@ impl Fixture {
         self.answer(Answer::Refused(Refusal { outcome, reason }))
     }
 
-    /// Advances the time, and handles all deadlines on the way.
+    /// Advances the time, and fires every timer that expires along the way.
     pub(crate) fn wait(&mut self, millis: u64) {
         let end = self.now + millis;
         while let Some(Time(at)) = self.client.next_deadline()
@@ -125,7 +125,7 @@ impl Fixture {
         self.now = end;
     }
 
-    /// Advances the time while the server answers every ping.
+    /// Advances the time while the server responds to every ping.
     pub(crate) fn wait_heard(&mut self, millis: u64) {
         for _ in 0..millis / 100 {
             self.wait(100);

@@ -1,4 +1,4 @@
-//! Tests of the decisions of the client, one rule at a time, and with an unreliable server.
+//! Tests the client's decisions, both one rule at a time and against an unreliable server.
 
 mod careless;
 mod changes;

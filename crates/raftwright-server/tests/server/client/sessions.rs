@@ -1,4 +1,5 @@
-//! Tests of the sessions of a client: registration, numbering, repetition, replacement and end.
+//! Tests how a client registers, replaces and closes its sessions, and how it numbers and retries
+//! writes.
 
 use bytes::Bytes;
 use raftwright_protocol::client_core::{
@@ -79,7 +80,7 @@ fn the_lowest_unacknowledged_request_moves_up_with_the_answers() {
 fn an_expired_session_is_replaced_for_refused_writes() {
     let mut fixture = Fixture::writing(1, &[1, 2]);
     fixture.refuse(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
-    // Both requests fail, and one new session serves both.
+    // Both writes are rejected, and are then retried in a single new session.
     fixture.refuse(Outcome::NotApplied, Reason::SessionExpired { session: 7 });
     fixture.answer(Answer::Registered { session: 20 });
     let names: Vec<_> = fixture.sent.iter().map(|(_, request)| name_of(request)).collect();
@@ -151,7 +152,7 @@ fn a_session_is_not_used_in_a_restored_cluster() {
     }
     reconnect(&mut fixture, 0xb);
     assert_eq!((fixture.outcome(1), fixture.sent.len()), (Some(Outcome::Unknown), 0));
-    // The new cluster may use the same number for another session.
+    // The restored cluster may assign the same session ID to a different session.
     fixture.write(2);
     assert!(matches!(fixture.answer(Answer::Registered { session: 7 }), Request::Register { .. }));
     assert_eq!(fixture.sent.len(), 1);
@@ -167,7 +168,7 @@ fn no_later_request_acknowledges_a_write_with_an_unknown_outcome() {
     fixture.disconnect();
     fixture.wait(500);
     fixture.connect();
-    // The second write may have been applied too, so it stays in its session.
+    // The second write may also have been applied, so it must be retried in its original session.
     assert_eq!(name_of(&fixture.answer(written(9))), (7, 2, 0));
     fixture.write(3);
     fixture.answer(Answer::Registered { session: 20 });

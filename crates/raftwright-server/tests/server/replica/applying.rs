@@ -1,5 +1,5 @@
-//! Tests of applying: committed entries are applied once and in order, within a budget for each
-//! call.
+//! Tests that committed entries are applied once and in order, and that each step applies only a
+//! limited amount.
 
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;

@@ -1,4 +1,5 @@
-//! Tests of the cluster time: when it runs, when it stands still, and which time an entry gets.
+//! Tests the cluster time, the replicated clock that drives lease expiry: when it advances, when it
+//! pauses, and which timestamp an entry gets.
 
 use raftwright_core::LogId;
 use raftwright_log::decode_entries;
@@ -13,7 +14,7 @@ struct Leader {
     fixture: Fixture,
     session: u64,
     sequence: u64,
-    /// Last entry that a follower has acknowledged.
+    /// The last index that a follower has acknowledged.
     matched: u64,
 }
 
@@ -23,7 +24,7 @@ impl Leader {
         Self { session: fixture.session(), fixture, sequence: 0, matched: 2 }
     }
 
-    /// Lets time pass, in which a follower answers heartbeats and acknowledges nothing new.
+    /// Advances the time while a follower responds to heartbeats but acknowledges no new entries.
     fn wait(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds / 100 {
             self.fixture.now += 100;
@@ -56,7 +57,7 @@ impl Leader {
         entries.filter_map(time).collect()
     }
 
-    /// Returns the cluster time that a new command gets.
+    /// Writes a new command, and returns its cluster time.
     fn time(&mut self) -> u64 {
         self.write();
         *self.times().last().expect("a command")
@@ -128,7 +129,7 @@ fn the_time_stands_still_while_the_disks_of_a_quorum_are_full() {
 fn the_time_stands_still_while_the_leader_hands_over() {
     let mut leader = Leader::new();
     leader.fixture.ask(Request::Transfer { to: None });
-    // The record of the transfer is an entry.
+    // The transfer appends an audit record to the log, so commit that entry first.
     leader.fixture.persisted();
     leader.commit();
     leader.wait(1200);

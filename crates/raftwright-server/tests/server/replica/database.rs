@@ -1,4 +1,5 @@
-//! Tests of a state machine on disk: when it commits, its snapshot files, and the databases that a start refuses.
+//! Tests an on-disk state machine: when it commits, how its snapshot files are managed, and which
+//! databases are rejected at startup.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +26,8 @@ use super::fixture::{Fixture, N2, N3, call, initial_members, link, read, told, w
 
 const THIRD: LogId = LogId { index: Index(3), term: Term(1) };
 
-/// A count of commands, with the commit record and the count of the last commit.
+/// A state machine that counts commands. `stored` simulates its database, and holds the commit
+/// record and the count as of the last commit.
 #[derive(Clone, Default)]
 struct Tally {
     count: u64,
@@ -44,7 +46,7 @@ impl StateMachine for Tally {
         if entry.command == "fail" { Err(io::Error::other("half done")) } else { Ok(self.count) }
     }
 
-    /// Like a read transaction, this sees only what is committed.
+    /// Like a read transaction, the snapshot sees only committed data.
     fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
         Ok(Box::new(self.last_commit().map_or(0, |(_, count)| count).encode()?))
     }
@@ -75,7 +77,7 @@ impl DiskStateMachine for Tally {
 
     fn commit(&mut self, record: &[u8]) -> io::Result<()> {
         if self.is_disk_full.load(Ordering::Relaxed) {
-            // A transaction that fails is rolled back.
+            // A failed transaction is rolled back.
             self.count = self.last_commit().map_or(0, |(_, count)| count);
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -115,7 +117,7 @@ impl Data {
         Self { tally: Tally::default(), snapshots: dir.snapshots().expect("a member"), _dir: temp }
     }
 
-    /// Opens the database, as a start beside this log does.
+    /// Opens the database as a server does at startup, given the recovered log.
     fn load(&self, log: &RecoveredLog) -> Result<Machine, LoadError> {
         let count = self.tally.last_commit().map_or(0, |(_, count)| count);
         let hosted = Hosted::on_disk(Tally { count, ..self.tally.clone() });
@@ -128,7 +130,7 @@ impl Data {
     }
 }
 
-/// A log of one term that begins after `start`.
+/// Returns a recovered log with the entries after `start` through `last`, all in one term.
 fn log(start: u64, last: u64, term: u64) -> RecoveredLog {
     RecoveredLog {
         start: if start == 0 { LogId::default() } else { LogId::new(start, term) },
@@ -144,7 +146,7 @@ impl Fixture {
         self.step(Vec::new());
     }
 
-    /// Lets a snapshot thread write the state that was taken.
+    /// Writes the captured state to a snapshot file, as the snapshot thread would.
     fn write_file(&mut self, data: &Data) -> SnapshotInfo {
         let frozen = self.results.iter_mut().find_map(|ready| ready.frozen.take());
         let info = snapshots::write(&data.snapshots, &frozen.expect("a state")).expect("written");
@@ -157,7 +159,8 @@ impl Fixture {
     }
 }
 
-/// A leader that has applied a session and one command in it, and has not committed them.
+/// Returns a leader that has applied a session registration and one command, but has not committed
+/// them to its database.
 fn leader() -> (Data, Fixture) {
     let data = Data::of_cluster(9);
     let mut fixture = data.fixture();
@@ -316,7 +319,8 @@ fn a_file_and_the_log_after_it_are_kept_until_the_peer_has_it() {
     assert_eq!(fixture.discarded(), Some(Index(4)));
 }
 
-/// A new member that has received the snapshot of a leader, and whose log is not reset on disk yet.
+/// Returns a new member that has received a leader's snapshot. The reset of its log is not durable
+/// yet.
 fn receiver() -> (Data, Fixture) {
     let (sender, mut fixture) = leader();
     fixture.ask(Request::Snapshot);
@@ -328,7 +332,7 @@ fn receiver() -> (Data, Fixture) {
     run(SnapshotJob::Begin { transfer: 1, info, keeps_files: true });
     run(SnapshotJob::Add { offset: 0, bytes: bytes.expect("a file") });
     let came = run(SnapshotJob::Finish(Box::new(fixture.replica.machine().fresh())));
-    let Some(SnapshotDone::Came(Ok(machine))) = came else { panic!("{came:?}") };
+    let Some(SnapshotDone::Received(Ok(machine))) = came else { panic!("{came:?}") };
     assert_eq!(
         fixture.replica.machine().query(b""),
         0_u64.encode().unwrap(),

@@ -1,4 +1,4 @@
-//! A replica of one member with simulated surroundings, for the tests of the replica.
+//! A single replica with simulated peers, disk and clients, for the replica tests.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,7 +25,7 @@ pub(crate) const N1: NodeId = NodeId(1);
 pub(crate) const N2: NodeId = NodeId(2);
 pub(crate) const N3: NodeId = NodeId(3);
 
-/// A state machine that counts commands. Each response is the current count, which is also shown.
+/// A state machine that counts commands. It responds with the current count, and also prints it.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -83,7 +83,7 @@ impl Queries for Counter {
         self.0.encode().unwrap()
     }
 
-    /// The queries `slow` and `slow panic` are left to another thread.
+    /// Defers the queries `slow` and `slow panic` to another thread.
     fn begin_query(&self, query: &Bytes) -> Answering<Bytes> {
         let answer = self.query(query);
         match &query[..] {
@@ -97,7 +97,8 @@ impl Queries for Counter {
         self.0
     }
 
-    /// The query `tens` has changes only at every tenth command. The query `panic` panics.
+    /// For the query `tens`, reports a change only after every tenth command. Panics for the query
+    /// `panic`.
     fn has_changes(&self, query: &Bytes, since: u64) -> bool {
         assert!(query != "panic", "no such query");
         let every = if query == "tens" { 10 } else { 1 };
@@ -114,14 +115,15 @@ pub(crate) fn counter_machine(shown: Index) -> Machine {
     Machine::new(Box::new(Hosted::new(Counter::default)), shown, initial_members())
 }
 
-/// The replica of n1, with the results of its last step and of the job after it.
+/// The replica of member n1, with the outputs of its last step and of the state machine job that
+/// followed.
 pub(crate) struct Fixture {
     pub(crate) replica: Replica,
     pub(crate) now: u64,
     pub(crate) results: Vec<Ready>,
     pub(crate) writes: Vec<(WriteId, Write)>,
     requests: u64,
-    /// The state machine does its work only in [`Self::finish_job`].
+    /// If set, state machine jobs run only when the test calls [`Self::finish_job`].
     pub(crate) is_slow: bool,
     jobs: VecDeque<Box<MachineJob>>,
 }
@@ -135,13 +137,13 @@ impl Fixture {
         Self::of_program(0, limits, shown)
     }
 
-    /// A replica in a program with this version of the commands.
+    /// Creates a replica whose application supports the given command version.
     pub(crate) fn of_program(commands_version: u32, limits: Limits, shown: Index) -> Self {
         let machine = counter_machine(shown).with_newest_format(newest_format(commands_version));
         Self::of(machine, limits)
     }
 
-    /// A replica with this machine and an empty log.
+    /// Creates a replica with the given state machine and an empty log.
     pub(crate) fn of(machine: Machine, limits: Limits) -> Self {
         let recovered = Recovered {
             memberships: vec![(Index(0), Arc::new(initial_members()))],
@@ -159,7 +161,7 @@ impl Fixture {
         }
     }
 
-    /// Runs one step that consists of these calls.
+    /// Makes the given calls on the replica, and then finishes the step.
     pub(crate) fn step(&mut self, calls: Vec<Call>) {
         self.results.clear();
         let now = Time(self.now);
@@ -173,14 +175,14 @@ impl Fixture {
         }
     }
 
-    /// Lets the state machine do its work, if it has any.
+    /// Runs the next state machine job, if there is one.
     pub(crate) fn finish_job(&mut self) {
         if let Some(job) = self.jobs.pop_front() {
             self.finish(job.run());
         }
     }
 
-    /// Passes the result of a job of the state machine to the replica.
+    /// Passes the result of a state machine job to the replica.
     pub(crate) fn finish(&mut self, result: MachineResult) {
         let mut ready = Ready::default();
         self.replica.finish_job(Time(self.now), result, &mut ready);
@@ -203,7 +205,7 @@ impl Fixture {
         self.step(vec![heard(from, message, chunk)]);
     }
 
-    /// n3 is already leader of term 3.
+    /// Delivers a heartbeat from n3, which has become the leader of term 3.
     pub(crate) fn hear_next_leader(&mut self) {
         let append = AppendEntries {
             term: Term(3),
@@ -215,7 +217,7 @@ impl Fixture {
         self.hear(N3, Message::AppendEntries(append), Chunk::default());
     }
 
-    /// Returns a replica that is leader of term 1. Its no-op is committed and applied.
+    /// Returns a replica that is the leader of term 1. Its no-op entry is committed and applied.
     pub(crate) fn leading() -> Self {
         let mut fixture = Self::new();
         fixture.lead();
@@ -240,7 +242,8 @@ impl Fixture {
         self.confirmed(from, index, 0);
     }
 
-    /// A member acknowledges entries and a round of reads.
+    /// Delivers a response in which `from` acknowledges the entries up to `index` and the read
+    /// confirmation round `round`.
     pub(crate) fn confirmed(&mut self, from: NodeId, index: u64, round: u64) {
         let response = AppendEntriesResponse {
             term: self.replica.raft().status().term,
@@ -252,7 +255,7 @@ impl Fixture {
         self.hear(from, Message::AppendEntriesResponse(response), Chunk::default());
     }
 
-    /// The other two members report their free space.
+    /// Delivers responses in which n2 and n3 report their free log space, in bytes.
     pub(crate) fn peers_have(&mut self, n2: u64, n3: u64) {
         for (from, free_log_bytes) in [(N2, n2), (N3, n3)] {
             let response = AppendEntriesResponse {
@@ -269,7 +272,7 @@ impl Fixture {
         }
     }
 
-    /// n2 is leader of term 2 and sends these entries.
+    /// Delivers entries from n2, which is the leader of term 2.
     pub(crate) fn follow(&mut self, prev: LogId, entries: &[(Kind, &[u8])], commit: u64) {
         self.step(vec![self.append(prev, entries, commit)]);
     }
@@ -323,13 +326,13 @@ impl Fixture {
         self.results.iter().find_map(what)
     }
 
-    /// Returns the messages to this member.
+    /// Returns the messages that the last step sent to the member `to`.
     pub(crate) fn messages_to(&self, to: NodeId) -> impl Iterator<Item = &Message> {
         let messages = self.results.iter().flat_map(|ready| &ready.messages);
         messages.filter(move |message| message.to == to).map(|message| &message.message)
     }
 
-    /// Returns the member to which a client's request was forwarded, and the number of the client.
+    /// Returns the member to which a client's request was forwarded, and the client's ID.
     pub(crate) fn forwarded(&self) -> Option<(NodeId, u64)> {
         self.find(|ready| ready.forwards.first().map(|forward| (forward.to, forward.client)))
     }
@@ -346,7 +349,7 @@ impl Fixture {
     }
 }
 
-/// A call of the replica at the time of the step.
+/// A call on the replica. It receives the current time of the step.
 pub(crate) type Call = Box<dyn FnOnce(&mut Replica, Time)>;
 
 pub(crate) fn call(call: impl FnOnce(&mut Replica, Time) + 'static) -> Call {
@@ -357,7 +360,7 @@ pub(crate) fn timer() -> Call {
     call(Replica::handle_timer)
 }
 
-/// The connection to this member came up or went down.
+/// Returns a call that reports the connection to `peer` as up or down.
 pub(crate) fn link(peer: NodeId, up: bool) -> Call {
     call(move |replica, now| replica.handle_link(now, peer, Direction::Outbound, up))
 }
@@ -366,7 +369,7 @@ pub(crate) fn persisted(write_id: WriteId) -> Call {
     call(move |replica, now| replica.handle_persisted(now, write_id))
 }
 
-/// The disk can take this many more bytes of log.
+/// Returns a call that reports how many more bytes of log fit on the disk.
 pub(crate) fn space(free_log_bytes: u64) -> Call {
     call(move |replica, now| replica.set_log_space(now, free_log_bytes, 0))
 }
@@ -388,7 +391,7 @@ pub(crate) fn read(consistency: Consistency) -> Request {
     Request::Read { query: Bytes::from_static(b"how many?"), consistency, wait: None }
 }
 
-/// A read that is answered when there are changes after `after`, or after 100 ms.
+/// Returns a read that completes when there are changes after `after`, or after 100 ms.
 pub(crate) fn wait(after: u64) -> Request {
     let wait = Some(WaitCondition { after, within: 100 });
     Request::Read { query: Bytes::new(), consistency: Consistency::Local, wait }

@@ -1,4 +1,5 @@
-//! Writes with idempotency keys at a leader: repeats in other sessions, admission, users and expiry.
+//! Tests how a leader handles writes with idempotency keys: retries from other sessions, admission,
+//! users and expiry.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::fixture::{Fixture, N2, asked_by, call, counter_machine, space};
 
 const RETENTION_MS: u64 = 60_000;
 
-/// A leader at which each call has a session of its own.
+/// A leader that receives each request in a new session.
 struct Leader(Fixture);
 
 impl Leader {
@@ -48,7 +49,7 @@ impl Leader {
     }
 }
 
-/// Returns the answer to the write that was applied at this index, and has raised the counter to `count`.
+/// Returns the response to a write that was applied at `index` and raised the counter to `count`.
 fn written(index: u64, count: &'static str) -> Answer {
     Answer::Written { at: LogId::new(index, 1), response: count.into() }
 }
@@ -71,8 +72,9 @@ fn users_do_not_share_keys() {
     assert_eq!(leader.write("k", b"a"), written(3, "1"));
 }
 
-/// The state machine refuses `last` while another entry is ahead of it. So the leader does not admit the repeat, at a
-/// time when the first call is not applied either.
+/// The state machine does not admit the command `last` while another entry is pending. The retry
+/// therefore fails admission before the original write has been applied, and must still get the
+/// original response.
 #[test]
 fn a_concurrent_repeat_gets_the_first_response_although_it_is_not_admitted() {
     for command in [&b"a"[..], b"last"] {

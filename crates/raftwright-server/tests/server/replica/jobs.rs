@@ -1,4 +1,5 @@
-//! Tests of a state machine that takes time, or fails, while its member takes part in consensus.
+//! Tests a state machine that is slow or fails while its member continues to take part in
+//! consensus.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
@@ -8,7 +9,8 @@ use raftwright_server::replica::Halt;
 
 use super::fixture::{Fixture, N2, N3, read, timer, told, write};
 
-/// A leader whose state machine works on the first write of a client. Returns the session.
+/// Returns a leader whose state machine is busy applying a client's first write, and the ID of that
+/// client's session.
 fn busy() -> (Fixture, u64) {
     let mut fixture = Fixture::leading();
     let session = fixture.session();
@@ -28,7 +30,7 @@ fn a_busy_state_machine_delays_clients_and_not_the_leader() {
     let status = fixture.ask(Request::STATUS);
     assert!(matches!(fixture.answer(status), Some(Answer::Report(_))), "the status needs no state");
     assert_eq!(fixture.answer(local), None);
-    // Heartbeats go on.
+    // The leader keeps sending heartbeats.
     fixture.now = fixture.replica.next_deadline().expect("a heartbeat").0;
     fixture.step(vec![timer()]);
     assert!(fixture.messages_to(N2).count() > 0);
@@ -51,7 +53,7 @@ fn requests_that_wait_for_the_state_machine_are_forwarded_to_the_next_leader() {
     let waiting = fixture.ask(write(session, 2, b"b"));
     fixture.hear_next_leader();
     assert_eq!(fixture.forwarded(), Some((N3, waiting.connection)));
-    // The result of the work is not lost.
+    // The result of the running job is not lost.
     fixture.finish_job();
     assert_eq!(fixture.replica.applied_index(), Index(3));
 }
@@ -64,7 +66,7 @@ fn a_snapshot_may_replace_a_busy_state_machine() {
     let local = fixture.ask(read(Consistency::Local));
     fixture.step(vec![super::snapshots::came(N2, 2)]);
     assert_eq!(fixture.replica.applied_index(), Index(9));
-    // The old state machine ends its work, and nobody needs it.
+    // The replaced state machine finishes its job, and the result is ignored.
     fixture.finish_job();
     assert_eq!(fixture.replica.applied_index(), Index(9));
     fixture.is_slow = false;

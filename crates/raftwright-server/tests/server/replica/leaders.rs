@@ -1,5 +1,4 @@
-//! Tests of leader changes in a replica: the answers to requests whose leader fails or is another
-//! member.
+//! Tests how a replica responds to requests when the leader changes, fails, or is another member.
 
 use bytes::Bytes;
 use raftwright_core::{AppendEntriesResponse, AppendResult, Index, LogId, Message, NodeId, Term};
@@ -35,7 +34,8 @@ fn forwarded_writes_are_unknown_if_the_leader_is_lost() {
     }
 }
 
-/// Passes the reply to a forwarded write to a follower. Returns its commit index.
+/// Delivers the reply to a forwarded write to the follower, and returns the follower's commit
+/// index.
 fn hear_written(fixture: &mut Fixture, from: NodeId, at: LogId) -> Index {
     let answer = Answer::Written { at, response: Bytes::new() };
     let reply = Reply { answer, forwarded_to: None };
@@ -51,7 +51,7 @@ fn the_reply_to_a_forwarded_write_commits_what_the_follower_has_of_that_term() {
     for (from, term) in [(N2, 1), (N2, 3), (N3, 2)] {
         assert_eq!(hear_written(&mut fixture, from, LogId::new(1, term)), Index(0));
     }
-    // The reply has overtaken its entry.
+    // The reply arrives before the entry that it refers to.
     assert_eq!(hear_written(&mut fixture, N2, LogId::new(2, 2)), Index(1));
     fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, b""), (Kind::NOOP, b"")], 0);
     assert_eq!(fixture.replica.raft().commit_index(), Index(2));

@@ -1,5 +1,5 @@
-//! Tests of membership changes in a replica: the requests to the core, the questions to other
-//! servers, and the answers.
+//! Tests membership changes in a replica: its requests to the Raft core, its identity requests to
+//! new servers, and its responses to clients.
 
 use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::{
@@ -9,7 +9,8 @@ use raftwright_server::replica::Origin;
 
 use super::fixture::{Fixture, N1, N2, N3, call, link};
 
-/// The id of a member that the second entry adds: the number of initial members plus the index.
+/// The ID of a member that is added by the second entry. An ID is the number of initial members
+/// plus the entry's index.
 const N5: NodeId = NodeId(5);
 
 fn by_id(id: NodeId) -> MemberName {
@@ -33,12 +34,12 @@ impl Fixture {
         self.ask(Request::Change { request: RequestId(name), change })
     }
 
-    /// The server that the replica wants to identify.
+    /// Returns the number and the address of the replica's identity request, if it made one.
     fn meets(&self) -> Option<(u64, String)> {
         self.find(|ready| ready.identity_requests.first().cloned())
     }
 
-    /// The server at the requested address answers with this incarnation.
+    /// Responds to the pending identity request with the given incarnation (data directory ID).
     fn meet(&mut self, address: &str, incarnation: u128) {
         let (request, asked) = self.meets().expect("a request to identify a server");
         assert_eq!(asked, address);
@@ -47,7 +48,8 @@ impl Fixture {
         })]);
     }
 
-    /// These members acknowledge all entries until the change ends.
+    /// Lets the `confirming` members acknowledge all entries until the change completes, and
+    /// returns its response.
     fn ends(&mut self, origin: Origin, confirming: &[NodeId]) -> Answer {
         for _ in 0..8 {
             self.persisted();
@@ -100,7 +102,8 @@ fn a_wiped_member_is_replaced_at_its_address() {
     let origin = fixture.change(1, replace(by_address(":9993"), ":9993"));
     fixture.meet(":9993", 33);
     fixture.step(vec![link(N5, true)]);
-    // A second request for the same change waits for the same result, and needs no identification.
+    // A second request for the same change waits for the same result, and causes no identity
+    // request.
     let other = fixture.change(2, replace(by_id(N3), ":9993"));
     assert_eq!((fixture.meets(), fixture.answer(other)), (None, None));
     // The address still refers to the member that is being replaced.
@@ -118,7 +121,7 @@ fn a_wiped_member_is_replaced_at_its_address() {
     let membership = fixture.replica.raft().membership();
     assert_eq!(membership.voters, [N1, N2, N5].into());
     assert!(!membership.members.contains_key(&N3));
-    // A repeated request gets the first answer.
+    // A retry gets the original response.
     let repeated = fixture.change(1, replace(by_address(":9993"), ":9993"));
     assert_eq!((fixture.meets(), fixture.answer(repeated)), (None, Some(replaced)));
 }

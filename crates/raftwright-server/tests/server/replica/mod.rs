@@ -1,4 +1,4 @@
-//! Tests of a single replica without threads: answers, writes to disk, printed lines, and error
+//! Tests a single replica without threads: its responses, disk writes, printed output and error
 //! messages.
 
 mod applying;

@@ -224,7 +224,7 @@ fn a_read_does_not_begin_to_wait_at_a_member_that_stops() {
 
 #[test]
 fn a_read_of_a_closed_connection_frees_its_memory_when_it_is_confirmed() {
-    // A connection has room for one waiting read.
+    // The limit allows one waiting read per connection.
     let limits = Limits { waiting_query_bytes_max: 8 * 300, ..Limits::default() };
     let mut fixture = Fixture::with(limits, Index(0));
     fixture.lead();

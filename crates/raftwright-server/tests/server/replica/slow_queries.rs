@@ -1,4 +1,4 @@
-//! Tests of queries that another thread finishes.
+//! Tests slow queries, which the replica hands over to another thread.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
@@ -15,7 +15,7 @@ fn slow(query: &'static str) -> Request {
     Request::Read { query: Bytes::from(query), consistency: Consistency::Local, wait: None }
 }
 
-/// Takes the slow queries of the last step.
+/// Takes the slow queries that the last step started.
 fn begun(fixture: &mut Fixture) -> Vec<SlowQuery> {
     let jobs = fixture.results.iter_mut().flat_map(|ready| ready.file_jobs.drain(..));
     jobs.filter_map(|job| if let SnapshotJob::Query(it) = job { Some(it) } else { None }).collect()
@@ -25,7 +25,7 @@ fn finish(fixture: &mut Fixture, query: SlowQuery) {
     fixture.step(vec![call(|replica, now| replica.handle_slow_answer(now, query.run()))]);
 }
 
-/// Asks ten slow queries, of which eight begin.
+/// Sends ten slow queries. Eight of them start, and the other two wait.
 fn ask_many(fixture: &mut Fixture) -> (Vec<Origin>, Vec<SlowQuery>) {
     let (calls, origins) = (0..10).map(|_| fixture.asked(slow("slow"))).unzip();
     fixture.step(calls);
@@ -56,7 +56,7 @@ fn further_queries_wait_in_their_order() {
     let (origins, mut running) = ask_many(&mut fixture);
     assert!(!fixture.replica.has_backlog());
 
-    // A thread becomes free while a job has a newer query.
+    // A thread becomes free while a state machine job is handling a newer query.
     fixture.is_slow = true;
     let newer = fixture.ask(slow("slow"));
     finish(&mut fixture, running.remove(0));

@@ -1,5 +1,5 @@
-//! Tests of snapshots in a replica: when they are written, which entries may be removed, and
-//! snapshots from a leader.
+//! Tests snapshots in a replica: when they are written, which log entries may then be compacted,
+//! and how a leader's snapshot is installed.
 
 use std::io;
 
@@ -26,14 +26,16 @@ fn with(snapshots: SnapshotLimits) -> Fixture {
     Fixture::with(Limits { snapshots, ..Limits::default() }, Index(0))
 }
 
-/// n1 has this many entries of term 2 on disk. None is known to be committed.
+/// Makes n1 a follower with the given number of durable entries of term 2, none of which is known
+/// to be committed.
 fn holding(mut fixture: Fixture, entries: u64) -> Fixture {
     fixture.follow(LogId::default(), &vec![NOOP; entries as usize], 0);
     fixture.persisted();
     fixture
 }
 
-/// n1 is leader of term 1 with this many entries, all applied, durable and acknowledged by n2.
+/// Returns n1 as the leader of term 1. Its entries are all applied, durable, and acknowledged by
+/// n2.
 fn leading(entries: u64) -> Fixture {
     let mut fixture = Fixture::leading();
     grow(&mut fixture, entries);
@@ -52,8 +54,8 @@ impl Fixture {
         self.follow(last, &[], index);
     }
 
-    /// Commits entries up to this index. Each entry uses a page of the log. Returns the snapshot
-    /// that this starts.
+    /// Commits the entries up to `index`, and reports one page of log usage for each entry. Returns
+    /// the last entry of the snapshot that this triggers, if any.
     fn commit_pages(&mut self, index: u64, free_log_bytes: u64) -> Option<LogId> {
         self.commit(index);
         let begun = self.begun();
@@ -70,7 +72,7 @@ impl Fixture {
         self.step(vec![call(move |replica, now| replica.handle_snapshot_written(now, result))]);
     }
 
-    /// The snapshot that was started.
+    /// Returns the last entry of the snapshot that the last step started, if any.
     fn begun(&self) -> Option<LogId> {
         self.find(|ready| ready.frozen.as_ref().map(|frozen| frozen.at()))
     }
@@ -79,7 +81,7 @@ impl Fixture {
         self.find(|ready| ready.compaction)
     }
 
-    /// The answer to the sender of a snapshot.
+    /// Returns the replica's response to the sender of a snapshot.
     fn verdict(&self) -> Option<SnapshotAnswer> {
         self.find(|ready| ready.snapshot_answer.clone())
     }
@@ -101,7 +103,7 @@ impl Fixture {
         self.step(vec![link(peer, up)]);
     }
 
-    /// Writes another snapshot.
+    /// Requests and writes a snapshot, and returns its last entry.
     fn snapshot(&mut self) -> LogId {
         self.ask(Request::Snapshot);
         let at = self.begun().expect("a snapshot that was requested");
@@ -114,7 +116,8 @@ impl Fixture {
     }
 }
 
-/// A machine with the state of a snapshot of nine entries of term 2, one of them a command.
+/// Returns a state machine that was restored from a snapshot of nine entries of term 2. One of the
+/// entries is a command.
 fn machine() -> Machine {
     let mut command = [1u64; 5].map(u64::to_le_bytes).concat();
     command.push(b'a');
@@ -169,8 +172,8 @@ fn a_snapshot_is_due_after_a_number_of_entries_or_bytes() {
     }
 }
 
-/// The next snapshot is due when the log has four times the bytes of the last one, but at most four
-/// times the configured limit.
+/// The next snapshot is due when the log has grown by four times the size of the last snapshot, or
+/// by four times the configured limit if that is less.
 #[test]
 fn large_snapshots_are_written_less_often() {
     let bytes = 2 * PAGE;
@@ -187,7 +190,8 @@ fn large_snapshots_are_written_less_often() {
     }
 }
 
-/// A snapshot frees space in the log, so it must be written while there is still space for it.
+/// A snapshot allows log compaction, but needs disk space itself, so it must be written before the
+/// disk is full.
 #[test]
 fn a_snapshot_is_written_before_the_disk_is_full() {
     let bytes = 64 * PAGE;
@@ -195,11 +199,11 @@ fn a_snapshot_is_written_before_the_disk_is_full() {
     assert_eq!(fixture.commit_pages(20, 21 * PAGE), None);
     assert_eq!(fixture.commit_pages(21, 21 * PAGE), Some(LogId::new(21, 2)));
     fixture.written(Ok(2 * PAGE));
-    // The snapshot itself needs space.
+    // The threshold accounts for the size of the snapshot itself.
     assert_eq!(fixture.commit_pages(25, 7 * PAGE), None);
     assert_eq!(fixture.commit_pages(26, 7 * PAGE), Some(LogId::new(26, 2)));
     fixture.written(Ok(2 * PAGE));
-    // A snapshot for each entry would not help.
+    // Even on a full disk, writing a snapshot after every entry would not help.
     assert_eq!(fixture.commit_pages(29, 0), None);
     assert_eq!(fixture.commit_pages(30, 0), Some(LogId::new(30, 2)));
 }
@@ -227,13 +231,15 @@ fn a_requested_snapshot_is_answered_when_it_is_durable() {
     assert_eq!((fixture.begun(), fixture.answer(second)), (None, None));
     fixture.written(Ok(9));
     assert_eq!(fixture.answer(first), Some(Answer::Snapshot { at, bytes: 9 }));
-    // This snapshot started after the second request, so it serves that one too.
+    // This snapshot was captured after the second request arrived, so it satisfies that request
+    // too.
     assert_eq!(fixture.answer(second), Some(Answer::Snapshot { at, bytes: 0 }));
     assert_eq!(fixture.begun(), None);
 }
 
-/// A majority of other members may have entries that the own disk lacks. A snapshot must not
-/// contain them: a power cut would remove them from the log.
+/// The other members may form a majority and commit entries that are not yet on the leader's disk.
+/// A snapshot must not cover those entries, because a power failure would remove them from the
+/// leader's log.
 #[test]
 fn a_snapshot_waits_until_its_entries_are_durable() {
     let mut fixture = with(fill!(SnapshotLimits { entries: 2 }));
@@ -280,7 +286,7 @@ fn a_failed_snapshot_is_tried_again_later() {
 
 // ---- compaction of the log --------------------------------------------------------------------
 
-/// A state machine whose files have as many bytes as its last command.
+/// A state machine whose reported file size is the length of its last command.
 #[derive(Default)]
 struct InFiles(u64);
 
@@ -374,7 +380,7 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
     let unneeded = LogId::new(1, 1);
     let expected = Compaction { through, unneeded, keep_bytes, log_bytes_max, spare_bytes: bytes };
     assert_eq!(fixture.compaction(), Some(expected));
-    // A member that is not connected can receive a snapshot later.
+    // A disconnected member does not hold back compaction, because it can receive a snapshot later.
     fixture.link(N3, false);
     grow(&mut fixture, 6);
     let through = fixture.snapshot();
@@ -384,12 +390,13 @@ fn entries_that_a_peer_still_needs_are_not_compacted() {
     );
 }
 
-/// n3 answers a snapshot of all entries up to `through`.
+/// Returns a call that delivers n3's response to the snapshot that ends at `through`.
 fn answered(through: LogId, answer: SnapshotAnswer) -> Call {
     call(move |replica, now| replica.handle_snapshot_answer(now, N3, through, &answer))
 }
 
-/// A leader whose log begins after entry 5. It is sending the snapshot of that entry to n3.
+/// Returns a leader whose log is compacted through entry 5, and which is sending the snapshot at
+/// that entry to n3.
 fn sending() -> Fixture {
     let mut fixture = leading(5);
     fixture.link(N3, false);
@@ -406,7 +413,7 @@ fn entries_after_a_snapshot_in_transfer_are_not_compacted() {
     let at = LogId::new(5, 1);
     for (end, unneeded) in [
         (None, at),
-        // n3 receives entries again.
+        // After installing the snapshot, n3 receives entries again.
         (Some(answered(at, SnapshotAnswer::Installed)), LogId::new(7, 1)),
         (Some(call(|replica, now| replica.handle_snapshot_failed(now, N3))), at),
     ] {
@@ -434,8 +441,8 @@ fn a_snapshot_that_a_peer_cannot_use_is_written_again_once() {
     assert_eq!(refuse(&mut fixture, useless()), None, "a second failure has another cause");
 }
 
-/// If a start finds the newest snapshot damaged, it uses an older one. It may still offer the
-/// damaged one to a peer, because its ends are correct.
+/// If the newest snapshot is corrupt at startup, the member loads an older one. It may still offer
+/// the corrupt snapshot to a peer, because both ends of the file are valid.
 #[test]
 fn a_snapshot_that_was_damaged_at_the_start_is_written_again() {
     let mut fixture = sending();
@@ -458,8 +465,8 @@ fn a_received_snapshot_replaces_state_and_log() {
     assert_eq!(fixture.installed(), Some((NINTH, 9)));
     assert_eq!((fixture.replica.applied_index(), fixture.newest()), (Index(9), NINTH));
     assert_eq!(fixture.shown(), 0);
-    // Rule R9: before the reset is durable, nothing is acknowledged and no older snapshot is
-    // removed.
+    // Until the log reset is durable, nothing is acknowledged and no older snapshot is removed
+    // (rule R9 in `docs/learn/paper-to-code.md`).
     assert_eq!((fixture.verdict(), fixture.pruned()), (None, None));
     fixture.step(vec![persisted(earlier)]);
     assert_eq!((fixture.verdict(), fixture.pruned()), (None, None));

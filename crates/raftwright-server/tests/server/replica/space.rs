@@ -1,4 +1,4 @@
-//! Tests of a replica with little disk space: refused writes, refused entries, and a transfer of
+//! Tests a replica that is low on disk space: it rejects writes and entries, and transfers its
 //! leadership.
 
 use raftwright_core::{Index, LogId};
@@ -27,7 +27,7 @@ fn a_full_leader_transfers_leadership_to_the_voter_with_the_most_space() {
     for (own, n2, n3, to) in [
         (little, enough, enough + 1, Some(N3)),
         (little, enough, enough, Some(N2)),
-        // The new leader could not commit entries either.
+        // A transfer would not help, because the new leader could not commit entries either.
         (little, little, enough, None),
         (enough, little, little, None),
     ] {
@@ -53,7 +53,7 @@ fn a_follower_reserves_space_for_votes() {
     let size = encoded_len(payload.len()) as u64;
     let votes = 64 * 1024;
     let last = |fixture: &Fixture| fixture.replica.raft().last_log_id().index;
-    // The first entry, which is not written yet, also needs space.
+    // The first entry has not been written yet, so it also counts against the free space.
     fixture.step(vec![space(size + votes)]);
     fixture.follow(LogId::new(1, 2), &[(Kind::NOOP, &payload)], 0);
     assert_eq!(last(&fixture), Index(1));
@@ -97,7 +97,8 @@ fn the_reserve_is_only_for_ending_sessions() {
 
 #[test]
 fn the_leader_names_the_full_disks_exactly_while_it_refuses_writes() {
-    // This has room for a small entry and the reserve, but not for every renewal.
+    // `little` is enough for the reserve and a small entry, but not for every possible lease
+    // renewal.
     let (little, enough) = (Limits::default().reserved_log_bytes + 1000, 1 << 30);
     for (own, n2, n3, full) in [
         (enough, enough, little, vec![]),

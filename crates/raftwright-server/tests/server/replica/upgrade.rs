@@ -1,4 +1,4 @@
-//! Tests of format upgrades, owners of sessions, and digests of the log.
+//! Tests format upgrades, session ownership, and log digests.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};
@@ -10,14 +10,14 @@ use raftwright_server::replica::{Limits, Origin};
 
 use super::fixture::{Fixture, N2, N3, asked_by, call, link, write};
 
-/// Format version of the next program, which has version 1 of the commands.
+/// The format version of an upgraded application, which supports command version 1.
 const NEW: u32 = newest_format(1);
 
 fn new_program() -> Fixture {
     Fixture::of_program(1, Limits::default(), Index(0))
 }
 
-/// A leader of a cluster with the oldest format.
+/// Returns the leader of a cluster that uses the oldest format.
 fn old_cluster() -> Fixture {
     let mut fixture = new_program();
     fixture.understands(FORMAT_OLDEST);
@@ -176,7 +176,8 @@ fn a_member_with_a_different_log_stops_serving() {
     fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), own))]);
     assert_eq!(fixture.replica.status().diverged_at, None);
 
-    // The digest of the leader covers more entries. It is compared once they are applied here.
+    // The leader's digest covers more entries than this member has, so it is compared after they
+    // are applied.
     let ahead = LogDigest { through: Index(2), value: 7, time: 0 };
     fixture.step(vec![call(move |replica, now| replica.receive_digest(now, Term(2), ahead))]);
     assert_eq!(fixture.replica.status().diverged_at, None);

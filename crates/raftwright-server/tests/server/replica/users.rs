@@ -1,4 +1,4 @@
-//! Users with limited rights: what they may do, and who decides it.
+//! Tests users with limited permissions: what they may do, and where the permissions are checked.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
@@ -21,7 +21,7 @@ fn set_role(read: bool, write: bool) -> AdminCommand {
     AdminCommand::SetRole { name: "role".into(), permissions: vec![permission] }
 }
 
-/// A leader with a session of root.
+/// A leader with an open session of the root user.
 struct Cluster {
     fixture: Fixture,
     session: u64,
@@ -152,8 +152,8 @@ fn only_administrators_administer() {
     assert_eq!(view.audit_records[0].user, format!("cert:{ALICE}"));
 }
 
-/// The leader accepts the write, because the user has the permission until the entry before it is
-/// applied.
+/// The leader accepts the write, because the user keeps the permission until the revocation in the
+/// preceding entry is applied. The write must then be denied when it is applied.
 #[test]
 fn a_revocation_holds_for_all_writes_after_it() {
     let mut cluster = Cluster::new();
@@ -168,7 +168,8 @@ fn a_revocation_holds_for_all_writes_after_it() {
     assert!(cluster.fixture.answer(late).is_none(), "both are in the log");
     cluster.commit();
     assert!(cluster.is_denied(late));
-    // The client was told that the write is not applied. So a copy must not be, either.
+    // The client was told that the write was not applied, so a retry must not be applied either,
+    // even after the permission is restored.
     cluster.administer(set_user(&["role"]));
     let origin = cluster.ask(alice, copy);
     cluster.commit();
@@ -183,7 +184,8 @@ fn without_a_login_a_client_writes_until_logins_are_required() {
     let origin = cluster.ask(UserId::ANONYMOUS, write(session, 1, b"x"));
     cluster.commit();
     assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
-    // The leader accepts the second write, too, because the command before it is not applied yet.
+    // The leader also accepts the second write, because the preceding command, which enables
+    // authentication, has not been applied yet.
     let end = cluster.command(AdminCommand::RequireLogins { token_key: Some("key".into()) });
     let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(UserId::ANONYMOUS));
     cluster.fixture.step(vec![asked_by(root, end), asked_by(late, write(session, 2, b"x"))]);

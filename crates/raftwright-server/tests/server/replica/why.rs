@@ -1,4 +1,4 @@
-//! Tests of the diagnosis, and of the answers to questions about an earlier request.
+//! Tests a replica's diagnostic reports, and queries for the result of an earlier write.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId};
@@ -81,7 +81,7 @@ fn result(session: u64, sequence: u64) -> Request {
     Request::Result(RequestToken { name: RequestName { session, sequence }, secret: 0 })
 }
 
-/// Commits the log and returns the answer.
+/// Commits the whole log, and returns the response to the request from `origin`.
 fn committed(fixture: &mut Fixture, origin: Origin) -> Option<Answer> {
     assert_eq!(fixture.answer(origin), None, "no answer before the commit");
     fixture.persisted();
@@ -100,19 +100,19 @@ fn the_answer_never_applied_requires_a_commit() {
         committed(&mut fixture, asked),
         Some(Answer::WriteResult(WriteResult::Withdrawn { at }))
     );
-    // The request itself arrives now, twice.
+    // Two delayed copies of the withdrawn write arrive.
     for _ in 0..2 {
         let late = fixture.ask(write(session, 1, b"a"));
         let refusal = Refusal::not_applied(Reason::Withdrawn { at: at.index });
         assert_eq!(committed(&mut fixture, late), Some(refusal.into()));
     }
-    // The next request of the session is not affected.
+    // The session's next write is not affected.
     let next = fixture.ask(write(session, 2, b"b"));
     let response = Bytes::from_static(b"1");
     let at = LogId::new(6, 1);
     let written = Answer::Written { at, response: response.clone() };
     assert_eq!(committed(&mut fixture, next), Some(written));
-    // The result of an applied request is answered at once.
+    // The result of an applied write is returned immediately.
     let asked = fixture.ask(result(session, 2));
     assert_eq!(
         fixture.answer(asked),
@@ -132,10 +132,10 @@ fn a_request_before_the_question_in_the_log_is_reported_as_applied() {
         committed(&mut fixture, asked),
         Some(Answer::WriteResult(WriteResult::Applied { at, response }))
     );
-    // The no-op at this index opened no session.
+    // Session 1 never existed, because the entry at index 1 is a no-op.
     let asked = fixture.ask(result(1, 1));
     assert_eq!(committed(&mut fixture, asked), Some(Answer::WriteResult(WriteResult::Expired)));
-    // A session with this number may be opened later.
+    // Session 77 may still be opened by a future entry.
     let asked = fixture.ask(result(77, 1));
     let answer = fixture.answer(asked);
     assert!(matches!(answer, Some(Answer::Refused(_))), "{answer:?}");

@@ -1,5 +1,5 @@
-//! Tests of writes in a replica: one answer for each write, only after it is applied, and one disk
-//! operation for each call.
+//! Tests writes in a replica. Each write gets one response, only after it is applied, and each step
+//! causes at most one disk write.
 
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, Term};

@@ -1,5 +1,5 @@
-//! Tests of several servers in one thread: bootstrap, changed addresses, removal of members, and
-//! snapshots.
+//! Tests clusters of several servers in one thread: bootstrap, address changes, member removal, and
+//! snapshot transfer.
 
 use bytes::Bytes;
 use raftwright_core::{LogId, NodeId, RequestId};
@@ -15,7 +15,7 @@ use super::init::{self};
 use super::net::{Net, T, member, settings};
 use super::{LIST, identity};
 
-/// The addresses in the configuration of this server.
+/// Returns the member addresses in the given server's configuration.
 fn addresses(net: &Net, server: &str) -> Vec<String> {
     let member = net.servers[server].member().expect("a member");
     let members = &member.replica().raft().membership().members;
@@ -28,12 +28,14 @@ fn identity_of(id: u64) -> MemberIdentity {
     MemberIdentity { incarnation: id.into(), id: NodeId(id), address, ..identity(&LIST) }
 }
 
-/// Starts a server with the directory of member `id` at this address, and with this list of initial members.
+/// Starts a server at `address` with the data directory of member `id`, and with `list` as its list
+/// of initial members.
 fn start_at(net: &mut Net, id: u64, address: &str, list: &[&str]) {
     net.servers.insert(address.into(), member(&settings(address, list), identity_of(id), net.now));
 }
 
-/// Starts the three members at these addresses, which they all have as their list.
+/// Starts the three members at the given addresses. Each also uses these addresses as its list of
+/// initial members.
 fn start_all_at(list: [&str; 3]) -> Net {
     let mut net = Net::default();
     for (id, address) in (1..).zip(list) {
@@ -97,7 +99,8 @@ fn copies_wait_while_any_member_answers_at_its_old_address() {
 
 #[test]
 fn copies_that_have_seen_their_originals_go_on_waiting_when_these_stop() {
-    // The third copy either misses its own original, or starts so late that it sees none.
+    // The third copy never sees its own original, which is down. If it starts late, it sees none of
+    // the originals.
     for is_third_late in [false, true] {
         let mut net = start_all_at(LIST);
         net.servers.remove(":3");
@@ -132,7 +135,8 @@ fn members_move_although_another_cluster_has_their_old_addresses() {
     assert_eq!(addresses(&net, ":11"), moved);
 }
 
-/// Nobody has changed that list, so it does not say that an operator wants the move.
+/// The list with which the cluster was created has not been edited, so it is no evidence that an
+/// operator wants to move the member back.
 #[test]
 fn the_list_that_created_the_cluster_confirms_no_copy_at_a_former_address() {
     let mut net = start_all_at(LIST);
@@ -165,12 +169,14 @@ fn a_finished_move_is_stored_in_the_identity() {
 fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
     for is_address_unconfirmed in [false, true] {
         let mut net = Net::default();
-        // The other two may wait as well. Their questions confirm each other, but not the third.
+        // Members 1 and 2 may also be waiting for confirmation of their addresses. Their hellos
+        // confirm each other's address, but not the address of member 3.
         for (id, address) in [(1, ":1"), (2, ":2")] {
             let settings = Settings { is_address_unconfirmed, ..settings(address, &LIST) };
             net.servers.insert(address.into(), member(&settings, identity_of(id), net.now));
         }
-        // Its own list confirms nothing, because it may be a copy whose original is down.
+        // Member 3's own list is not a confirmation, because the server could be a copy whose
+        // original is down.
         start_at(&mut net, 3, ":13", &[":1", ":2", ":13"]);
         net.run(12 * T);
         assert!(net.leader(":1").is_some() && net.leader(":13").is_none());
@@ -186,7 +192,7 @@ fn a_member_at_a_new_address_waits_until_the_configuration_has_it() {
     }
 }
 
-/// A cluster of three members with a leader.
+/// Returns a three-member cluster that has elected a leader.
 fn bootstrapped() -> Net {
     let mut net = Net::default();
     for (place, address) in LIST.iter().enumerate() {
@@ -215,8 +221,8 @@ fn initial_members_form_one_cluster_and_a_late_one_adopts_it() {
             && second.initial_members == third.initial_members
     );
     let leader = net.leader(":1").expect("a leader");
-    // One server crashed before its disk recorded that it is a member. It restarts as an initial
-    // member.
+    // One server crashes before its membership is durable, so it restarts as an initial member that
+    // has not bootstrapped yet.
     let late = list.iter().zip(1..).find(|(_, id)| NodeId(*id) != leader).expect("another");
     let before = net.stored.remove(*late.0);
     net.said.clear();
@@ -227,7 +233,7 @@ fn initial_members_form_one_cluster_and_a_late_one_adopts_it() {
     assert!(!net.said.iter().any(|kind| kind == "admit"), "{:?}", net.said);
 }
 
-/// The addresses of the leader and of one follower.
+/// Returns the addresses of the leader and of one follower.
 fn sides(net: &Net) -> (&'static str, &'static str) {
     let leads = |(_, id): &(&&str, u64)| Some(NodeId(*id)) == net.leader(":1");
     let (leaders, others): (Vec<_>, Vec<_>) = LIST.iter().zip(1..).partition(leads);
@@ -241,8 +247,8 @@ fn change(net: &mut Net, server: &str, number: u64, change: MemberChange) {
     net.servers.get_mut(server).expect("a running server").handle_request(origin, request);
 }
 
-/// A leader removes a follower that receives no messages, although the connections remain. If
-/// `is_mute` is true, the messages that it sends are lost too.
+/// Makes the leader remove a follower that receives no Raft messages, although its connections stay
+/// open. If `is_mute` is true, the messages that the follower sends are lost too.
 fn remove_unheard(is_mute: bool) -> (Net, [&'static str; 2]) {
     let mut net = bootstrapped();
     let (leader, leaver) = sides(&net);
@@ -256,7 +262,7 @@ fn remove_unheard(is_mute: bool) -> (Net, [&'static str; 2]) {
     (net, [leader, leaver])
 }
 
-/// The removed follower must know it after this many election timeouts.
+/// Checks that the removed follower learns of its removal within `timeouts` election timeouts.
 fn removed_unheard(is_mute: bool, timeouts: u64) {
     let (mut net, [_, leaver]) = remove_unheard(is_mute);
     net.run((timeouts - 2) * T);
@@ -276,7 +282,8 @@ fn a_removed_member_learns_it_when_it_receives_no_more_entries() {
     removed_unheard(true, 11);
 }
 
-/// Returns a leader, a peer that lacks compacted entries, and the last compacted entry.
+/// Returns a cluster, the addresses of its leader and of a peer that lacks compacted entries, and
+/// the last compacted entry.
 fn lacking() -> (Net, [&'static str; 2], LogId) {
     let mut net = bootstrapped();
     let (leader, peer) = sides(&net);
@@ -293,7 +300,7 @@ fn lacking() -> (Net, [&'static str; 2], LogId) {
     (net, [leader, peer], id)
 }
 
-/// A client registers, which appends an entry.
+/// Registers a client session, which appends an entry.
 fn register(net: &mut Net, server: &str) {
     let origin = Origin { connection: LOCAL, request: 5, ..Origin::default() };
     let request = Request::Register { one_shot: false };
@@ -306,16 +313,17 @@ fn snapshot_done(net: &mut Net, address: &str, done: SnapshotDone) {
     net.run(T / 10);
 }
 
-/// Verifying and loading a large snapshot may take longer than the time after which a leader
-/// without progress steps down. If it did step down, the next leader would have to send the
-/// snapshot again.
+/// A leader normally steps down if it makes no progress for some time. Verifying and loading a
+/// large snapshot may take longer than that. The leader must not step down in this case, because
+/// the next leader would have to send the snapshot again.
 #[test]
 fn a_leader_stays_leader_while_a_peer_loads_its_snapshot() {
     stays_while_worked_on(false);
     stays_while_worked_on(true);
 }
 
-/// The receiver works without end, before the first piece or after the last one.
+/// Checks that the leader stays while the receiver of its snapshot is busy indefinitely, either
+/// before the first chunk or after the last one.
 fn stays_while_worked_on(with_a_piece: bool) {
     let (mut net, [leader, peer], id) = lacking();
     let other =
@@ -343,8 +351,8 @@ fn stays_while_worked_on(with_a_piece: bool) {
     assert_eq!(net.jobs.iter().filter_map(opens).count(), 1, "the snapshot is sent only once");
 }
 
-/// The state is still in memory. If the snapshot on disk cannot be used, the leader writes a new
-/// one.
+/// The leader still has its state in memory, so it writes a new snapshot if the one on disk is
+/// unusable.
 #[test]
 fn a_leader_replaces_an_unusable_snapshot() {
     for harm in ["damaged", "cannot be read", "cannot be opened"] {
@@ -376,8 +384,8 @@ fn a_leader_replaces_an_unusable_snapshot() {
     }
 }
 
-/// The thread for snapshots may be busy while the connection to the peer breaks and is restored. A
-/// snapshot that was opened for the old connection is not sent on the new one.
+/// The connection to the peer may break and be reestablished while the snapshot thread is busy. A
+/// snapshot that was opened for the old connection must not be sent on the new one.
 #[test]
 fn a_snapshot_is_sent_only_on_the_current_connection() {
     let (mut net, [leader, peer], id) = lacking();

@@ -1,4 +1,4 @@
-//! Tests of who may use a connection that a member opens for its peer.
+//! Tests who may use a dial-back connection, which a member opens at the request of a peer.
 
 use raftwright_core::{NodeId, Time};
 use raftwright_protocol::credential::Credential;
@@ -18,7 +18,7 @@ fn peer(id: u64) -> PeerIdentity {
     PeerIdentity { id: Some(NodeId(id)), cluster, incarnation, epoch: 1, ..PeerIdentity::default() }
 }
 
-/// Returns n1, and its dial to n2.
+/// Returns member n1, and the ID of its pending connection attempt to n2.
 fn dialling() -> (Server, DialId) {
     let mut server = member(&settings(":1", &LIST), identity(&LIST), NOW);
     let dial = dials(&take(&mut server))[0];

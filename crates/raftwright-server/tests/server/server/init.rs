@@ -1,5 +1,5 @@
-//! Tests that one cluster stays one cluster: servers with an empty directory, the request to create
-//! a cluster, and two clusters with a common address.
+//! Tests the protections against split brain. Covers servers with an empty data directory, the
+//! `Init` request that creates a cluster, and two clusters that share an address.
 
 use raftwright_core::{NodeId, RequestId};
 use raftwright_protocol::credential::incarnation_of_key;
@@ -17,10 +17,11 @@ pub(super) const A: &str = "a:1";
 pub(super) const B: &str = "b:1";
 pub(super) const C: &str = "c:1";
 
-/// Longer than a new server listens for the members of a cluster, and than a claim lasts.
+/// A time that exceeds both how long a new server listens for an existing cluster, and how long a
+/// cluster's claim on an address stays valid.
 pub(super) const LONG: u64 = 8 * T;
 
-/// Sends a request as this user, and returns its answer.
+/// Sends a request as `user`, and returns the response.
 fn ask_as(net: &mut Net, address: &str, user: UserId, request: Request) -> Answer {
     net.answers.clear();
     let server = net.servers.get_mut(address).expect("a running server");
@@ -88,7 +89,7 @@ fn members_keep_the_last_data_of_each_other() {
     }
 }
 
-/// Starts a server again, with an empty directory and this list of initial members.
+/// Restarts a server with an empty data directory and the given list of initial members.
 fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
     [A, B, C].into_iter().for_each(|other| net.part(address, other));
     net.stored.remove(address);
@@ -96,10 +97,14 @@ fn lose_data(net: &mut Net, address: &str, list: &[&str]) {
     net.start(settings(address, list), 9);
 }
 
-/// Returns the membership changes that a server has asked for, in order.
+/// Returns the membership changes that a server has recommended to the operator, in order.
 fn remedies(net: &Net, server: &str) -> Vec<Remedy> {
     let remedy = |(address, notice): &(String, Notice)| match notice {
-        Notice::ChangeNeeded { remedy, .. } if address == server => Some(remedy.clone()),
+        Notice::ChangeNeeded { remedy, .. } | Notice::AwaitsAddition(remedy)
+            if address == server =>
+        {
+            Some(remedy.clone())
+        }
         _ => None,
     };
     net.notices.iter().filter_map(remedy).collect()
@@ -113,7 +118,7 @@ fn only_a_server_on_loopback_creates_a_cluster_alone() {
         (A, None, false),
         ("192.0.2.1:1", None, false),
         (":1", Some("0.0.0.0:1"), false),
-        // A tunnel or a proxy may lead there.
+        // The server binds to loopback, but may be reachable through a tunnel or a proxy.
         (A, Some("127.0.0.1:1"), false),
     ];
     for (address, bind, creates) in cases {
@@ -149,7 +154,7 @@ fn a_server_that_joins_creates_no_cluster() {
     }
 }
 
-/// The request arrives before the other members dial the server.
+/// The `Init` request arrives before the other members have connected to the server.
 #[test]
 fn a_first_server_that_lost_its_data_creates_no_second_cluster() {
     let mut net = grown();
@@ -198,7 +203,7 @@ fn two_clusters_with_one_address_report_each_other() {
 #[test]
 fn an_empty_server_is_advised_by_the_current_members() {
     let mut net = grown();
-    // It was no initial member, and it is a member now.
+    // `C` is not an initial member, but was added later.
     lose_data(&mut net, C, &[A, B]);
     net.run(LONG);
     assert!(remedies(&net, C).iter().all(|remedy| remedy.replaces.as_deref() == Some(C)));
@@ -207,7 +212,8 @@ fn an_empty_server_is_advised_by_the_current_members() {
     assert!(remedies(&net, C).last().expect("advice").replaces.is_none());
 }
 
-/// Starts a server with an empty directory and a key, which is told to create a cluster of one.
+/// Starts a server with an empty data directory and a key, configured to create a single-member
+/// cluster.
 fn start_new(net: &mut Net, address: &str) {
     [A, B, C].into_iter().for_each(|other| net.part(address, other));
     net.stored.remove(address);

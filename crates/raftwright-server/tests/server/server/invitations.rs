@@ -1,4 +1,4 @@
-//! Tests of servers that are invited before they start.
+//! Tests servers that are invited, that is, added to the cluster before they start.
 
 use raftwright_core::{Membership, NodeId, RequestId};
 use raftwright_log::NodeState;
@@ -116,7 +116,8 @@ fn a_running_server_is_added_as_a_learner_once() {
         assert!(members(&net).stays_learner(id) && members(&net).voters.len() == 3);
     }
     assert_eq!(net.leader(D), net.leader(A));
-    // The same data directory, new again and at another address.
+    // Start a server with the same incarnation (data directory ID) at another address, as if it had
+    // never joined.
     net.start(settings("e:1", &[]), 4);
     for address in [D, "e:1"] {
         let again = try_change(&mut net, MemberChange::AddLearner(address.into()));

@@ -1,4 +1,5 @@
-//! Tests of the record of what members publish.
+//! Tests how the data that members publish, such as their names, is recorded in the replicated
+//! state.
 
 use raftwright_core::{Index, LogId, Membership, NodeId};
 use raftwright_log::MemberIdentity;
@@ -13,7 +14,7 @@ use super::net::{Net, T, member, settings};
 use super::{LIST, identity};
 use crate::Echo;
 
-/// Runs three members, which publish `a`, `b` and `c` under this key.
+/// Starts three members, which publish the values `a`, `b` and `c` under `key`.
 fn cluster(key: &str) -> Net {
     let mut net = Net::default();
     for ((id, address), value) in (1..).zip(LIST).zip(["a", "b", "c"]) {

@@ -1,4 +1,4 @@
-//! Tests of the decisions of a server, without sockets: dials and pauses, joining a cluster,
+//! Tests a server's decisions without sockets: connection attempts and backoff, joining a cluster,
 //! removal, and disk space.
 
 mod clusters;
@@ -42,7 +42,8 @@ fn dials(actions: &[Action]) -> Vec<DialId> {
     actions.iter().filter_map(dial).collect()
 }
 
-/// Returns an initial member with one other server to dial, and its first dial.
+/// Returns an initial member of a two-member cluster, and its first attempt to connect to the other
+/// member.
 fn initial_member() -> (Server, DialId) {
     let mut server = joining(&settings(":1", &[":1", ":2"]), 1, Time(0));
     let first = dials(&take(&mut server));
@@ -50,7 +51,7 @@ fn initial_member() -> (Server, DialId) {
     (server, first)
 }
 
-/// Advances the time until the next dial.
+/// Advances the time until the server's next connection attempt.
 fn next_dial(server: &mut Server, now: &mut Time) -> DialId {
     for _ in 0..100 {
         *now = (*now).max(server.next_deadline().expect("a deadline"));
@@ -132,7 +133,7 @@ fn a_dial_without_a_welcome_is_given_up() {
     assert_eq!(now, Time(30_000));
     assert!(format!("{actions:?}").contains("cannot reach"), "{actions:?}");
     assert_eq!(dials(&actions), []);
-    // The connection is established after all, but is no longer needed.
+    // The abandoned attempt succeeds after all, but the connection is no longer needed.
     server.handle_dial_result(now + 1, dial, Ok((GUEST, NO_KEY)));
     assert!(closes(&take(&mut server), GUEST));
     let dial = next_dial(&mut server, &mut now);
@@ -206,7 +207,7 @@ fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
     assert!(why.contains("the lists of initial members differ"), "{why}");
 }
 
-/// The identity of member 1 in a cluster with these addresses.
+/// Returns the identity of member 1 in a cluster with the given addresses.
 fn identity(addresses: &[&str]) -> MemberIdentity {
     let initial_member = |(place, address): (usize, &&str)| InitialMember {
         address: (*address).to_owned(),
@@ -244,7 +245,8 @@ fn a_removed_server_ignores_an_older_admission() {
     server.handle_frames(Time(1), GUEST, vec![admit(8)], 0);
     take(&mut server);
     assert_eq!(server.take_end(), None);
-    // One configuration can lack its former id and contain the new one.
+    // Index 9 is accepted, because a single configuration can both remove the former ID and add the
+    // new one.
     server.handle_frames(Time(2), GUEST, vec![admit(9)], 0);
     assert_eq!(server.take_end(), None, "the change of identity is not stored yet");
     let stores = |action: &Action| matches!(action, Action::Store(_));
@@ -252,7 +254,8 @@ fn a_removed_server_ignores_an_older_admission() {
     assert_eq!(server.take_end(), Some(End::Member));
 }
 
-/// While one member is away, the others may all restart. They still refuse a copy of its directory.
+/// All other members may restart while one member is down. They must still reject a copy of that
+/// member's data directory.
 #[test]
 fn the_last_start_of_an_absent_member_is_remembered() {
     let away = PeerBoot { id: NodeId(3), incarnation: 3, epoch: 5, nonce: 9 };
@@ -278,7 +281,8 @@ fn the_last_start_of_an_absent_member_is_remembered() {
     assert!(table.contains(&away), "{table:?}");
 }
 
-/// A refusal by member `id`, which says that member 1 or member `id` itself was removed.
+/// Returns a rejection from member `id`. The reason says that either member 1 or member `id` itself
+/// was removed.
 fn refusal(id: u64, reason: HelloReason) -> Frame {
     let party = |id: u64| PeerIdentity {
         cluster: Some(77),
@@ -291,8 +295,8 @@ fn refusal(id: u64, reason: HelloReason) -> Frame {
     Frame::Refused(Box::new(refused))
 }
 
-/// Dials the members of a cluster of five, which answer with these refusals. Returns the end of the
-/// server, if it ends.
+/// Lets member 1 of a five-member cluster connect to its peers, which respond with the given
+/// rejections. Returns why the server stops, if it does.
 fn removed_by(answers: &[(u64, HelloReason)]) -> Option<End> {
     let list = [":1", ":2", ":3", ":4", ":5"];
     let mut server = member(&settings(":1", &[]), identity(&list), Time(0));
@@ -315,7 +319,7 @@ fn a_removal_counts_when_a_majority_of_the_others_confirms_it() {
     assert_eq!(removed_by(&[(2, removed(9)), (4, removed(1 << 40))]), None);
     let three = [(2, removed(1 << 40)), (3, removed(9)), (5, removed(12))];
     assert_eq!(removed_by(&three), Some(End::Removed(Index(9))));
-    // A member that was removed itself cannot know.
+    // Members that were removed themselves cannot know, so they do not count.
     let some_left = [(2, left.clone()), (3, left.clone()), (5, removed(12))];
     assert_eq!(removed_by(&some_left), Some(End::Removed(Index(12))));
     assert_eq!(removed_by(&[(2, left.clone()), (3, left.clone()), (5, left)]), None);
@@ -376,7 +380,7 @@ fn a_failed_segment_counts_as_a_full_disk_only_without_space() {
         (Err(no_segment(ErrorKind::Other)), wanted, all),
         (Err(no_segment(ErrorKind::StorageFull)), wanted, ROOM.spare_bytes),
         (Ok(()), ROOM, all),
-        // The log has reused old segments meanwhile, so it needs no new one.
+        // The log has recycled old segments in the meantime, so it no longer needs a new one.
         (Err(no_segment(ErrorKind::StorageFull)), ROOM, all),
     ] {
         own.handle_segment_made(Time(1), result, room);
@@ -435,8 +439,8 @@ fn a_member_without_requests_in_progress_stops_at_once() {
     assert_eq!(server.take_end(), Some(End::Stopped));
 }
 
-/// A server may be added to a cluster, or removed from one, while it stops. It stores that for its
-/// next start, and ends.
+/// A server may be added to or removed from a cluster while it is shutting down. It stores the
+/// change for its next startup, and then exits.
 #[test]
 fn a_stopping_server_stores_its_new_role_and_ends() {
     let mut admitted = readmitted();

@@ -1,5 +1,5 @@
-//! Runs several servers in one thread, for the tests. Their connections are reliable. All actions
-//! are carried out at once, until none is left.
+//! A test harness that runs several servers in one thread. Connections are reliable, and the
+//! harness executes the servers' actions immediately until none is left.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,13 +25,13 @@ use raftwright_server::{DynStateMachine, Hosted};
 
 use crate::Echo;
 
-/// Credential of a server whose data directory has no key.
+/// The credential of a server whose data directory has no key.
 pub const NO_KEY: Credential = Credential { key: None, user: UserId::ROOT };
 
 /// The election timeout, in milliseconds.
 pub const T: u64 = 1000;
 
-/// The space of a log that has a spare segment.
+/// The space report of a log that has a spare segment.
 pub const ROOM: LogSpace = LogSpace { spare_bytes: 64 << 20, segment_wanted: false, log_bytes: 0 };
 
 pub fn settings(address: &str, cluster: &[&str]) -> Settings {
@@ -54,13 +54,13 @@ pub fn joining(settings: &Settings, incarnation: u128, now: Time) -> Server {
     Server::Joining(Box::new(Joining::new(settings.clone(), &state, 7, now)))
 }
 
-/// Returns a member with an empty log, at its first start.
+/// Returns a member with an empty log, at its first startup.
 pub fn member(settings: &Settings, me: MemberIdentity, now: Time) -> Server {
     let machine = Box::new(Hosted::new(|| Echo));
     start_member(settings, me, (machine, Limits::default()), now, Vec::new())
 }
 
-/// Returns a member with another state machine.
+/// Like `member`, but with the given state machine and limits.
 pub fn member_with(
     settings: &Settings,
     me: MemberIdentity,
@@ -70,7 +70,7 @@ pub fn member_with(
     start_member(settings, me, machine, now, Vec::new())
 }
 
-/// Returns a member that knows these starts of other members.
+/// Like `member`, but the member remembers the given last startups of its peers.
 pub fn member_that_knows(
     settings: &Settings,
     me: MemberIdentity,
@@ -104,13 +104,13 @@ fn start_member(
     Server::Member(Box::new(Member::new(start).expect("an empty log")))
 }
 
-/// Runs one step of a server, with the work of its state machine.
+/// Runs one step of a server, followed by its next state machine job.
 pub fn step(server: &mut Server, now: Time) {
     server.step(now, &mut NoHooks);
     finish_job(server, now);
 }
 
-/// Does the next work of a server's state machine, if there is any.
+/// Runs the server's next state machine job, if there is one.
 pub fn finish_job(server: &mut Server, now: Time) {
     if let Some(member) = server.member_mut()
         && let Some(job) = member.take_job()
@@ -133,7 +133,7 @@ pub fn decoded(encoded: EncodedFrame) -> Frame {
     RawFrame::decode(frame).expect("a valid frame")
 }
 
-/// The error of a segment that could not be created.
+/// Returns the error for a spare segment that could not be created.
 pub fn no_segment(kind: std::io::ErrorKind) -> SpareSegmentError {
     let path = PathBuf::from("wal/02.seg");
     match kind {
@@ -142,7 +142,7 @@ pub fn no_segment(kind: std::io::ErrorKind) -> SpareSegmentError {
     }
 }
 
-/// One end of a connection: the server and its connection id.
+/// One end of a connection: the server's address and its connection ID.
 type Side = (String, ConnectionId);
 
 #[derive(Default)]
@@ -156,20 +156,21 @@ pub struct Net {
     pub stored: BTreeMap<String, NodeState>,
     /// The kinds of all frames that were sent.
     pub said: Vec<String>,
-    /// Consensus messages from the first to the second address are lost, although the connections
-    /// remain.
+    /// Pairs of sender and receiver between which Raft messages are dropped, although the
+    /// connections stay open.
     pub lost: Vec<(String, String)>,
-    /// The server whose disk hangs, and the last write that waits for it.
+    /// The server whose disk hangs, and its latest pending write.
     pub hung_disk: Option<(String, Option<WriteId>)>,
-    /// The servers that learned about their removal.
+    /// The servers that have learned of their removal.
     pub removed: Vec<String>,
     /// The logs of the servers that have a data directory.
     pub logs: BTreeMap<String, (Log, DataDir)>,
     /// The snapshot threads of the servers that have one.
     pub workers: BTreeMap<String, SnapshotWorker>,
-    /// The jobs for the snapshot threads of the others. The tests carry them out.
+    /// The snapshot jobs of servers that have no snapshot thread. The tests execute these jobs
+    /// themselves.
     pub jobs: Vec<SnapshotJob>,
-    /// The answers to the requests of the tests.
+    /// The responses to the tests' requests.
     pub answers: Vec<Answer>,
     /// The notices of all servers, with their addresses.
     pub notices: Vec<(String, Notice)>,
@@ -219,7 +220,7 @@ impl Net {
         self.logs.insert(address, (log, dir));
     }
 
-    /// Ends a server at once, and closes its data directory.
+    /// Kills a server, and closes its data directory.
     pub fn kill(&mut self, address: &str) {
         self.servers.remove(address);
         self.workers.remove(address);
@@ -236,7 +237,7 @@ impl Net {
         }
     }
 
-    /// Advances the time in steps of ten milliseconds.
+    /// Advances the time in steps of 10 ms.
     pub fn run(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             self.settle();
@@ -372,7 +373,8 @@ impl Net {
         Some(other)
     }
 
-    /// Servers that became members continue as members.
+    /// Restarts each server that has finished joining as a member, and records the servers that
+    /// were removed.
     fn move_in(&mut self) {
         let addresses: Vec<String> = self.servers.keys().cloned().collect();
         for address in addresses {
@@ -397,7 +399,7 @@ impl Net {
         }
     }
 
-    /// The id of the current leader, as this server knows it.
+    /// Returns the ID of the current leader, according to the server at `address`.
     pub fn leader(&self, address: &str) -> Option<NodeId> {
         self.servers.get(address)?.member()?.replica().raft().leader()
     }

@@ -1,5 +1,5 @@
-//! Tests of fairness between clients: limits on requests and answers that a client may have in
-//! progress.
+//! Tests fair queuing between clients, and the limits on a client's requests in progress and unread
+//! responses.
 
 use std::io::{self, Read};
 
@@ -20,12 +20,12 @@ use raftwright_server::{Admission, Entry, Extensions, Hosted, Queries, Snapshot,
 use super::net::{NO_KEY, Net, ROOM, T, finish_job, member_with, settings, take};
 use super::{LIST, hello, identity};
 
-/// The size of each answer.
+/// The size of each response.
 const ANSWER_BYTES: usize = 1 << 20;
 
 const COSTLY: &str = "costly";
 
-/// A state machine with long answers, and one costly command.
+/// A state machine with large responses and one expensive command.
 struct Talker;
 
 impl StateMachine for Talker {
@@ -66,17 +66,17 @@ impl Queries for Talker {
     }
 }
 
-/// The leader of a cluster of one member, with its unfinished write.
+/// The leader of a single-member cluster, with its pending disk write.
 struct Leader {
     server: Server,
     now: Time,
     write_id: Option<WriteId>,
-    /// Bytes that wait for each socket.
+    /// The connection and the size in bytes of each frame that a client has not read yet.
     unread: Vec<(ConnectionId, usize)>,
     resumed: Vec<ConnectionId>,
 }
 
-/// Records the connections of the requests that the replica receives, in order.
+/// Records the connection of each request that the replica receives, in order.
 #[derive(Default)]
 struct Asked(Vec<u64>);
 
@@ -105,7 +105,7 @@ impl Leader {
         leader
     }
 
-    /// Runs one step. Returns the connections of the requests that it took.
+    /// Runs one step, and returns the connection of each request that the replica received.
     fn step(&mut self) -> Vec<u64> {
         let mut asked = Asked::default();
         self.server.step(self.now, &mut asked);
@@ -127,7 +127,7 @@ impl Leader {
         }
     }
 
-    /// The clients read everything that was sent to them.
+    /// Lets the clients read everything that was sent to them. Returns the number of bytes.
     fn read(&mut self) -> usize {
         let read = std::mem::take(&mut self.unread);
         for (id, _) in &read {
@@ -154,7 +154,7 @@ impl Leader {
     }
 }
 
-/// A request that appends an entry and needs no session.
+/// Returns a request that appends an entry and needs no session.
 fn write() -> Request {
     Request::Register { one_shot: true }
 }
@@ -294,7 +294,8 @@ fn forward(client: u64) -> impl Fn(u64) -> Frame {
 fn forwarded_requests_of_many_clients_have_a_common_limit() {
     let mut leader = Leader::leading(ClientLimits { shared_max: 48, ..ClientLimits::default() });
     let now = leader.now;
-    // Those of a lost connection do not count any more.
+    // Connect twice, to check that the requests of a lost connection no longer count toward the
+    // limit.
     for id in [5, 6] {
         let follower = connect_follower(&mut leader, id);
         leader.step();
@@ -349,7 +350,7 @@ fn a_client_that_reads_no_answers_receives_few() {
         most,
         "one step sends this many answers, and the next ones send none"
     );
-    // Other clients still receive answers.
+    // Other clients still receive responses.
     leader.connect(6);
     leader.ask(6, 1, &read());
     leader.step();
@@ -389,7 +390,8 @@ fn a_ping_before_the_hello_does_not_upset_the_count_of_unread_answers() {
     leader.server.handle_frames(leader.now, id, frames, 0);
     leader.step();
     leader.read();
-    // A server that sees too much unread would make this client read its welcome first.
+    // If the server overestimated the unread bytes, it would hold back this client's request until
+    // the client had read its welcome.
     leader.connect(11);
     leader.ask(11, 1, &read());
     assert_eq!(leader.step(), [11]);
@@ -428,7 +430,7 @@ fn a_stopping_member_answers_all_requests_that_it_has_read() {
     assert_eq!(answers, 5000);
 }
 
-/// A leader with clients inside its process.
+/// A leader with in-process clients.
 struct Inside {
     leader: Leader,
     clients: LocalClients<()>,
@@ -448,7 +450,7 @@ impl ReplicaHooks for Commands {
 }
 
 impl Inside {
-    /// Returns a leader whose process has two sessions.
+    /// Returns a leader whose in-process clients have opened two sessions.
     fn new() -> Self {
         let leader = Leader::leading(ClientLimits::default());
         let mut inside = Self { leader, clients: LocalClients::new(":1".into(), 7, 7), last_op: 0 };
@@ -474,7 +476,8 @@ impl Inside {
         id
     }
 
-    /// Runs one step, in which the disk confirms nothing. Returns the commands that it took.
+    /// Runs one step without completing any disk write. Returns the commands that the replica
+    /// received.
     fn step(&mut self) -> Vec<Bytes> {
         let (Leader { server, now, write_id, .. }, mut taken) =
             (&mut self.leader, Commands::default());
@@ -493,7 +496,7 @@ impl Inside {
         taken.0
     }
 
-    /// Runs until all operations have ended. Returns the commands that the leader took.
+    /// Runs until all operations have finished. Returns the commands that the replica received.
     fn finish(&mut self) -> Vec<Bytes> {
         let mut taken = Vec::new();
         while self.clients.next_deadline().is_some() {

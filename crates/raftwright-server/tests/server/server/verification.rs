@@ -1,4 +1,4 @@
-//! Tests of the comparison of states, and of the resync of a member.
+//! Tests the comparison of state hashes between members, and the resync of a member.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use super::net::{Net, T, settings};
 
 const ADDRESSES: [&str; 5] = [":1", ":2", ":3", ":4", ":5"];
 
-/// A state machine that begins with another number on some members.
+/// A state machine that holds one number. To simulate corruption, the tests give some members a
+/// different initial number.
 struct Number(u64);
 
 impl StateMachine for Number {
@@ -57,7 +58,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a member for each number. The first one leads.
+    /// Starts one member for each initial number. The first member becomes the leader.
     fn start(numbers: &[u64], verify_interval: Option<u64>) -> Self {
         let mut cluster = Self {
             net: Net::default(),
@@ -76,7 +77,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the member with this id, after a crash if it runs.
+    /// Starts the member with the given ID. If it is running, kills it first.
     fn restart(&mut self, id: usize) {
         let (list, address) = (&ADDRESSES[..self.numbers.len()], ADDRESSES[id - 1]);
         self.net.kill(address);
@@ -93,7 +94,8 @@ impl Cluster {
         self.net.start_from(dir, settings(address, list), (Box::new(machine), self.limits.clone()));
     }
 
-    /// Sends a request to a server, and runs the cluster until the answer comes, and a while longer.
+    /// Sends a request to a server, and runs the cluster until five election timeouts after the
+    /// response.
     fn ask(&mut self, address: &str, request: Request) -> Answer {
         let origin = Origin { connection: LOCAL, request: 1, ..Origin::default() };
         let server = self.net.servers.get_mut(address).expect("a server");
@@ -123,7 +125,8 @@ impl Cluster {
         self.net.servers[address].member().expect("a member").replica().status()
     }
 
-    /// Returns for each member if it knows of a difference, and the number that its program reads, if it may.
+    /// Returns two values for each member: whether it knows of a state hash mismatch, and the
+    /// number that its application reads, or `None` if reads are blocked.
     fn seen(&self) -> Vec<(bool, Option<u64>)> {
         let seen = |(address, state): (&str, &StateView<Number>)| {
             let (status, number) = (self.status(address), state.try_read(|it| it.0).ok());
@@ -261,11 +264,12 @@ fn without_a_majority_there_is_only_an_alarm() {
 fn members_that_do_not_answer_are_named_and_count_for_nobody() {
     let mut cluster = Cluster::start(&[7, 7, 8, 7, 7], None);
     cluster.net.kill(":4");
-    // The snapshot thread of this one hangs.
+    // Make the snapshot thread of member 5 hang.
     let worker = cluster.net.workers.remove(":5").expect("a worker");
     assert_eq!(cluster.verify(":1"), [Differs, Differs, Differs, NoAnswer, NoAnswer]);
 
-    // Its late answer does not count for the next comparison, which ends the alarm of the majority.
+    // The late hash from member 5 does not count in the next comparison. That comparison clears the
+    // alarm on the members of the majority.
     cluster.net.workers.insert(":5".into(), worker);
     let job = cluster.net.jobs.pop().expect("the hash");
     cluster.net.run_snapshot_job(":5", job);
@@ -291,7 +295,7 @@ fn a_single_member_does_not_compare_by_itself() {
 
 #[test]
 fn only_equal_programs_are_compared_and_learners_have_no_vote() {
-    // Each member has a version of the commands and a hash. The first three are the voters.
+    // Each member has a command version and a state hash. The first three members are the voters.
     let verdicts = |members: &[(u32, &str)]| {
         let answer = |(id, (version, hash)): (u64, &(u32, &str))| {
             let program = newest_format(*version).to_string();

@@ -1,4 +1,5 @@
-//! Events of the model, each encoded as one number so that a long trail fits in memory.
+//! The events of the model. Each is encoded as a single number, so that the search can afford to
+//! remember the event that led to every state.
 
 use raftwright_core::{NodeId, RoleKind};
 
@@ -7,11 +8,12 @@ use super::catalog::StateCatalog;
 use super::member::MemberEvent;
 use super::world::WorldState;
 
-/// Event: a message that arrives, or something else that happens to a member.
+/// An encoded event: either the delivery of a message, or an [`EventKind`] at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EventCode(pub(super) u32);
 
-/// Kind of an event that is not a message. Its number is part of an [`EventCode`].
+/// The kind of an event other than a message delivery. Its discriminant is part of an
+/// [`EventCode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EventKind {
     Persist,
@@ -41,7 +43,7 @@ const KINDS: [EventKind; 11] = [
     EventKind::Read,
 ];
 
-/// Lowest code of a message. Lower codes are other events.
+/// Codes from this value upward are message deliveries. Lower codes are other events.
 const MESSAGES: u32 = 1024;
 
 impl EventCode {
@@ -49,20 +51,20 @@ impl EventCode {
         Self((kind as u32) << 6 | (at as u32) << 3 | peer as u32)
     }
 
-    /// Returns the code of the event that a message reaches its receiver. `late`: the receiver has
-    /// not heard its leader for an election timeout.
+    /// Returns the event that delivers a message. `late` means that the receiver has not heard from
+    /// its leader for an election timeout.
     pub(super) const fn of_delivery(envelope: u32, late: bool) -> Self {
         Self(MESSAGES + 2 * envelope + late as u32)
     }
 
-    /// Returns the number of the message that an event delivers, and `true` if it arrives late.
+    /// Returns the number of the message that this event delivers, and whether it arrives late.
     /// Returns `None` for other events.
     pub(super) fn delivered_message(self) -> Option<(u32, bool)> {
         let code = self.0.checked_sub(MESSAGES)?;
         Some((code / 2, code % 2 == 1))
     }
 
-    /// Returns the kind of the event, or `None` for a message.
+    /// Returns the kind of the event, or `None` for a message delivery.
     pub(super) fn kind(self) -> Option<EventKind> {
         KINDS.get((self.0 >> 6) as usize).copied().filter(|_| self.0 < MESSAGES)
     }
@@ -75,7 +77,7 @@ impl EventCode {
         (self.0 & 7) as usize
     }
 
-    /// Returns the event as the member handles it, or `None` for a message.
+    /// Converts the event to a `MemberEvent`. Returns `None` for a message delivery.
     pub(super) fn member_event(self) -> Option<MemberEvent<'static>> {
         let peer = NodeId(self.peer() as u64 + 1);
         Some(match self.kind()? {
@@ -93,8 +95,8 @@ impl EventCode {
         })
     }
 
-    /// Returns the events that this one causes at other members: the other end of a connection
-    /// notices that it breaks.
+    /// Returns the events that this event causes at other members. After a crash or a reconnect,
+    /// the affected peers see their connections break.
     pub(super) fn events_at_peers(self, members: usize) -> Vec<Self> {
         let at = self.at();
         match self.kind() {
@@ -108,7 +110,7 @@ impl EventCode {
     }
 }
 
-/// Lists every event that can happen next in a state of the model, in a fixed order.
+/// Lists every event that can happen next in `world`, in a fixed order.
 pub(super) fn list_events(
     bounds: &Bounds,
     world: &WorldState,
@@ -133,7 +135,7 @@ pub(super) fn list_events(
     }
 }
 
-/// Adds the events that can happen next at one member, except deliveries of messages.
+/// Adds the events that can happen next at one member, except message deliveries.
 fn list_events_at(
     at: usize,
     bounds: &Bounds,

@@ -1,8 +1,10 @@
-//! Stores every distinct member state, message and chronicle once, under a number.
+//! Interns member states, messages and chronicles (see `rules.rs`): each distinct value is stored
+//! once and identified by a number.
 //!
-//! A state of the world consists of these numbers and takes a few dozen bytes. The effect of an
-//! event on a member is computed once, however many worlds contain that member. Both make the
-//! search fast: the core runs once in some hundred transitions.
+//! A world state, which describes the whole cluster, consists of these numbers and takes only a few
+//! dozen bytes. The effect of an event on a member state is cached, so it is computed once no
+//! matter how many world states contain that member state. As a result, the Raft core runs only
+//! once per several hundred transitions.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -15,11 +17,10 @@ use super::member::{Envelope, MemberEvent, MemberState, Setting};
 use super::rules::Chronicle;
 use super::table::Pairs;
 
-/// New names of all members: `names[id - 1]`.
+/// A permutation of the member IDs. Member `id` is renamed to `names[id - 1]`.
 pub(super) type Renaming = Vec<NodeId>;
 
-/// Stores each distinct value of one type once, under a number, with its fingerprints under every
-/// renaming of the members.
+/// The interned values of one type, each with its fingerprints under every renaming of the members.
 pub(super) struct InternedValues<T> {
     pub(super) values: Vec<T>,
     prints: Vec<u128>,
@@ -27,19 +28,20 @@ pub(super) struct InternedValues<T> {
     renamings: usize,
 }
 
-/// Effect of an event on a member.
+/// The effect of an event on a member.
 pub(super) struct EventEffect {
-    /// Number of the member's next state.
+    /// The number of the member's next state.
     pub(super) next: u32,
-    /// Numbers of the messages that the member sends, in order.
+    /// The numbers of the messages that the member sends, in order.
     pub(super) sent: Vec<u32>,
-    /// `true` if something that concerns other members may have changed: [`Chronicle::check_step`].
+    /// Whether the event may affect the rules that involve several members, so that
+    /// [`Chronicle::check_step`] must run.
     pub(super) notable: bool,
-    /// Rule that the member breaks by itself, if any.
+    /// The rule that the member violates on its own, if any.
     pub(super) broken: Option<String>,
 }
 
-/// Term and role of a member, which decide which messages can still have an effect.
+/// The term and role of a member, which determine which messages can still have an effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemberTerm {
     pub(super) durable_term: u64,
@@ -47,19 +49,20 @@ pub(super) struct MemberTerm {
     pub(super) role: RoleKind,
 }
 
-/// Properties of a member's state that the search needs often.
+/// Cached properties of a member state that the search needs often.
 #[derive(Clone, Copy)]
 pub(super) struct MemberSummary {
     pub(super) role_and_term: MemberTerm,
     pub(super) writes: bool,
-    /// `true` if it follows a leader, whether it heard that leader recently or not.
+    /// Whether the member follows a leader, even if it has not heard from that leader recently.
     pub(super) follows: bool,
     pub(super) hands_over: bool,
-    /// Peers for which it reads its log, one bit for each.
+    /// A bitmask of the peers for which a log read is pending.
     pub(super) reads: u8,
 }
 
-/// Properties of a message that decide if it can still have an effect, and how it is delivered.
+/// The properties of a message that determine whether it can still have an effect, and how it is
+/// delivered.
 #[derive(Clone, Copy)]
 pub(super) struct MessageSummary {
     pub(super) from: usize,
@@ -130,11 +133,11 @@ impl<T> InternedValues<T> {
     }
 }
 
-/// Value that contains names of members.
+/// A value that contains member IDs.
 trait RenameMembers {
     /// Distinguishes the fingerprints of different types.
     const KIND: u64;
-    /// Replaces the names of all members in the value.
+    /// Replaces all member IDs in the value.
     fn rename(&mut self, names: &dyn Fn(NodeId) -> NodeId);
 }
 
@@ -201,8 +204,8 @@ impl StateCatalog {
         self.chronicles.intern(chronicle, &self.renamings).0
     }
 
-    /// Returns the number of the [`EventEffect`] of an event at a member. Runs the consensus core
-    /// only if the effect is not known yet.
+    /// Returns the number of the [`EventEffect`] of an event at a member. Runs the Raft core only
+    /// if the effect is not cached yet.
     pub(super) fn effect_of(&mut self, member: u32, action: EventCode) -> u32 {
         if let Some(known) = self.known.get(member, action.0) {
             return known;
@@ -235,20 +238,25 @@ impl StateCatalog {
         number
     }
 
-    /// Returns `true` if a message can have no effect any more. A durable term never falls, not
-    /// even in a crash, so a message that is dead because of one stays dead. `passed` means that
-    /// the receiver's durable term has reached that of the message.
+    /// Returns `true` if a message can no longer have any effect, so that the search may drop it.
     ///
-    /// - An answer to an append or to a vote request matters only to the leader or the candidate of
-    ///   its term. A receiver that has this term on its disk and is neither will never be: it would
-    ///   campaign in a higher term. The answer could only teach the term, which is known.
-    /// - A refused vote or pre-vote teaches its term. It can also take back a grant that was
-    ///   counted, which is the same as a world in which the grant has not arrived yet.
-    /// - A granted pre-vote counts only in the term below its own.
-    /// - An order to campaign, or any request, is not obeyed if its term is below the receiver's
-    ///   own. A request is still refused, which teaches the sender the receiver's term, unless the
-    ///   sender knows the last term already. The refusal may replace an answer that waits for the
-    ///   disk, which is the same as a world in which that answer is never delivered.
+    /// The rules rely on durable terms. These never decrease, even in a crash, so a dead message
+    /// stays dead. In the code, `passed` means that the receiver's durable term has reached the
+    /// term of the message.
+    ///
+    /// - A response to an append or to a vote request matters only to the leader or candidate of
+    ///   its term. If the receiver has that term on disk and has neither role, it never will,
+    ///   because it would campaign in a higher term. The response could only tell it a term that it
+    ///   already knows.
+    /// - A rejected vote or pre-vote tells the receiver its term. It can also cancel a grant that
+    ///   was already counted, but that is equivalent to a world in which the grant has not arrived
+    ///   yet.
+    /// - A granted pre-vote counts only while the receiver is in the preceding term.
+    /// - `TimeoutNow` and other requests are not obeyed if their term is below the receiver's. A
+    ///   request is still rejected, which tells the sender the receiver's term, so it stays alive
+    ///   unless the sender already knows the last term. The rejection may also replace a response
+    ///   that is waiting for the disk, but that is equivalent to a world in which that response is
+    ///   never delivered.
     pub(super) fn is_dead(&self, envelope: u32, roles_and_terms: &[MemberTerm]) -> bool {
         let label = self.labels[envelope as usize];
         let (to, from) = (roles_and_terms[label.to], roles_and_terms[label.from]);
@@ -270,8 +278,7 @@ impl StateCatalog {
         }
     }
 
-    /// Returns `true` if the message makes its receiver campaign, in a term that the receiver
-    /// chooses.
+    /// Returns `true` for a `TimeoutNow` message, which makes its receiver campaign in a new term.
     pub(super) fn is_order_to_campaign(&self, envelope: u32) -> bool {
         self.labels[envelope as usize].kind == MessageKind::TimeoutNow
     }
@@ -293,7 +300,7 @@ impl StateCatalog {
     }
 }
 
-/// Approximate size in bytes of a member's state, with everything that it owns.
+/// The approximate size of a member state in bytes, including its heap allocations.
 const MEMBER_BYTES: usize = 2048;
 
 impl MemberSummary {

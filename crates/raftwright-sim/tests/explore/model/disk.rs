@@ -1,4 +1,4 @@
-//! A member's disk, and the writes that are on their way to it.
+//! A member's disk and its pending writes.
 
 use std::sync::Arc;
 
@@ -6,16 +6,17 @@ use raftwright_core::{EntryKind, EntryMeta, HardState, Index, LogId, Membership,
 
 use super::member::EntryWithCreator;
 
-/// Data that survives a crash: exactly what was persisted.
+/// The data that survives a crash, which is exactly what has been persisted.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct DurableState {
     pub(super) hard_state: HardState,
     pub(super) log: Vec<EntryWithCreator>,
-    /// Lower bound of the commit index. Every write contains it (rule R10).
+    /// A lower bound on the commit index. Every write includes it (rule R10 in
+    /// `docs/learn/paper-to-code.md`).
     commit_hint: usize,
 }
 
-/// Unfinished write, with the entries as they were when it was issued.
+/// A pending write, with the entries as they were when it was issued.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct UnfinishedWrite {
     pub(super) hard_state: Option<HardState>,
@@ -26,7 +27,7 @@ pub(super) struct UnfinishedWrite {
 }
 
 impl DurableState {
-    /// Applies a finished write to the disk.
+    /// Applies a completed write to the disk.
     pub(super) fn apply_write(&mut self, write: UnfinishedWrite) -> Result<(), String> {
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
         if let Some(from) = write.truncate_from {

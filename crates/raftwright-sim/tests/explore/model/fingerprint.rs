@@ -1,9 +1,9 @@
-//! Fingerprints of 128 bits. The search takes two states with the same fingerprint for one. Among a
-//! hundred million states, two different ones share a fingerprint once in 10^22 searches.
+//! Computes 128-bit fingerprints. The search treats two states with the same fingerprint as equal.
+//! In a search of 100 million states, the probability of any collision is about 1 in 10^22.
 
 use std::hash::{Hash, Hasher};
 
-/// Hasher with two states of 64 bits that share only their input, for fingerprints of 128 bits.
+/// A 128-bit hasher that consists of two independent 64-bit lanes, which hash the same input.
 #[derive(Clone)]
 struct FingerprintHasher {
     left: u64,
@@ -37,7 +37,7 @@ impl Hasher for FingerprintHasher {
         }
     }
 
-    /// For a given word, each step maps the states one to one.
+    /// For a given word, each lane's update is a bijection, so different states stay different.
     fn write_u64(&mut self, word: u64) {
         let left = (self.left ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.left = (left ^ (left >> 32)).rotate_left(17);

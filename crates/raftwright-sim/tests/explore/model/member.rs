@@ -1,4 +1,5 @@
-//! One member of the model: the core, the driver's copy of the log, and the disk.
+//! One member of the model. It consists of the Raft core, a disk, and a driver that executes the
+//! core's outputs and keeps its own copy of the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use raftwright_core::{
 use super::disk::{DurableState, UnfinishedWrite};
 use super::{Bounds, Fault, rules};
 
-/// Member that created a log entry, and in which of its starts. Two entries are the same if and only
-/// if all fields of [`EntryWithCreator`] are equal.
+/// The member that created a log entry, and its restart count at that time. Two entries are the
+/// same if and only if all fields of [`EntryWithCreator`] are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct EntryCreator {
     pub(super) id: NodeId,
@@ -26,7 +27,7 @@ pub(super) struct EntryWithCreator {
     pub(super) creator: EntryCreator,
 }
 
-/// A Raft message with sender, receiver, and the creators of its entries.
+/// A Raft message with its sender, its receiver, and the creators of its entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Envelope {
     pub(super) from: NodeId,
@@ -43,45 +44,46 @@ pub(super) struct MemberState {
     pub(super) log: Vec<EntryWithCreator>,
     pub(super) disk: DurableState,
     writes: VecDeque<UnfinishedWrite>,
-    /// Unfinished log reads of a leader, by the peer that needs them: first and last entry.
+    /// A leader's pending log reads. Maps each peer to the first and last index that it needs.
     reads: BTreeMap<NodeId, (Index, Index)>,
-    /// Number of restarts.
+    /// The number of restarts.
     pub(super) start: u8,
-    /// `true` if it leads, as of the output that is being carried out.
+    /// Whether the member is the leader, as of the output that the driver is executing.
     pub(super) leads: bool,
     fault: Option<Fault>,
-    /// `true` if the configuration may change.
+    /// Whether the search includes membership changes.
     changes: bool,
     slow_reads: bool,
     whole_messages: bool,
 }
 
-/// Event at one member.
+/// An event at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemberEvent<'a> {
-    /// A message arrives. `late`: the receiver has not heard its leader for an election timeout.
+    /// A message arrives. `late` means that the receiver has not heard from its leader for an
+    /// election timeout.
     Deliver { envelope: &'a Envelope, late: bool },
-    /// The oldest write is finished.
+    /// The oldest pending write completes.
     Persist,
-    /// The election timeout of a member that does not lead ends.
+    /// The election timeout expires on a member that is not the leader.
     Timeout,
-    /// The election timeout ends, and the member gets the pre-votes that it needs.
+    /// The election timeout expires, and the member immediately gets the pre-votes that it needs.
     Campaign,
-    /// The heartbeats of a leader are due.
+    /// A leader's heartbeats are due.
     Heartbeat,
-    /// A leader has not heard a quorum for an election timeout.
+    /// A leader has not heard from a quorum for an election timeout.
     QuorumLost,
-    /// The leadership transfer took too long.
+    /// A leadership transfer times out.
     TransferLate,
     /// A client proposes a command.
     Propose,
     /// A client asks to remove a member.
     Remove(NodeId),
-    /// The process dies and starts again from its disk.
+    /// The process crashes and restarts from its disk.
     Crash,
-    /// The connections with a peer broke and were made again.
+    /// The connections to a peer break and are reestablished.
     Reconnect(NodeId),
-    /// A leader's log read for a peer is finished.
+    /// A leader's log read for a peer completes.
     Read(NodeId),
 }
 
@@ -96,7 +98,7 @@ pub(super) struct Setting {
 }
 
 impl Setting {
-    /// Returns the settings for these bounds. The initial members differ only in their names.
+    /// Returns the settings for the given bounds. The initial members differ only in their IDs.
     pub(super) fn of(bounds: &Bounds) -> Self {
         let initial_member = InitialMember { address: String::new(), incarnation: 0 };
         let ids = (1..=bounds.members as u64).map(NodeId);
@@ -113,7 +115,7 @@ impl Setting {
     }
 }
 
-/// Size of a client's command on disk, in bytes.
+/// The size of a client command on disk, in bytes.
 const COMMAND_BYTES: u32 = 100;
 
 impl Envelope {
@@ -132,13 +134,13 @@ impl EntryWithCreator {
 }
 
 impl MemberState {
-    /// Creates a member that never ran, connected with all others.
+    /// Creates a member with an empty disk that is connected to all other members.
     pub(super) fn new(id: NodeId, setting: &Setting) -> Self {
         Self::start(id, DurableState::default(), 0, setting)
     }
 
-    /// Starts a member from its disk alone. All connections exist at once, because a slow
-    /// connection has the same effect as slow messages.
+    /// Starts a member from the contents of its disk. All connections are established immediately,
+    /// because a slow connection has the same effect as slow messages.
     fn start(id: NodeId, disk: DurableState, start: u8, setting: &Setting) -> Self {
         let mut config = Config::new(id);
         if setting.one_entry_a_message {
@@ -173,8 +175,8 @@ impl MemberState {
         member
     }
 
-    /// Connects a peer. Ignores the outputs: at a start the core sends nothing and reports only
-    /// roles.
+    /// Connects a peer. The outputs can be ignored, because right after startup the core sends
+    /// nothing and only reports roles.
     fn connect(&mut self, peer: NodeId) {
         let mut outputs = Vec::new();
         self.raft.step(
@@ -197,7 +199,7 @@ impl MemberState {
         self.raft.commit_index().0 as usize
     }
 
-    /// Returns `true` if writes to the member's disk are unfinished.
+    /// Returns `true` if the member has pending disk writes.
     pub(super) fn has_unfinished_writes(&self) -> bool {
         !self.writes.is_empty()
     }
@@ -220,8 +222,7 @@ impl MemberState {
         }
     }
 
-    /// Lets a member handle an event. Returns the messages that the member sends, or the rule that
-    /// it breaks.
+    /// Handles an event. Returns the messages that the member sends, or the rule that it violates.
     pub(super) fn handle_event(
         &mut self,
         event: MemberEvent<'_>,
@@ -263,7 +264,7 @@ impl MemberState {
             }
             MemberEvent::Read(peer) => {
                 if let Some((first, last)) = self.reads.remove(&peer) {
-                    // After `normalize`, the request number of a read is the id of its peer.
+                    // After `normalize`, the request number of a read is the ID of its peer.
                     let entries = self.disk.read_entries(first, last);
                     let input = Input::LogRead { request: peer.0, entries };
                     self.step(Time(0), input, None, &mut sent)?;
@@ -290,7 +291,8 @@ impl MemberState {
         self.step(now, Input::Timer, None, sent)
     }
 
-    /// Grants the pre-votes that the member needs, in a world without pre-vote messages.
+    /// Grants the pre-votes that the member needs. This is used in searches that do not model
+    /// pre-vote messages.
     fn win_pre_votes(&mut self, sent: &mut Vec<Envelope>) -> Result<(), String> {
         let voters: Vec<NodeId> = self.raft.membership().members.keys().copied().collect();
         for from in voters {
@@ -304,7 +306,7 @@ impl MemberState {
         Ok(())
     }
 
-    /// Finishes the oldest write to the disk, and reports it to the consensus core.
+    /// Completes the oldest pending write, and reports it to the Raft core.
     fn finish_write(&mut self, sent: &mut Vec<Envelope>) -> Result<(), String> {
         let pending_writes = match self.fault {
             Some(Fault::SkipsWrites) => {
@@ -323,8 +325,8 @@ impl MemberState {
         }
     }
 
-    /// Gives the core one input, then the inputs that result from its outputs, and carries out the
-    /// rest.
+    /// Passes one input to the core and executes the outputs. Some outputs produce further inputs,
+    /// which are processed in the same way.
     fn step(
         &mut self,
         now: Time,
@@ -395,7 +397,7 @@ impl MemberState {
             Output::Alarm { peer, what } => {
                 return Err(format!("false alarm: {} says that {peer} {what}", self.id));
             }
-            // The model has no reads by clients and no snapshots.
+            // The model has no client reads and no snapshots.
             Output::ReadReady { .. }
             | Output::ReadRefused { .. }
             | Output::SendSnapshot { .. }
@@ -414,8 +416,8 @@ impl MemberState {
         Ok(())
     }
 
-    /// Creates an envelope without the fields that its receiver ignores. The commit index of a
-    /// follower matters only to a leader that removes it.
+    /// Creates an envelope, and strips the message fields that the receiver ignores. This includes
+    /// a follower's commit index, which matters only to a leader that is removing that follower.
     fn envelope(&self, to: NodeId, mut message: Message, creators: Vec<EntryCreator>) -> Envelope {
         if !self.whole_messages {
             message.normalize();
@@ -428,13 +430,13 @@ impl MemberState {
         Envelope { from: self.id, to, message, creators }
     }
 
-    /// Adds an entry that this member creates as leader to its log.
+    /// Appends an entry that this member created as the leader.
     fn append_own(&mut self, meta: EntryMeta) {
         let creator = EntryCreator { id: self.id, start: self.start };
         self.log.push(EntryWithCreator { meta, creator });
     }
 
-    /// Adds entries of the received message to the log.
+    /// Appends entries from the received message.
     fn append_received(
         &mut self,
         first: Index,
@@ -454,7 +456,7 @@ impl MemberState {
         Ok(())
     }
 
-    /// Adds a write to the queue of the member's disk.
+    /// Queues a write for the member's disk.
     fn submit_write(&mut self, persist: Persist) {
         let (first, last) = (persist.first.0 as usize, persist.last.0 as usize);
         self.writes.push_back(UnfinishedWrite {
@@ -482,7 +484,7 @@ impl MemberState {
     }
 }
 
-/// Runs one step of the core. A failed assertion in the core counts as a broken rule.
+/// Runs one step of the core. A failed assertion in the core counts as a rule violation.
 fn step_core(raft: &mut Raft, now: Time, input: Input) -> Result<Vec<Output>, String> {
     let mut outputs = Vec::new();
     let step = || {
@@ -496,7 +498,7 @@ fn step_core(raft: &mut Raft, now: Time, input: Input) -> Result<Vec<Output>, St
     Ok(outputs)
 }
 
-/// Returns the id of the last entry of a log.
+/// Returns the ID of the last entry in `log`.
 pub(super) fn last_log_id(log: &[EntryWithCreator]) -> LogId {
     let term = log.last().map_or(Term(0), |entry| entry.meta.term);
     LogId { term, index: Index(log.len() as u64) }

@@ -1,30 +1,36 @@
-//! Visits every state of a model: a few clones of the real core go through every order of
-//! every event that can happen within [`Bounds`]. There is no separate model of the core that could
-//! be wrong.
+//! A model checker for the Raft core. It runs a few instances of the real core through every
+//! possible order of events within the given [`Bounds`]. Because it uses the real code, there is no
+//! separate specification that could differ from the implementation.
 //!
-//! - **Messages** are lost, delayed, reordered and repeated without bounds: a message may arrive at
-//!   any time, any number of times, or never. A crash loses the messages on their way to the
-//!   process, together with its sockets. Messages that the process sent may arrive after its crash.
-//! - **Disks** finish writes in order, each at any later time. A crash loses the unfinished writes,
-//!   and the member restarts at once from the rest, because a long absence has the same effect as
-//!   slow messages. Its peers see the connection break at once; a peer that sees it later is one
-//!   more of `reconnects`.
-//! - **Time** is not part of a state ([`raftwright_core::Raft::normalize`] says what that keeps and
-//!   leaves out). At every vote request the search tries both cases: the follower heard its leader
-//!   recently, or it did not. No election timeout ends in the last term, which bounds the terms.
-//! - **Pre-votes** are messages if the bounds say so. Otherwise every campaign has the pre-votes
-//!   that it needs, which allows more campaigns than real pre-votes would.
+//! The environment is modeled as follows:
 //!
-//! Three reductions make the search smaller; the code of each states its reason. None hides a
-//! violation: every effect of a state that is left out is also an effect of a state that is kept.
+//! - **Messages** can be lost, delayed, reordered and duplicated without limit: a message may
+//!   arrive at any time, any number of times, or never. A crash closes the sockets of a process, so
+//!   the messages on their way to it are lost. Messages that it sent may still arrive after the
+//!   crash.
+//! - **Disks** complete writes in order, each after an arbitrary delay. A crash loses the pending
+//!   writes. The member then restarts immediately, because a long downtime has the same effect as
+//!   slow messages. Its peers see the connection break immediately. A peer that notices the crash
+//!   later is modeled by an additional reconnect.
+//! - **Time** is not part of a state (see [`raftwright_core::Raft::normalize`] for what is kept).
+//!   For every vote request, the search tries both cases: the follower has recently heard from its
+//!   leader, or it has not. Election timeouts do not expire in the last term, which bounds the
+//!   number of terms.
+//! - **Pre-votes** are real messages if `Bounds::pre_votes` is set. Otherwise, every campaign gets
+//!   the pre-votes that it needs, which allows more campaigns than real pre-votes would.
 //!
-//! 1. States that differ only in the names of members are the same: `fingerprint.rs`, `search.rs`.
-//! 2. Events that only add messages happen at once: `Stepper::saturate`.
-//! 3. Messages that can have no effect any more are dropped: `StateCatalog::is_dead`.
+//! Three reductions shrink the state space. None of them can hide a violation, because anything
+//! that can happen in an omitted state can also happen in a state that is kept. The code for each
+//! reduction explains why.
 //!
-//! Fingerprints of 128 bits distinguish the states. The rules are in `rules.rs`; the core's own
-//! assertions and alarms are rules too. The search is breadth first, so a violation comes with the
-//! shortest sequence of events, as a golden script.
+//! 1. States that differ only in the member IDs count as one (`fingerprint.rs`, `search.rs`).
+//! 2. Events that do nothing but add messages are executed immediately (`Stepper::saturate`).
+//! 3. Messages that can no longer have any effect are dropped (`StateCatalog::is_dead`).
+//!
+//! States are identified by 128-bit fingerprints. Each state is checked against the rules in
+//! `rules.rs`, and a failed assertion or an alarm in the core also counts as a violation. The
+//! search is breadth-first, so it finds the shortest sequence of events that leads to a violation.
+//! It prints that sequence as a golden script for the core's tests.
 
 mod action;
 mod catalog;
@@ -40,52 +46,55 @@ mod world;
 
 pub(crate) use report::{Closure, RuleViolation, SearchProgress};
 
-/// Limits of the model.
+/// The bounds of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// Number of members, at most seven.
+    /// The number of members, at most seven.
     pub(crate) members: usize,
-    /// Last term. A member that has reached it does not campaign.
+    /// The last term. A member that has reached it does not campaign.
     pub(crate) terms: u64,
-    /// Maximum number of campaigns by all members; of pre-vote rounds if `pre_votes` is set.
+    /// Maximum number of election campaigns across all members. If `pre_votes` is set, this counts
+    /// pre-vote rounds.
     pub(crate) campaigns: u8,
-    /// Maximum number of client commands. Each term adds its no-op.
+    /// Maximum number of client commands. In addition, each leader appends a no-op.
     pub(crate) proposals: u8,
     /// Maximum number of crashes, each followed by a restart.
     pub(crate) crashes: u8,
-    /// Maximum number of times that all connections of a pair break and are made again.
+    /// Maximum number of times that the connections between two members break and are
+    /// reestablished.
     pub(crate) reconnects: u8,
     /// Maximum number of requests to remove a member.
     pub(crate) removals: u8,
-    /// If `true`, leaders send heartbeats at any time; otherwise they send only what is new.
+    /// If `true`, leaders may send heartbeats at any time. Otherwise they send a message only when
+    /// they have something new.
     pub(crate) heartbeats: bool,
-    /// If `true`, pre-votes are messages; otherwise they are granted at once.
+    /// If `true`, pre-votes are real messages. Otherwise they are granted immediately.
     pub(crate) pre_votes: bool,
     /// If `true`, a message carries at most one entry.
     pub(crate) one_entry_a_message: bool,
-    /// If `true`, members keep no entry in memory that is durable and applied, and the log reads of
-    /// a leader finish at any later time. Otherwise all entries stay in memory until a crash, and
-    /// reads finish at once.
+    /// If `true`, members evict durable, applied entries from memory, and a leader's log reads
+    /// complete after an arbitrary delay. Otherwise all entries stay in memory until a crash, and
+    /// reads complete immediately.
     pub(crate) slow_reads: bool,
-    /// If `true`, messages keep the fields that their receiver must ignore, to check that it does:
-    /// [`raftwright_core::Message::normalize`].
+    /// If `true`, messages keep the fields that their receiver must ignore, in order to check that
+    /// it really ignores them. See [`raftwright_core::Message::normalize`].
     pub(crate) whole_messages: bool,
-    /// If `true`, states that differ only in the names of members count as one. Ignored with
-    /// removals or pre-votes, because the successor of a removed leader, and the pre-candidate that
-    /// gives way, depend on the names.
+    /// If `true`, states that differ only in the member IDs count as one. This is ignored with
+    /// removals or pre-votes, because IDs then decide who succeeds a removed leader and which
+    /// pre-candidate yields.
     pub(crate) symmetry: bool,
-    /// Fault of the driver, to check that the search finds it.
+    /// A bug to inject into the driver, to check that the search finds it.
     pub(crate) fault: Option<Fault>,
-    /// Number of states after which the search gives up.
+    /// The number of states after which the search gives up.
     pub(crate) states_max: u64,
 }
 
-/// Mutant in the code around the consensus core, which the search must find.
+/// A deliberate bug in the driver, the code around the Raft core. The search must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Fault {
-    /// Confirms a write when it begins.
+    /// Reports a write as durable when it is issued.
     ConfirmsEarly,
-    /// Does only the newest write, and confirms all of them.
+    /// Executes only the newest pending write, but reports all of them as durable.
     SkipsWrites,
     /// Loses its vote in a crash.
     ForgetsVote,
@@ -94,7 +103,7 @@ pub(crate) enum Fault {
 }
 
 /// Visits every state within the bounds, or stops at the first violation. Calls `progress` after
-/// every depth.
+/// each level of the breadth-first search.
 pub(crate) fn explore(bounds: &Bounds, progress: &mut dyn FnMut(&SearchProgress)) -> Closure {
     search::search(bounds, progress)
 }

@@ -1,46 +1,47 @@
-//! Results of a search.
+//! The result and progress reports of a search.
 
 use std::fmt;
 
 use super::Bounds;
 
-/// Result of a search.
+/// The result of a search.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Closure {
     /// Number of distinct states.
     pub(crate) states: u64,
     /// Number of events that led from one state to another.
     pub(crate) transitions: u64,
-    /// Number of events on the way to the state that is furthest from the start.
+    /// The depth of the search: the number of events on the shortest path to the most distant
+    /// state.
     pub(crate) deepest: u32,
     /// `true` if the search visited every state within the bounds.
     pub(crate) closed: bool,
-    /// Number of distinct states of a single member. The core ran once for each of them and each
-    /// event that can happen to it.
+    /// Number of distinct states of a single member. The core ran once for each combination of such
+    /// a state and an event.
     pub(crate) member_states: u64,
     /// Number of distinct messages.
     pub(crate) messages: u64,
     /// Approximate memory use at the end, in bytes.
     pub(crate) bytes: u64,
-    /// First rule that was broken, if any.
+    /// The first violation, if any.
     pub(crate) violation: Option<RuleViolation>,
 }
 
-/// Broken rule, with the events that led to it.
+/// A violated rule, with the events that led to it.
 #[derive(Clone, Debug)]
 pub(crate) struct RuleViolation {
-    /// Description of the broken rule.
+    /// A description of the violation.
     pub(crate) what: String,
-    /// Number of events that led to it. No shorter sequence does.
+    /// Number of events that led to the violation. There is no shorter sequence.
     pub(crate) events: usize,
-    /// Events as a golden script.
+    /// The events, as a golden script for the core's tests.
     pub(crate) script: Vec<String>,
 }
 
 /// Progress of a search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SearchProgress {
-    /// Number of events from the start.
+    /// Number of events between the initial state and the states being visited.
     pub(crate) depth: u32,
     /// Number of distinct states so far.
     pub(crate) states: u64,

@@ -1,6 +1,7 @@
-//! Rules that hold in every state of the model: the properties of figure 3 of the paper and
-//! the durability rules. They are checked against the members' logs and disks, never against what a
-//! core reports about itself.
+//! The invariants that must hold in every state of the model: the safety properties in figure 3 of
+//! the Raft paper, and the durability rules (R1, R2 and so on) in `docs/learn/paper-to-code.md`.
+//! They are checked against the members' logs and disks, never against what a core reports about
+//! itself.
 
 use raftwright_core::{AppendResult, Message, NodeId, Term};
 use raftwright_sim::is_quorum;
@@ -9,13 +10,13 @@ use super::member::{EntryCreator, EntryWithCreator, Envelope, MemberState, last_
 
 type RuleResult = Result<(), String>;
 
-/// Past leaders and committed entries, which no later state may contradict, and the number of
-/// bounded events so far.
+/// The history of a run: its leaders and committed entries, which no later state may contradict,
+/// and how often each bounded kind of event has happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Chronicle {
-    /// Leader of each term, from term 1 on.
+    /// The leader of each term, starting with term 1.
     pub(super) leaders: Vec<Option<EntryCreator>>,
-    /// Committed entries, each with the term of the member that committed it first.
+    /// The committed entries, each with the term of the member that first committed it.
     pub(super) committed: Vec<(EntryWithCreator, Term)>,
     pub(super) campaigns: u8,
     pub(super) proposals: u8,
@@ -24,7 +25,7 @@ pub(super) struct Chronicle {
     pub(super) removals: u8,
 }
 
-/// Returns the description of the broken rule as an error, unless the rule holds.
+/// Returns `what()` as an error if the rule does not hold.
 fn check_rule(holds: bool, what: impl FnOnce() -> String) -> RuleResult {
     if holds { Ok(()) } else { Err(what()) }
 }
@@ -35,8 +36,8 @@ impl Chronicle {
         self.committed.iter_mut().for_each(|(entry, _)| entry.rename(names));
     }
 
-    /// Checks the changes that the step from `before` to `members[at]` made against the rules that
-    /// concern several members.
+    /// Checks the rules that involve several members, after a step has changed one member from
+    /// `before` to `members[at]`.
     pub(super) fn check_step(
         &mut self,
         members: &[&MemberState],
@@ -56,7 +57,7 @@ impl Chronicle {
         sent.iter().try_for_each(|envelope| check_acknowledged(members, now, envelope))
     }
 
-    /// Checks that a term has at most one leader: one member, in one of its starts.
+    /// Checks that a term has at most one leader. A restarted member counts as a different leader.
     fn election_safety(&mut self, now: &MemberState) -> RuleResult {
         if !now.leads {
             return Ok(());
@@ -82,9 +83,9 @@ impl Chronicle {
         })
     }
 
-    /// Checks the entries that a member has committed: they are the same as on other members. Also
-    /// checks that the newest entry that a leader commits is of its own term, and that new
-    /// committed entries are on a quorum of disks at this moment.
+    /// Checks that a member has committed the same entries as all other members. For newly
+    /// committed entries, it also checks that they are on a quorum of disks, and that the newest of
+    /// them is from the leader's own term.
     fn check_commits(
         &mut self,
         members: &[&MemberState],
@@ -100,7 +101,7 @@ impl Chronicle {
         if commit <= self.committed.len() {
             return Ok(());
         }
-        // A leader that commits its own removal no longer leads when the step ends.
+        // A leader that commits its own removal has already stepped down by the end of the step.
         let leads = now.leads || before.leads && before.term() == now.term();
         check_rule(leads, || format!("{id} commits {commit}, which no leader committed"))?;
         let newest = now.log.get(commit - 1).map(|entry| entry.meta.term);
@@ -122,7 +123,8 @@ impl Chronicle {
     }
 }
 
-/// Checks that two logs that share an entry are equal up to it, in memory and on disk.
+/// Checks the Log Matching property, in memory and on disk: if two logs share an entry, they are
+/// equal up to that entry.
 fn log_matching(members: &[&MemberState]) -> RuleResult {
     let logs = || members.iter().flat_map(|m| [(m.id, &m.log), (m.id, &m.disk.log)]);
     for (at, (a, left)) in logs().enumerate() {
@@ -136,8 +138,8 @@ fn log_matching(members: &[&MemberState]) -> RuleResult {
     Ok(())
 }
 
-/// Checks rule R3: the entries that a follower acknowledges equal those in the log of the leader
-/// that gets the answer.
+/// Checks rule R3: the entries that a follower acknowledges must equal those in the log of the
+/// leader that receives the acknowledgment.
 fn check_acknowledged(
     members: &[&MemberState],
     now: &MemberState,
@@ -153,7 +155,7 @@ fn check_acknowledged(
     check_rule(same, || format!("R3: {} acknowledges {through} beyond what matches", now.id))
 }
 
-/// Checks that a message may be sent now: what it promises is durable, by rules R1 to R3.
+/// Checks rules R1 to R3: a message may be sent only if the state that it promises is durable.
 pub(super) fn check_sent_message(
     member: &MemberState,
     to: NodeId,
@@ -216,8 +218,8 @@ pub(super) fn check_new_leader(member: &MemberState) -> RuleResult {
     })
 }
 
-/// Checks that the consensus core's log equals the one built from its outputs, and that the entries
-/// that it reports as durable are on the disk.
+/// Checks that the core's view of the log equals the log that the driver built from its outputs,
+/// and that the entries that the core considers durable are on the disk.
 pub(super) fn check_core_log(member: &MemberState) -> RuleResult {
     let (id, raft) = (member.id, &member.raft);
     let mut entries = member.log.iter().zip(1..);

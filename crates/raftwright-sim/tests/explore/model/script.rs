@@ -1,10 +1,12 @@
-//! Writes a violation as a golden script (`raftwright-core/tests/script.rs`), so that it can be pasted
-//! there, run and examined.
+//! Formats a violation as a golden script, so that you can run and debug it with
+//! `raftwright-core/tests/script.rs`.
 //!
-//! Two events have no command in that language and are written as comments: a message that arrives
-//! when its receiver has not heard its leader for an election timeout, and a message that arrives
-//! after the crash of its sender. In a script time passes for all members at once; in the search it
-//! passes for each member separately.
+//! The script language has no command for two events, which are therefore written as comments:
+//!
+//! - A message arrives when its receiver has not heard from its leader for an election timeout. In
+//!   a script, time passes for all members at once, whereas in the search it passes for each member
+//!   separately.
+//! - A message arrives after its sender has crashed.
 
 use raftwright_core::NodeId;
 
@@ -18,8 +20,8 @@ struct ScriptWriter<'a> {
     catalog: &'a mut StateCatalog,
     stepper: Stepper,
     lines: Vec<String>,
-    /// Messages in the script's network, in the order of sending: receiver, and number in the
-    /// catalog if the search has this message too.
+    /// The messages in the script's network, in the order in which they were sent. Each has its
+    /// receiver, and its catalog number if the message also exists in the search.
     flight: Vec<(usize, Option<u32>)>,
 }
 
@@ -47,8 +49,8 @@ pub(super) fn write_script(
 }
 
 impl ScriptWriter<'_> {
-    /// Writes an event of the script. If its message was sent by an event that changed nothing
-    /// else, writes that event first.
+    /// Writes one event. If it delivers a message that `Stepper::saturate` added, first writes the
+    /// event that sent that message.
     fn write_with_causes(&mut self, action: EventCode) {
         if let Some((envelope, _)) = action.delivered_message()
             && !self.flight.iter().any(|(_, held)| *held == Some(envelope))
@@ -104,8 +106,8 @@ impl ScriptWriter<'_> {
         self.record_sent(action);
     }
 
-    /// Writes a campaign to the script. The script's members ask each other for pre-votes, so a
-    /// grant is injected.
+    /// Writes a campaign. In a script, members really request pre-votes, so this also injects a
+    /// granted pre-vote.
     fn write_campaign(&mut self, at: usize) {
         let members = self.stepper.world.members.len();
         let (id, peer) = (at as u64 + 1, (at + 1) % members + 1);
@@ -133,7 +135,7 @@ impl ScriptWriter<'_> {
         self.lines.push(format!("# {from} → {to}  {message}"));
     }
 
-    /// Records the messages that an event sends, so that later lines can name them.
+    /// Records the messages that an event sends, so that later lines can refer to them.
     fn record_sent(&mut self, action: EventCode) {
         let at = match action.delivered_message() {
             Some((envelope, _)) => self.catalog.labels[envelope as usize].to,

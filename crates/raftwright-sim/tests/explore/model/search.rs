@@ -1,4 +1,5 @@
-//! Breadth-first search: the first violation found has the shortest sequence of events.
+//! The breadth-first search. The first violation that it finds has the shortest possible sequence
+//! of events.
 
 use std::collections::VecDeque;
 
@@ -13,11 +14,11 @@ use super::table::Visited;
 use super::world::{Stepper, WorldState};
 use super::{Bounds, Closure, RuleViolation, SearchProgress};
 
-/// For each state, the state from which it was found, and the event that led to it.
+/// For each state, its parent state and the event that led from the parent to it.
 type StateParents = Vec<(u32, EventCode)>;
 
-/// Queue of the world states at one depth of the search. Each is stored as its number of messages,
-/// then its members, chronicle and messages.
+/// A queue of the world states at one depth of the search. Each state is flattened into words: its
+/// message count, followed by the catalog numbers of its members, its chronicle and its messages.
 #[derive(Default)]
 struct WorldQueue {
     words: VecDeque<u32>,
@@ -96,7 +97,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Computes all successors of the current world state. Returns `true` if a rule is broken.
+    /// Computes all successors of the current world state. Returns `true` if a rule is violated.
     fn visit_successors(&mut self, at: u32) -> bool {
         let Self { stepper, catalog, visited, trail, next, actions, closure, .. } = self;
         stepper.compute_fingerprints(catalog);
@@ -142,7 +143,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Creates the initial state of the model, in which no member ever ran.
+/// Creates the initial state of the model, in which all disks are empty.
 fn initial_world(bounds: &Bounds, catalog: &mut StateCatalog) -> WorldState {
     let ids = (1..=bounds.members as u64).map(NodeId);
     let members: Vec<MemberState> = ids.map(|id| MemberState::new(id, &catalog.setting)).collect();
@@ -153,12 +154,13 @@ fn initial_world(bounds: &Bounds, catalog: &mut StateCatalog) -> WorldState {
     }
 }
 
-/// Returns all permutations of the members' names; the first one changes nothing.
+/// Returns all permutations of the member IDs, starting with the identity.
 ///
-/// The core compares names for equality, and visits its peers in the order of their names. That
-/// order decides the order of sending, which does not matter here. It also decides which member
-/// takes over from a leader that is removed, and which of two pre-candidates gives way. So only the
-/// first permutation is used if there are removals, or if pre-votes are messages.
+/// The core compares IDs for equality, and iterates over its peers in ID order. That order
+/// determines the order of sent messages, which does not matter here. However, it also determines
+/// which member succeeds a removed leader, and which of two pre-candidates yields. If the search
+/// includes removals or pre-vote messages, members are therefore not interchangeable, and only the
+/// identity is returned.
 fn renamings(bounds: &Bounds) -> Vec<Renaming> {
     let mut all: Vec<Renaming> = vec![Vec::new()];
     for id in (1..=bounds.members as u64).map(NodeId) {

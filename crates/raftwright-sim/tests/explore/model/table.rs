@@ -1,19 +1,20 @@
-//! The two large tables of a search. They are flat, so that a hundred million entries fit in
+//! The two large hash tables of a search. They are flat arrays, so that 100 million entries fit in
 //! memory, and their order depends only on their contents.
 
 use super::fingerprint::mix_bits;
 
-/// Number of shards. Growing a single one copies little.
+/// The number of shards. Shards grow one at a time, so each resize copies only a small part of the
+/// set.
 const SHARDS: usize = 64;
 
-/// Set of fingerprints, 16 bytes each.
+/// A set of 16-byte fingerprints.
 pub(super) struct Visited {
     shards: Vec<Shard>,
 }
 
 #[derive(Default)]
 struct Shard {
-    /// Slots. Their number is a power of two; zero marks an empty slot.
+    /// The number of slots is a power of two. Zero marks an empty slot.
     slots: Vec<u128>,
     filled: usize,
 }
@@ -66,10 +67,11 @@ impl Shard {
     }
 }
 
-/// Map from a pair of numbers to a number.
+/// A hash map from a pair of numbers to a number.
 #[derive(Default)]
 pub(super) struct Pairs {
-    /// Slots with key and value. Their number is a power of two; key zero marks an empty slot.
+    /// Keys and values. The number of slots is a power of two, and a key of zero marks an empty
+    /// slot.
     slots: Vec<(u64, u32)>,
     filled: usize,
 }

@@ -1,4 +1,5 @@
-//! States of the world, and the steps between them.
+//! World states, which describe the whole cluster and its network, and the transitions between
+//! them.
 
 use super::Bounds;
 use super::action::{EventCode, EventKind, list_events};
@@ -6,8 +7,8 @@ use super::catalog::{MemberTerm, StateCatalog};
 use super::member::{Envelope, MemberState};
 use super::table::Pairs;
 
-/// State of the world: the numbers of its members, of its chronicle, and of every message that may
-/// still arrive, in rising order.
+/// A world state. It consists of catalog numbers: those of the member states, of the chronicle, and
+/// of all messages that may still arrive. The message numbers are sorted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WorldState {
     pub(super) members: Vec<u32>,
@@ -15,17 +16,19 @@ pub(super) struct WorldState {
     pub(super) flight: Vec<u32>,
 }
 
-/// Computes the successors of a world, one after the other, in buffers that are used again.
+/// Computes the successors of a world state one at a time, reusing its buffers.
 pub(super) struct Stepper {
     bounds: Bounds,
-    /// Current world, with the sums of the fingerprints of everything in it, one for each renaming.
+    /// The current world state. For each renaming of the members, `sums` holds the sum of the
+    /// fingerprints of all its parts.
     pub(super) world: WorldState,
     sums: Vec<u128>,
-    /// Successor that was computed last, with its sums.
+    /// The most recently computed successor, and its fingerprint sums.
     pub(super) made: WorldState,
     made_sums: Vec<u128>,
     roles_and_terms: Vec<MemberTerm>,
-    /// Chronicle after a counted event, by the chronicle before it and the kind of the event.
+    /// A cache for `count_event`, which maps a chronicle and an event kind to the resulting
+    /// chronicle.
     counted: Pairs,
     /// Messages that [`Self::saturate`] added, each with the event that sent it.
     pub(super) causes: Vec<(u32, EventCode)>,
@@ -58,8 +61,8 @@ impl Stepper {
         }
     }
 
-    /// Returns the fingerprint of the current world state. It does not depend on the names of the
-    /// members.
+    /// Returns the fingerprint of the current world state. Taking the minimum over all renamings
+    /// makes it independent of the member IDs.
     pub(super) fn fingerprint(&self) -> u128 {
         self.sums.iter().copied().min().unwrap_or_default()
     }
@@ -73,13 +76,15 @@ impl Stepper {
         list_events(&self.bounds, &self.world, catalog, into);
     }
 
-    /// Runs the events that change nothing but add messages, until none is left. Returns `true` if
-    /// there was any.
+    /// Runs all events that do nothing but add messages, until no new message appears. Returns
+    /// `true` if any message was added.
     ///
-    /// A message does not disappear when it arrives, and no event or rule needs the absence of a
-    /// message. So every sequence of events that is possible in a world is also possible in one
-    /// with the same members and more messages, and leads to the same members. The smaller world
-    /// need not be visited. Only events that are not counted run here, and each runs again in
+    /// This reduction is sound because delivering a message does not consume it, and no event or
+    /// rule depends on the absence of a message. Any sequence of events that is possible in a world
+    /// is therefore also possible in a world with the same members and more messages, and leads to
+    /// the same member states. The world with fewer messages need not be visited.
+    ///
+    /// Only events that do not count toward a bound run here. Each of them runs again in
     /// [`Self::step`], which checks the rules.
     pub(super) fn saturate(
         &mut self,
@@ -123,8 +128,8 @@ impl Stepper {
         }
     }
 
-    /// Computes the world after `action`. Returns `false` if nothing changed, and an error if a
-    /// rule is broken.
+    /// Computes the world state after `action`. Returns `false` if nothing changed, and an error if
+    /// a rule is violated.
     pub(super) fn step(
         &mut self,
         action: EventCode,
@@ -191,7 +196,8 @@ impl Stepper {
         self.roles_and_terms.extend(self.made.members.iter().map(role_and_term));
     }
 
-    /// Removes messages that are lost or can have no effect any more.
+    /// Removes the messages that `lost` selects, because they are lost or can no longer have any
+    /// effect.
     fn drop_messages(&mut self, catalog: &StateCatalog, lost: impl Fn(u32) -> bool) {
         let sums = &mut self.made_sums;
         self.made.flight.retain(|&envelope| {
@@ -203,7 +209,7 @@ impl Stepper {
         });
     }
 
-    /// Counts an event whose number is bounded.
+    /// Counts the event in the chronicle if the bounds limit its kind.
     fn count_event(&mut self, action: EventCode, catalog: &mut StateCatalog) {
         let Some(kind) = action.kind().filter(|kind| {
             use EventKind::{Campaign, Crash, Propose, Reconnect, Remove, Timeout};
@@ -228,7 +234,7 @@ impl Stepper {
         self.replace_chronicle(after, catalog);
     }
 
-    /// Replaces the record of past leaders, committed entries and counted events.
+    /// Replaces the successor's chronicle, and updates its fingerprint sums.
     fn replace_chronicle(&mut self, chronicle: u32, catalog: &StateCatalog) {
         subtract_fingerprints(
             &mut self.made_sums,
@@ -261,7 +267,7 @@ impl Stepper {
     }
 }
 
-/// Returns the member at which an event happens first.
+/// Returns the member at which an event happens. Its peers may be affected afterward.
 fn member_of_event(action: EventCode, catalog: &StateCatalog) -> usize {
     let to = action.delivered_message().map(|(envelope, _)| catalog.labels[envelope as usize].to);
     to.unwrap_or(action.at())

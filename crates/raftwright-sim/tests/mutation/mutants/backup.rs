@@ -1,5 +1,5 @@
-//! Mutants of the continuous backup. `raftwright-bin/tests/e2e/backup.rs` covers the rules for several clusters with one
-//! target, because a simulated run has only one.
+//! Mutants in the continuous backup. A simulated run has only one cluster, so the rules for several
+//! clusters that share a backup target are tested in `raftwright-bin/tests/e2e/backup.rs` instead.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,5 @@
-//! Mutants in elections, replication and commit: violations of figure 2 of the paper.
+//! Mutants in elections, replication and commit, which violate the rules in figure 2 of the Raft
+//! paper.
 
 use super::{Edit, Mutant};
 

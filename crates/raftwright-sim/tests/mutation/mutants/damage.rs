@@ -1,4 +1,4 @@
-//! Mutants in the handling of a bad disk: lost entries, contradictions and repairs.
+//! Mutants in the handling of disk corruption: lost entries, diverged logs and repairs.
 
 use super::{Edit, Mutant};
 

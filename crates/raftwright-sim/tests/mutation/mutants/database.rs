@@ -1,4 +1,4 @@
-//! Mutants in the commits and the start of a state machine on disk.
+//! Mutants in the commits and the startup of an on-disk state machine.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants in the log and its directory: writes, syncs and recovery.
+//! Mutants in the log and the data directory: writes, fsyncs and recovery.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants of idempotency keys.
+//! Mutants in the handling of idempotency keys.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants in membership changes: violations of chapter 4 of the thesis.
+//! Mutants in membership changes, which violate the rules in chapter 4 of the Raft thesis.
 
 use super::{Edit, Mutant};
 

@@ -1,9 +1,9 @@
-//! The mutants, and the lines of code that they replace. Most of them once escaped the tests
-//! of a released system.
+//! The list of mutants. Most of them reproduce a bug that once escaped the tests of a released
+//! system.
 //!
-//! A mutant quotes the lines that it replaces. Each quoted text must appear exactly once in its
-//! file, so a change of such a line requires a change of the mutant. In the new lines, `MUTATED`
-//! is true if the fault is active.
+//! A mutant quotes the source lines that it replaces. Each quote must appear exactly once in its
+//! file, so if you change such a line, you must also update the mutant. In the replacement,
+//! `MUTATED` is true while the mutant is active.
 
 mod backup;
 mod consensus;
@@ -22,16 +22,16 @@ mod store;
 mod users;
 mod verification;
 
-/// A fault.
+/// A deliberately injected bug.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mutant {
-    /// The name, which `RAFT_MUTANT` selects.
+    /// The name by which `RAFT_MUTANT` selects the mutant.
     pub(crate) name: &'static str,
-    /// A description of the fault.
+    /// A description of the bug.
     pub(crate) what: &'static str,
-    /// The project and issue where it escaped, or the reason to include it.
+    /// The project and issue in which the bug appeared, or another reason to include it.
     pub(crate) escaped: &'static str,
-    /// The checker that must find it.
+    /// The checker that must catch the mutant.
     pub(crate) caught_by: &'static str,
     pub(crate) edits: &'static [Edit],
 }
@@ -39,13 +39,13 @@ pub(crate) struct Mutant {
 /// A replacement of lines in one file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Edit {
-    /// The path below `crates/`.
+    /// The path of the file, relative to `crates/`.
     pub(crate) file: &'static str,
     pub(crate) find: &'static str,
     pub(crate) replace: &'static str,
 }
 
-/// All mutants.
+/// Returns all mutants.
 pub(crate) fn all() -> Vec<Mutant> {
     [
         consensus::ALL,

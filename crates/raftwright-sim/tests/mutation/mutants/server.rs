@@ -1,4 +1,4 @@
-//! Mutants in the server and its client: merged writes, sessions, answers and printed lines.
+//! Mutants in the server and its client: merged writes, sessions, responses and printed output.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants that turn a slow cluster into one that is down.
+//! Mutants that make a slow cluster unavailable.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants in snapshots: writing, sending, installing, and compaction of the log.
+//! Mutants in writing, sending and installing snapshots, and in log compaction.
 
 use super::{Edit, Mutant};
 

@@ -1,5 +1,5 @@
-//! Mutants of a standby and of its cutover. `raftwright-store/tests/store/standby.rs` covers the rules whose
-//! absence the simulator seldom notices.
+//! Mutants in a standby cluster and its cutover. Rules whose violation the simulator rarely detects
+//! are tested in `raftwright-store/tests/store/standby.rs` instead.
 
 use super::{Edit, Mutant};
 

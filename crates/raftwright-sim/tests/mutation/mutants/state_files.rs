@@ -1,4 +1,4 @@
-//! Mutants of the store's files: checkpoints, background work, and healing.
+//! Mutants in the store's files: checkpoints, background work, and the resync after corruption.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants between consensus and the state machine, which works beside it.
+//! Mutants in the coordination between consensus and the state machine, which run concurrently.
 
 use super::{Edit, Mutant};
 

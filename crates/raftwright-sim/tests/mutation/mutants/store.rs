@@ -1,5 +1,5 @@
-//! Mutants in the state machine and in answers to clients: keys, watches, sessions and
-//! membership changes.
+//! Mutants in the state machine and in responses to clients: keys, watches, sessions and membership
+//! changes.
 
 use super::{Edit, Mutant};
 

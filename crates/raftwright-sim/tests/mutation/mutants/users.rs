@@ -1,4 +1,4 @@
-//! Mutants of users and their permissions.
+//! Mutants in the handling of users and their permissions.
 
 use super::{Edit, Mutant};
 

@@ -1,4 +1,4 @@
-//! Mutants of the comparison of states, and of the resync.
+//! Mutants in the comparison of state hashes, and in the resync of a member.
 
 use super::{Edit, Mutant};
 
