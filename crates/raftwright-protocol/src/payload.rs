@@ -121,9 +121,10 @@ pub enum Payload {
         /// The command, as the client sent it.
         bytes: Bytes,
     },
-    /// A write with an idempotency key whose command the leader rejected. The command is never
-    /// applied. If the write is a retry of an earlier write, the client receives the stored
-    /// response. Otherwise it receives the rejection.
+    /// A write that the leader rejected and that has an idempotency key. It is logged because an
+    /// earlier write with the same key may have succeeded. In that case, the client receives the
+    /// stored response of the earlier write. Otherwise it receives the rejection. The rejected
+    /// command itself is never applied.
     RefusedCommand {
         /// The client's session.
         session: u64,

@@ -517,7 +517,7 @@ impl StateMachine for Store {
     /// higher revision.
     ///
     /// A restored standby remains a standby and keeps its source's revisions. It aborts any cutover
-    /// in progress, because it no longer knows whether the source is fenced.
+    /// (planned promotion) in progress, because it no longer knows whether the source is fenced.
     fn bump_revision(&mut self, date_ms: u64) {
         self.fences = Alarms::default();
         if !self.is_following() {

@@ -168,5 +168,5 @@ fn entries_of_an_unknown_term_are_reported_as_damage() {
     let running = place.start(Duration::from_millis(500));
     let failure = block_on(running.node.ended()).expect_err("a damaged log");
     assert_eq!(failure.class, FailureClass::Damaged, "{failure}");
-    assert!(failure.what.contains("entries of term 3"), "{failure}");
+    assert!(failure.what.contains("entries from term 3"), "{failure}");
 }

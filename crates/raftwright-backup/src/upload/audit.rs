@@ -145,8 +145,8 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         }
         let log = self.folder.log_after(newest.last_index()).await?;
         let end = end_of_chain(newest.last_index(), &log);
-        // Read this only now, because the task that uploads entries may have skipped some during
-        // the listings.
+        // Read `unusable_through` only now, because the task that uploads entries may have skipped
+        // some entries during the listings.
         let unusable = self.unusable_through.get();
         let required = uploaded.max(unusable);
         if end < required {

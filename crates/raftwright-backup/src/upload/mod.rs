@@ -115,9 +115,9 @@ pub struct Progress {
     pub index: Index,
     /// Date of the newest checkpoint, in milliseconds since 1970.
     pub checkpoint_date_ms: u64,
-    /// Whether an audit has run since this member became the leader and since the last failed
-    /// upload. A failed upload resets this flag, because a backup target may come back from an
-    /// outage without its objects.
+    /// Whether an audit (a check that the backup target has all required objects) has run since
+    /// this member became the leader. A failed upload resets this flag, because a backup target may
+    /// come back from an outage without its objects.
     pub is_audited: bool,
     /// If the newest entries cannot be restored until the next checkpoint is complete, the reason
     /// why.
@@ -300,8 +300,8 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
     /// Returns `true` if the checkpoint at this index may differ from the state that the cluster
     /// really had, because of a diverged log or a state hash mismatch.
     ///
-    /// The next checkpoint must not reuse the files of such a checkpoint, because files that cover
-    /// the same span might have different contents.
+    /// The next checkpoint must not reuse that checkpoint's files, because they might differ from
+    /// the leader's files for the same range of records.
     fn is_in_doubt(&self, checkpoint: Index) -> bool {
         checkpoint < self.unproven_before.get().max(self.view().outvoted_at)
     }

@@ -18,9 +18,9 @@ use crate::objects::Manifest;
 use crate::{Error, Target, or_unusable};
 
 impl<L: Leader, T: Target> Upload<'_, L, T> {
-    /// Deletes everything that precedes the newest complete checkpoint from before the retention
-    /// period. Because the kept checkpoint is complete, this never removes the newest restorable
-    /// point.
+    /// Finds the newest complete checkpoint that is older than the retention period, and deletes
+    /// everything that precedes it. Because that checkpoint is complete and is kept, this never
+    /// removes the newest restorable point.
     pub(super) async fn remove_expired(&self, inventory: &Inventory) -> Result<(), Error> {
         let Some((kept, manifest)) = self.find_first_needed(inventory).await? else {
             return Ok(());

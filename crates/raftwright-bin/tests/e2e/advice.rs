@@ -101,7 +101,7 @@ fn the_hint_of_a_removed_initial_member_without_data_adds_it() {
 fn the_hint_for_a_new_server_that_joined_already_removes_the_old_one() {
     let mut cluster = Cluster::start(3);
     let (old, new) = (cluster.follower(), cluster.newcomer());
-    cluster.servers[new].start(&cluster.test_dir).wait_err("is not a member of the cluster");
+    cluster.servers[new].start(&cluster.test_dir).wait_err("waiting to be added");
     let [old_address, new_address] = [old, new].map(|at| cluster.servers[at].address());
     let ask =
         |verb: &str| follow(&cluster, &format!("raft member {verb} --endpoints {}", cluster.list));

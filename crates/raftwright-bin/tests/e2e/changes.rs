@@ -167,7 +167,7 @@ fn a_member_can_move_to_another_address() {
     append(&cluster.test_dir, "connected", cluster.port(moved));
     let updated =
         member(&cluster, &["update", &old, &new]).exits(0).says([format!("start it at {new}")]);
-    assert_eq!(updated.out, format!("member {id} is now at {new}\n"));
+    assert_eq!(updated.out, format!("member n{id} is now at {new}\n"));
     cluster.servers[moved].process().wait_err(&new);
     cluster.servers[moved].terminate();
     cluster.servers[moved] = there();

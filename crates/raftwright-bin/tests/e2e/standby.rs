@@ -341,12 +341,12 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
         ("maintenance/alarm", json!({ "action": "ACTIVATE", "alarm": "NOSPACE" })),
     ] {
         let answer = standby.ask(path, &request).to_string();
-        assert!(answer.contains("this cluster is a standby"), "{path}: {answer}");
+        assert!(answer.contains("this cluster is a read-only standby"), "{path}: {answer}");
     }
     // A streaming call reports its error as an object. Code 9 is `FailedPrecondition`.
     assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
     for line in ["put a b", "log append beer", "standby fence"] {
-        pair.at_standby(line).exits(1).says(["this cluster is a standby"]);
+        pair.at_standby(line).exits(1).says(["this cluster is a read-only standby"]);
     }
     assert_eq!(pair.at_standby("get u").exits(0).out, "1\n");
     assert_eq!(http::get(standby.port, "/readyz").status, 503);
@@ -508,7 +508,7 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
         assert!(readable(&listener, TIMEOUT), "the command does not try the address again");
         listener.accept().expect("a connection");
     }
-    assert!(standby.put_error().to_string().contains("this cluster is a standby"));
+    assert!(standby.put_error().to_string().contains("this cluster is a read-only standby"));
     drop(listener);
     assert_eq!(command.wait_end().code(), Some(0));
     wait_until("the standby has the address", || accepts(client.port));

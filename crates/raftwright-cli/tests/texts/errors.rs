@@ -288,7 +288,7 @@ fn for_programs() {
         with_format_version(problem.object()).to_string(),
         "{\"error\":{\"exit\":5,\"hint\":\"it may have been appended, or may still be; check \
          before you retry\",\"outcome\":\"unknown\",\"request\":null,\"what\":\"outcome unknown: the \
-         leader was lost while the request was under way\"},\"v\":1}"
+         leader was lost while the request was in progress\"},\"v\":1}"
     );
     let plain = Problem::usage("wrong").object();
     assert_eq!(

@@ -45,14 +45,14 @@ pub enum Input {
         /// the same round of heartbeats.
         requests: Vec<u64>,
     },
-    /// The leader acknowledged a write that this member forwarded, so the entry of that write is
-    /// committed. This lets a follower apply the entry without waiting for the next
+    /// This member forwarded a client's command, and the leader acknowledged it. The command's
+    /// entry is therefore committed, and a follower can apply it without waiting for the next
     /// `AppendEntries`.
     Committed {
-        /// The member that acknowledged the write. The input is ignored unless this is the current
-        /// leader.
+        /// The member that acknowledged the command. The input is ignored unless this is the
+        /// current leader.
         from: NodeId,
-        /// The log entry of the write.
+        /// The log entry of the command.
         at: LogId,
     },
     /// A client requests a membership change.

@@ -131,7 +131,8 @@ impl Raft {
         member: &Member,
         current: &Membership,
     ) -> ChangeDecision {
-        // Invited members share their placeholder incarnations, so those do not identify a server.
+        // An invited member was added before its server started. Invited members share their
+        // placeholder incarnations, so such an incarnation does not identify a server.
         if !member.is_invited()
             && let Some(id) = current.member_with_incarnation(member.incarnation)
         {
@@ -192,8 +193,8 @@ impl Raft {
     /// Starts a change that makes a server a voter, optionally in place of the voter `replaced`.
     ///
     /// The server first catches up as a learner, and is added as one if it is not a member yet. The
-    /// address of a new server must be unused, reserved by an invitation, or the address of the
-    /// member that it replaces.
+    /// address of a new server must be unused, or belong to the member that it replaces, or belong
+    /// to an invited member (one that was added before its server started).
     fn decide_new_voter(
         &self,
         member: &Member,

@@ -76,8 +76,8 @@ impl Raft {
         self.commit_to(commit_index.min(last));
     }
 
-    /// Advances the commit index after the leader acknowledged a write that this follower
-    /// forwarded.
+    /// Advances the commit index after the leader acknowledged a client's command that this
+    /// follower forwarded.
     ///
     /// Only an entry of the current term counts. An entry of another term may have been committed
     /// by a later leader, and may be missing from the log of the leader that this follower knows.

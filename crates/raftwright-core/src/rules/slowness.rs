@@ -29,8 +29,8 @@ const SLOWDOWN_FACTOR: u64 = 6;
 /// disk stay for hours.
 const LAG_TIMEOUTS_MAX: u64 = 10;
 
-/// For how many election timeouts slow disks excuse a leader's lack of progress while some voter is
-/// unresponsive.
+/// How long slow disks may extend the leader's progress timeout while any voter is unresponsive, in
+/// election timeouts.
 const STALL_TIMEOUTS: u64 = 5;
 
 impl Raft {

@@ -93,8 +93,9 @@ impl AdminService<'_> {
     /// This is for servers that cannot authenticate the caller themselves, such as a server that is
     /// new or has corrupt data.
     async fn member_status(&self, request: MemberStatusRequest) -> Result<Message, Status> {
-        // This member contacts the other server with its own credentials. It may do so only while
-        // it still receives updates to the users.
+        // This member contacts the other server with its own credentials, not the caller's. That is
+        // safe only while this member still receives changes to the users and roles, because it
+        // relies on them to authorize the caller.
         if self.etcd.own.status().await?.is_out_of_service() {
             return Err(Status::starting());
         }

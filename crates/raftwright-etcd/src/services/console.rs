@@ -128,8 +128,8 @@ impl ConsoleService<'_> {
         let count = self.etcd.read_own(Store::lease_count).await?;
         let _list = self.etcd.begin_list(count).await?;
         if count > 0 {
-            // Write an empty renewal to advance the store's cluster time, from which the remaining
-            // TTL is computed.
+            // The remaining TTL is computed from the store's cluster time, which advances only with
+            // log entries. Bring that clock up to date by writing a renewal that lists no leases.
             self.etcd.write(Command::RenewLeases(Vec::new())).await?;
         }
 

@@ -81,11 +81,11 @@ use crate::top::{ClientName, Collector, Recorder, Recording};
 /// How long to wait before retrying a failed request to the node.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The feed pauses after a change that affects at least this many watchers, for
-/// [`PAUSE_PER_WATCHER`] each and at most [`PAUSE_MAX`].
+/// After a change that affects at least this many watchers, the feed pauses. The pause lasts
+/// [`PAUSE_PER_WATCHER`] for each affected watcher, up to a total of [`PAUSE_MAX`].
 ///
 /// Watch responses use the same thread as the responses to writes. The pause gives writes time to
-/// proceed, and lets the next watch response carry all their events at once.
+/// proceed, and lets the next watch response carry the events of all those writes at once.
 const MANY_WATCHERS: usize = 50;
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
 const PAUSE_MAX: Duration = Duration::from_millis(100);

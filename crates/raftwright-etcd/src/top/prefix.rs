@@ -137,9 +137,10 @@ impl<A: Amount> Ranking<Prefix, A> {
 
     /// Returns a copy of the table with all prefixes truncated to `depth` levels.
     ///
-    /// If `depth` is `None`, two levels are used. However, if all keys share their first two
-    /// levels, the first depth at which they differ is used instead, provided that one row at that
-    /// depth accounts for more than two thirds of the total.
+    /// If `depth` is `None`, the default is two levels. There is one exception, for the case that
+    /// all keys share their first two levels. This method then finds the first depth at which the
+    /// keys differ, and uses that depth if its largest row has more than two thirds of the total
+    /// weight.
     #[must_use]
     pub fn at_depth(&self, depth: Option<usize>) -> Self {
         let at = |depth| self.regroup(|prefix| prefix.cut(depth));

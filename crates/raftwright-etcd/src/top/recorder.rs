@@ -22,9 +22,9 @@ use crate::status::Status;
 /// How many seconds of call statistics are retained.
 pub const SECONDS_MAX: u32 = 60;
 
-/// How much load from the web console's reads a thread omits from the statistics per second, as a
-/// [weight](Amount::weight). Load above this limit is recorded, because any client can claim to be
-/// the console.
+/// The web console's own reads are left out of the statistics, up to this [weight](Amount::weight)
+/// per thread and second. Load above this limit is recorded, because any client can claim to be the
+/// console.
 const CONSOLE_WEIGHT_MAX: u64 = 256 * 1024;
 
 /// The call statistics of one thread, bucketed by the second in which each call finished.

@@ -49,7 +49,7 @@ const BYTE_WORK: usize = 8;
 const MEMORY_PER_BYTE: usize = 3;
 const ITEM_BYTES: usize = 1024;
 
-/// The memory charged for each JSON value in a request while the request is converted.
+/// The memory charged for each JSON value in a request while the request is converted to protobuf.
 const VALUE_BYTES: usize = 64;
 
 /// A stream message above this size is charged like a read, so it can be rejected if the connection

@@ -70,7 +70,7 @@ fn every_classic_spelling_of_a_server() {
         // The two differ only in the flag names used in messages, and in the format of printed
         // lines.
         let text = format!("{:?}", words(classic)).replace("\"-c\"", "\"--cluster\"");
-        let text = text.replace("is_classic: true", "keeps_output_format: false");
+        let text = text.replace("is_classic: true", "is_classic: false");
         assert_eq!(text.replace("\"-p\"", "\"--listen\""), format!("{:?}", words(modern)));
     }
 }

@@ -93,9 +93,10 @@ pub(crate) struct SegmentHeader {
     pub(crate) base_block_seq: u64,
     /// Checksum of the header of block `base_block_seq - 1`.
     pub(crate) base_chain: u32,
-    /// Number of the last block that was durable when this header was written. This is
-    /// `base_block_seq - 1`, unless a startup copied blocks into the segment before it wrote the
-    /// header. In that case, it is the last copied block.
+    /// Number of the last block that was durable when this header was written. This is normally
+    /// `base_block_seq - 1`. At startup, however, recovery may copy the last blocks of the old
+    /// segment into this segment before it writes the header. The value is then the number of the
+    /// last copied block.
     pub(crate) synced_seq: u64,
     /// Sequence number of the segment that contains block `base_block_seq - 1`, or 0 if there is
     /// none.
@@ -105,8 +106,8 @@ pub(crate) struct SegmentHeader {
     /// Sequence number of the log's first segment, or 0 if the log was never compacted. The files
     /// of all earlier segments are free.
     pub(crate) first_segment_seq: u64,
-    /// The entry just before the first entry of the log, which is the `last` of the log's first
-    /// segment.
+    /// The entry just before the first entry of the log. It equals the field `last` in the header
+    /// of the log's first segment.
     pub(crate) start: LogId,
     /// The last entry of the log before this segment, as of block `base_block_seq - 1`.
     pub(crate) last: LogId,

@@ -153,8 +153,10 @@ impl<'a> SegmentScan<'a> {
     fn check_known_flags(&self, header: &BlockHeader, offset: u64) -> Result<(), OpenError> {
         let unknown = header.flags.unknown_bits();
         if unknown != 0 || header.group != 0 {
-            let version =
-                format!("1 with block kind {unknown:#x}, group {} at byte {offset}", header.group);
+            let version = format!(
+                "with block flags {unknown:#x} and group {} at byte {offset}",
+                header.group
+            );
             return Err(OpenError::TooNew { file: self.path.clone(), version });
         }
         Ok(())

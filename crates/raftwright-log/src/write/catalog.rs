@@ -94,9 +94,10 @@ impl Catalog {
         self.blocks.get(at).filter(|block| block.first <= index).copied()
     }
 
-    /// Removes the oldest segments, which contain only entries up to `through`. Keeps enough of the
-    /// newest such segments to total at least `keep_bytes`. Returns `None` if no segment can be
-    /// removed.
+    /// Removes segments from the start of the log. A segment is a candidate for removal if it
+    /// contains only entries up to `through`. The newest candidates are kept until they total at
+    /// least `keep_bytes`, and the older candidates are removed. Returns `None` if no segment can
+    /// be removed.
     pub(crate) fn compact(&mut self, through: Index, keep_bytes: u64) -> Option<CompactionResult> {
         let mut segments: Vec<&SegmentUse> = self.segments.values().collect();
         segments.sort_by_key(|segment| segment.segment_seq);

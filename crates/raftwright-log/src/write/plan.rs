@@ -1,12 +1,12 @@
-//! Plans a group commit: splits its changes into blocks and assigns the blocks to segments, before
-//! anything is written.
+//! Plans a group commit (a batch of writes that are made durable together): splits its changes into
+//! blocks and assigns the blocks to segments, before anything is written.
 //!
 //! The plan acquires all the segment files that it needs. A full disk is therefore detected before
-//! the first write, while the commit can still be retried safely.
+//! the first write, while the batch can still be retried safely.
 //!
-//! For example, suppose that the current segment has 8 KiB left and the commit has 3 entries of 3
-//! KiB each. The plan puts the first two entries in one block, which fills the segment. It then
-//! takes a spare file, and puts the third entry in a block there.
+//! For example, suppose that the current segment has 8 KiB left and the batch has three 3 KiB
+//! entries. The plan puts the first two entries in one block, which fills the segment. It then
+//! takes a spare (preallocated) file, and puts the third entry in a block there.
 
 use bytes::Bytes;
 use raftwright_core::{HardState, Index, LogId, Term};

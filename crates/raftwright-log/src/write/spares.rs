@@ -35,9 +35,9 @@ pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
 /// If a spare of at least this many bytes is not ready in time, the rest of it is only allocated
 /// instead of being filled with zeros.
 ///
-/// The price is that each fsync in the allocated part also writes the file system's journal. That
-/// is not worth it for the small segments of a new log: any short burst of writes makes them late,
-/// and a quiet server then keeps using them for hours.
+/// The price is that each fsync in the allocated part also writes the file system's journal. Small
+/// spares are therefore always filled. In a new log, any short burst of writes makes a small spare
+/// late, and a quiet server would then pay that price for hours.
 const ALLOCATED_BYTES_MIN: u64 = 32 << 20;
 /// Size of the chunks in which startup checks a recycled file for corrupt sectors, in bytes.
 const ERASE_BYTES: u64 = 1024 * 1024;
@@ -295,7 +295,7 @@ impl SparePool {
         surplus
     }
 
-    /// Removes the surplus spares from the pool, except for the unrecorded ones.
+    /// Removes the surplus spares from the pool, except for those in `unrecorded`.
     fn take_surplus(&mut self) -> Vec<SpareSegment> {
         let mut numbers = self.surplus();
         numbers.retain(|number| !self.unrecorded.contains(number));

@@ -1,5 +1,5 @@
-//! Checks whether the source (the cluster being migrated) is still alive. A standby may be promoted
-//! without its source only if it is not.
+//! Checks whether the source (the cluster being migrated) is still alive. A forced promotion of the
+//! standby is allowed only if the source no longer responds.
 //!
 //! Any TLS or gRPC response proves that the source is alive, even an error. An accepted TCP
 //! connection does not, because the kernel also accepts connections for a frozen process, and for a

@@ -156,7 +156,8 @@ impl Source for Connection {
             Err(error) if error_contains(&error, COMPACTED) => {}
             Err(error) => return Err(error),
         }
-        // A read only fails, but a watch also reports the compacted revision.
+        // The failed read does not tell how far the source has compacted, but a watch reports that
+        // revision.
         Watch::open(self, revision).await?.first_compacted().await
     }
 

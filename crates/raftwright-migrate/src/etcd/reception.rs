@@ -129,8 +129,9 @@ impl Reception {
         if std::mem::discriminant(&self.read) != std::mem::discriminant(&old.read) {
             found.push(Difference::Login { new: self.read.clone(), old: old.read.clone() });
         }
-        // A listener that replaces a local-only one may be reachable from other machines only if it
-        // uses TLS and also requests a client certificate or rejects the test client's read.
+        // If the old listener was local-only and the new one is reachable from other machines, the
+        // new one must be protected. It must use TLS, and it must either request a client
+        // certificate or reject the test client's read.
         let is_protected =
             |tls: &TlsObservation| tls.client_issuers.is_some() || self.read != Read::Works;
         if old.is_local && !self.is_local && !self.tls.as_ref().is_some_and(is_protected) {

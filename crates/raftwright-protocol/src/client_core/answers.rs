@@ -78,8 +78,8 @@ impl ClientCore {
         // Determine the result, or return early if the operation will be retried.
         let result = match reply.answer {
             Answer::Refused(Refusal { reason, .. }) => match reason {
-                // The withdrawal is recorded in the log, which proves that none of the attempts was
-                // applied.
+                // The client withdrew the write, and the withdrawal is recorded in the log. This
+                // proves that none of the attempts was applied.
                 Reason::Withdrawn { .. } => Err(ClientError::refused(reason)),
                 Reason::SessionExpired { .. } if op.op == Op::EndSession => {
                     Ok(Answer::SessionEnded)

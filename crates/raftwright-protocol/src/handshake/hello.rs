@@ -355,8 +355,8 @@ fn check_member(
     let expected = if Some(id) == known.own.id {
         Some(known.own.incarnation)
     } else {
-        // An invited member has no incarnation to compare with. It may have joined already, if this
-        // member's configuration lags behind.
+        // An invited member was added before its server started, so it has no incarnation to
+        // compare with. Its server may have joined already, if the local configuration lags behind.
         member.filter(|member| !member.is_invited()).map(|member| member.incarnation)
     };
     if let Some(known) = expected.filter(|expected| *expected != other.incarnation) {

@@ -319,7 +319,7 @@ pub struct KnownMember {
     /// Whether the member is a learner that will not be promoted without another request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
-    /// Whether the server has been invited but has not started yet.
+    /// Whether the member was added in advance (*invited*), and its server has not started yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invited: bool,
     /// The metadata that the member has published. Empty if the reporting server has not received

@@ -25,8 +25,9 @@ use raftwright_core::{Index, LogId, Time};
 use super::Replica;
 use crate::state_machine::Persistence;
 
-/// The time between two commits grows by one commit interval for each this many bytes of the commit
-/// record. The record contains all client sessions, so it can be large.
+/// A large commit record makes commits less frequent: each time this many bytes fit into the
+/// record, the time between two commits grows by one commit interval. The record contains all
+/// client sessions, so it can be large.
 const COMMIT_RECORD_BYTES_PER_INTERVAL: u64 = 4 * 1024 * 1024;
 /// How long a snapshot file is kept after it was last needed, in commit intervals. This lets an
 /// interrupted transfer resume with the same file, and gives a backup time to open it.

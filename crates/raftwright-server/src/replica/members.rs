@@ -32,7 +32,8 @@ use super::{Origin, Ready, Replica};
 /// Maximum number of concurrent identity requests to servers that are about to be added.
 const IDENTITY_REQUESTS_MAX: usize = 16;
 
-/// Maximum number of servers that are invited but have not connected yet.
+/// Maximum number of invited servers, which are members that were added before their server started
+/// and have not connected yet.
 const INVITATIONS_MAX: usize = 16;
 
 /// The membership changes and leadership transfers that clients are waiting for at this leader.
@@ -225,8 +226,9 @@ impl Replica {
             || membership.pending_change.as_ref().is_some_and(|change| change.request == request)
     }
 
-    /// Assigns the incarnation of a server that has just connected to the invited member `id`. Has
-    /// no effect unless this member is the leader.
+    /// Records the incarnation of the invited member `id`, whose server has just connected. An
+    /// invited member was added before its server started, so its incarnation was unknown until
+    /// now. Has no effect unless this member is the leader.
     ///
     /// The result is not reported, because the server keeps reconnecting until it is a member.
     pub(crate) fn accept_invitation(&mut self, now: Time, id: NodeId, incarnation: u128) {

@@ -40,8 +40,8 @@ const READ_BYTES: u64 = 256;
 /// view of the state, and for the work that was wasted before the read turned out to need the disk.
 const SLOW_READ_BYTES: u64 = 64 * 1024;
 
-/// One connection may use at most `1 / WAITING_SHARE` of the memory for pending reads on reads that
-/// wait for changes.
+/// On one connection, the reads that wait for changes may use at most `1 / WAITING_SHARE` of the
+/// memory for pending reads.
 const WAITING_SHARE: u64 = 8;
 
 /// Maximum time that a read waits for changes, in milliseconds. To wait longer, the client repeats
@@ -52,7 +52,8 @@ const WAIT_MS_MAX: u32 = 60_000;
 /// and memory for its response.
 const SLOW_QUERIES_MAX: usize = 8;
 
-/// Key index for a confirmed read that can run without waiting for any entry to be applied.
+/// The index under which a confirmed read is stored if it can run without waiting for any entry to
+/// be applied.
 const AT_ONCE: Index = Index(0);
 
 /// Identifies a read at this member. Numbers increase in order of arrival.

@@ -448,8 +448,9 @@ impl Replica {
             keep_bytes: keep_bytes.min(budget.log_below_snapshot),
             log_bytes_max: log_bytes_max.min(budget.log_for_peers),
             spare_bytes: match self.persistence() {
-                // A state in files requests checkpoints much earlier than the threshold, so the log
-                // would never fill the spare segments.
+                // A state machine that keeps its state in files requests checkpoints long before
+                // the log reaches the snapshot threshold, so the log would never fill the spare
+                // segments.
                 Persistence::Files => 0,
                 Persistence::Snapshot | Persistence::Database => self.log_bytes_between_snapshots(),
             },
@@ -531,8 +532,9 @@ impl Replica {
                 Input::SnapshotFailed { peer }
             }
             SnapshotAnswer::Useless(_) => {
-                // The file on this disk may be corrupt. Startup would not have noticed that if the
-                // file was written later. Write a new file for the next attempt.
+                // The snapshot file on this member's disk may be corrupt. The checks at startup did
+                // not cover the file if it was written after startup. Write a new file for the next
+                // attempt.
                 match &mut self.database_commits {
                     Some(commits) => commits.file = None,
                     None => {

@@ -196,7 +196,8 @@ impl Replica {
     }
 
     /// Returns `true` if this member may reuse its own files instead of fetching them with a
-    /// leader's snapshot. It may unless its state is known to differ from another member's.
+    /// leader's snapshot. Reuse is allowed unless this member's state is known to differ from
+    /// another member's.
     #[must_use]
     pub const fn trusts_own_files(&self) -> bool {
         self.verifier.differs_at.is_none()

@@ -387,8 +387,8 @@ impl Replica {
                 return;
             }
             Some(id) => {
-                // The audit record doubles as the entry that the stopped member does not have. See
-                // `Resync::after`.
+                // A resync needs a log entry that the stopped member does not have (see
+                // `Resync::after`). The audit record serves as that entry.
                 self.audit(origin, format!("resync {address}"));
                 self.propose_queued_requests(now);
                 let after = self.raft.last_log_id().index;

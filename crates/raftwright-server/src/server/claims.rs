@@ -41,7 +41,8 @@ pub(super) fn former_cluster_notice(consequence: &str, by: &str) -> Notice {
         "this server {consequence}, because {by} belongs to another cluster that has a member at \
          this address; to rejoin that cluster, remove the member from it, add the member again, \
          and start this server with an empty data directory and the cluster state `existing`; if \
-         that cluster is obsolete, stop its members and restart this server"
+         that cluster is obsolete, stop its members, delete the file FENCED from this server's \
+         data directory if it exists, and restart this server"
     ))
 }
 

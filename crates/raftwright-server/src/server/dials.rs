@@ -108,7 +108,8 @@ pub(super) enum DialPurpose {
 }
 
 impl DialPurpose {
-    /// Returns the peer that could open this connection instead, if this server cannot reach it.
+    /// Returns the peer that this server can ask to open the connection from the other side, if the
+    /// dial fails.
     const fn peer(&self) -> Option<NodeId> {
         match self {
             Self::Persistent(number) => Some(NodeId(*number)),

@@ -45,8 +45,8 @@ use crate::storage::repair::Damage;
 /// The first check comes one interval after startup.
 const REPORT_DELAY: u64 = 500;
 
-/// How long a server waits to be dialed by former peers before it automatically creates a cluster,
-/// in election timeouts.
+/// Before a server automatically creates a cluster, it waits this many election timeouts to see
+/// whether former peers dial it.
 const LISTENING_TIMEOUTS: u64 = 3;
 
 /// A server that is not yet a member of a cluster, was removed from one, or is waiting for a
@@ -482,7 +482,8 @@ impl Joining {
                     self.end.get_or_insert(End::Mismatch(mismatch.to_string()));
                     self.exit_at = Some(now + self.settings.election_timeout / 2);
                 }
-                // `report_waiting` logs these, once for the whole cluster instead of once per peer.
+                // `report_waiting` logs these two obstacles, once for the whole cluster instead of
+                // once per peer.
                 Output::Obstacle(Obstacle::NotMember { .. } | Obstacle::Replaced { .. }) => {}
                 Output::Obstacle(other) => self.actions.push(Action::Log(other.operator_notice())),
             }

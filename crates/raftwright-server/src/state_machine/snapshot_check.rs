@@ -1,4 +1,4 @@
-//! Verifies that a snapshot can be restored before the log is compacted in its favor.
+//! Verifies that a snapshot can be restored before the log entries that it covers are deleted.
 //!
 //! Checksums prove that the disk returns the bytes that were written, but not that `restore`
 //! understands those bytes. Suppose `snapshot` writes a field that `restore` cannot parse. The

@@ -260,8 +260,9 @@ async fn check_users_known(etcd: &Etcd, path: &str, is_owner: bool) -> Result<()
     let knows_users = etcd.wait_for_users().await;
     let status = etcd.own_status().await;
     if !knows_users {
-        // Make an exception for a server that has never been in contact with a cluster. At these
-        // two paths, it reveals only its startup settings and that it cannot append messages.
+        // Make an exception for a server that has never been in contact with a cluster. At the two
+        // paths below, it reveals only its startup settings and the fact that it cannot append
+        // messages.
         let has_met_no_cluster = status
             .is_ok_and(|it| it.membership_state == MembershipState::New && it.claims.is_empty());
         if is_owner && has_met_no_cluster && ["/v1/status", "/v1/log"].contains(&path) {

@@ -159,8 +159,8 @@ impl Endpoint {
         }
     }
 
-    /// Rejects a request that failed the access checks. Also closes the connection if it lacks
-    /// required TLS, or if the client has no way to gain access to an address that is not loopback.
+    /// Rejects a request that failed the access checks. Also closes the connection in two cases: it
+    /// lacks required TLS, or the address is not loopback and the client has no way to gain access.
     async fn refuse(
         &self,
         connection: &Connection,

@@ -8,8 +8,8 @@ use crate::{Config, ConfigError, Error, Listener};
 
 /// Listens on all HTTP addresses and logs their URLs.
 ///
-/// On a standby, an address whose port the source (the etcd being replaced) still uses is returned
-/// unopened. It is opened at the cutover.
+/// A standby may share a port with its source, the etcd that it replaces. That address is returned
+/// unopened, and is opened at the cutover.
 pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Error> {
     let mut all = listen_at_urls(config)?;
     for closed in closed_http_addresses(config).map_err(ConfigError::from)? {

@@ -179,8 +179,8 @@ impl FileSet {
 
     /// Reports corruption that cannot be traced to a single file.
     ///
-    /// The newest sorted run is marked as corrupt, because the resync that follows replaces all
-    /// sorted runs.
+    /// The newest sorted run is marked as corrupt. Any run would do, because the member then
+    /// resyncs from a snapshot, which replaces all sorted runs.
     fn damage(&self, what: &str) -> io::Error {
         match self.runs(IndexKind::Keys).last() {
             Some(run) => run.0.damage(what),

@@ -67,8 +67,8 @@ pub(crate) struct FileStatus {
 /// Background work in progress.
 #[derive(Default)]
 struct Tasks {
-    /// A stack, of which only the last compaction advances. It merges newer and smaller runs than
-    /// the compactions below it, and must not have to wait for them.
+    /// The LSM compactions in progress, as a stack. Only the last one advances: it merges newer and
+    /// smaller runs than the earlier ones, and must not have to wait for them.
     compactions: Vec<Compaction>,
     gc: Option<ValueLogGc>,
 }

@@ -55,8 +55,9 @@ impl MvccMap {
         }
         map.read_leases(from)?;
 
-        // Assume that the files have lost every record that is dead at `oldest`. The checkpoint
-        // does not record the GC watermark of its writer, which can be as high as that.
+        // Assume that garbage collection has already dropped every record that no read at `oldest`
+        // or later can see. The member that wrote the checkpoint may have collected that far, and
+        // the checkpoint does not record its GC watermark.
         let end = Revision::after(map.revision);
         let point =
             FlushPoint { end, gc_watermark: map.oldest, needed_bytes: bytes + history_bytes };

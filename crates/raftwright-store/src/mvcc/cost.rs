@@ -29,8 +29,10 @@ use super::layers::NEWEST;
 /// this many keys takes about 20 ms.
 const SCANNED_KEYS_MAX: u64 = 500_000;
 
-/// Limit on the additional keys that a transaction could scan in the worst case, in which the
-/// commands that are not applied yet put as many keys as they can into each of its ranges.
+/// Limit on the number of additional keys that a transaction could scan in the worst case.
+///
+/// Earlier commands may still be waiting to be applied. In the worst case, they put as many keys as
+/// they can into each range that the transaction scans.
 const POSSIBLE_KEYS_MAX: u64 = 16 * SCANNED_KEYS_MAX;
 
 /// Minimum number of command bytes per key, for a command that puts many new keys.

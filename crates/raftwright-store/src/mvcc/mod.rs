@@ -297,9 +297,9 @@ impl MvccMap {
         self.released_through = self.released_through.max(unneeded);
         self.adopt_files_quickly();
         if !self.layers.is_in_memory() {
-            // Here a memtable is freed as a whole after its flush. What remains is to wait until
-            // the watchers release the compacted changes, so that they can be dropped from the
-            // files.
+            // In this case, each memtable is freed as a whole after its flush. The only remaining
+            // work is to wait until the watchers release the compacted changes, so that those
+            // changes can be dropped from the files.
             return self.released_through < self.oldest;
         }
 

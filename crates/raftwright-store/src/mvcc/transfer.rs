@@ -53,11 +53,10 @@ pub struct MapImport {
     quota: u64,
 }
 
-/// The payload of an error that is caused by the records themselves, so that every member gets the
-/// same error. Any other error comes from one member's files, and must not affect the replicated
-/// state.
+/// The payload of an error that is caused by the records themselves, so every member gets the same
+/// error. Any other error comes from one member's files, and must not affect the replicated state.
 ///
-/// A standby stores the message in its replicated state, which is hashed. All members must
+/// A standby stores the error message in its replicated state, which is hashed. All members must
 /// therefore produce exactly the same text.
 #[derive(Debug, derive_more::Display)]
 pub(crate) struct Rejection(String);

@@ -2,6 +2,9 @@
 //!
 //! The client keeps its own position in the history, so each query may be sent to a different
 //! server. Every change is reported exactly once.
+//!
+//! In this module, the *version* of a store is a counter that increases with each new revision or
+//! message. It is unrelated to the version of a key.
 
 pub mod watcher;
 

@@ -80,8 +80,8 @@ impl Builder {
         let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };
         let (_, membership) = machine.final_membership();
         // After an address change, the identity in the data directory keeps the old address until
-        // the next startup. Use the address from the configuration if the caller has set the same
-        // one.
+        // the next startup. Prefer the address in the cluster's membership if it matches the
+        // builder's listen address.
         let address = if let Some(member) = membership.members.get(&old.id)
             && let Ok(own) = self.own_address()
             && let Ok(listed) = member.address.parse::<Address>()

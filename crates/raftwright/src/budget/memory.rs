@@ -107,7 +107,7 @@ impl Account {
     /// Checks that the account may hold `requested_bytes` more.
     ///
     /// The check and the charge are not atomic, so concurrent requests may all pass. The overshoot
-    /// is bounded, because each of them gets at most half of the free memory.
+    /// is bounded, because each request gets at most half of the free memory.
     fn check(&self, requested_bytes: usize) -> Result<(), OverBudget> {
         let held_bytes = self.bytes.load(Ordering::Relaxed);
         let free = self.budget.bytes_max.saturating_sub(self.budget.bytes());

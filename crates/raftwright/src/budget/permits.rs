@@ -40,8 +40,9 @@ const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
 /// arrival order.
 const GRACE_PER_PERMIT: Duration = Duration::from_millis(1);
 
-/// An IP address gets another client permit only while it holds fewer than this many times the
-/// number of free permits. This keeps one machine from taking them all.
+/// An IP address gets another client permit only if it holds fewer than `MACHINE_SHARE * free`
+/// permits, where `free` is the number of free permits. This keeps one machine from taking them
+/// all.
 const MACHINE_SHARE: usize = 16;
 
 /// Allows one connection to stay open. Dropping the permit releases its share of the budget.

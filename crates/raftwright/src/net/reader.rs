@@ -66,8 +66,8 @@ struct PartialFrameLimits {
     frame: Charge,
     /// Charge for the read buffer.
     buffer: Charge,
-    /// The most budget that a frame has to wait for, in bytes. Once this much has been granted, the
-    /// rest of a larger frame is charged without a check.
+    /// The largest charge that a frame has to wait for, in bytes. Once this much has been granted,
+    /// the rest of a larger frame is charged without a check.
     awaited_max: usize,
     pace: TransferSpeed,
 }

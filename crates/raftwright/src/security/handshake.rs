@@ -366,8 +366,8 @@ impl Security {
             PeerTrust::Certificates(peers) if offers(PEER_PROTOCOL) => {
                 peers.accept(stream, hello, &self.key()?).await.map(Some)
             }
-            // This server has no peer certificates if `PEER_PROTOCOL` gets here, so such a dialer
-            // receives a TLS alert.
+            // A dialer that offers `PEER_PROTOCOL` reaches this arm only if this server has no peer
+            // certificates. That dialer receives a TLS alert.
             _ if offers(KEY_PROTOCOL) || offers(PEER_PROTOCOL) => {
                 self.accept_key(stream, hello, access, address).await
             }
@@ -420,9 +420,9 @@ impl Security {
 
         let gains_rights = is_denied || (secret.is_some() && !self.user_without_secret().is_root());
         let agreed = match purpose {
-            // Stay encrypted, even on the same machine, if the dialer owes its rights to a proof.
-            // Otherwise another local user could relay the handshake of someone who knows the
-            // secret, and then send its own plaintext messages.
+            // If the dialer has access only because it proved a secret, stay encrypted even on the
+            // same machine. Otherwise another local user could relay the handshake of someone who
+            // knows the secret, and then send its own plaintext messages.
             Purpose::Frames { is_plain } => {
                 Purpose::Frames { is_plain: is_plain && is_local && !gains_rights }
             }

@@ -103,8 +103,8 @@ pub(crate) struct Security {
     /// The certificate that this process authenticates with as a client.
     pub(crate) login: Option<ClientCertificate>,
     /// The cluster that this server is a member of. The ID is revealed even to servers with a
-    /// different secret, so that a server that has lost both its data and its secret still
-    /// discovers its old cluster.
+    /// different secret. A server that has lost both its data and its secret can then still
+    /// discover its old cluster.
     pub(crate) cluster: Mutex<Option<u128>>,
 }
 

@@ -61,8 +61,8 @@ impl Wal {
         self.shared.update_queue(|commits| commits.submit(write_id, write));
     }
 
-    /// Records the commit index, which is stored with the next attestation. An attestation is a
-    /// block that records that the preceding batch was synced.
+    /// Records the commit index, which is stored with the next attestation. An attestation is a WAL
+    /// block that confirms that the preceding batch was synced to disk.
     pub(crate) fn note_commit(&self, commit_hint: Index) {
         let has_task = lock(&self.shared.commits).note_commit(commit_hint);
         if has_task {

@@ -230,9 +230,9 @@ impl Etcd {
     /// Returns `true` if this member has applied every change to the users that has been committed
     /// so far.
     ///
-    /// Check this before revealing information about other members. They keep running while this
-    /// member is partitioned, or has been removed without noticing, so its own copy of the users
-    /// may be stale.
+    /// Check this before revealing information about other members. If this member is partitioned,
+    /// or has been removed without noticing, the rest of the cluster keeps running. This member's
+    /// copy of the users may then be stale.
     pub async fn has_latest_users(&self) -> bool {
         // If there is a leader, even a slow cluster will respond, so allow the full request
         // timeout.

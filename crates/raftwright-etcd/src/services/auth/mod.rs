@@ -94,8 +94,9 @@ impl AuthService<'_> {
             }
             let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
             let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
-            // The command is rejected if a concurrent call set the key first. The next iteration
-            // reads the key either way.
+            // This command is rejected if the users changed concurrently, for example because
+            // another call set the signing key first. The next iteration checks again whether a key
+            // exists.
             let _set = self.etcd.node.as_user(UserId::ROOT).administer(command).await?;
         }
     }

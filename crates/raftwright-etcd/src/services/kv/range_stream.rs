@@ -65,9 +65,9 @@ impl KvService<'_> {
     pub(super) async fn range_stream(&self, request: RangeRequest) -> Result<Message, Status> {
         check_options(&request)?;
         if request.sort_target() != SortTarget::Key {
-            // A request with a sort target but no sort order passes etcd's check, and is still
-            // sorted. etcd sorts each message separately. This server sends the whole sorted result
-            // in one message.
+            // etcd's validation accepts a request that has a sort target but no sort order, and the
+            // result is still sorted. etcd sorts each message separately, whereas this server sends
+            // the whole sorted result in one message.
             return Ok(self.range(request).await?.into_field(RANGE_RESPONSE).into_frame());
         }
         let range = range_of(&request)?;

@@ -158,10 +158,10 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
         _ => 0,
     };
 
-    // The store compares unsigned numbers, so a negative operand needs special handling. No
-    // revision or version equals the operand after its cast to unsigned. `Greater`, which must
-    // always hold, therefore becomes `NotEqual`, and `Less`, which must never hold, becomes
-    // `Equal`.
+    // The store compares unsigned numbers, so a negative operand needs special handling. With a
+    // negative operand, `Greater` must always hold and `Less` must never hold. The cast to unsigned
+    // turns the operand into a huge number that no revision or version equals. `NotEqual` therefore
+    // always holds and replaces `Greater`, and `Equal` never holds and replaces `Less`.
     let is_negative = number < 0 && compare.target() != CompareTarget::Value;
     let is = match compare.result() {
         CompareResult::Greater if is_negative => CompareOp::NotEqual,

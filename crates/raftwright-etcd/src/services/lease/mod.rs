@@ -119,8 +119,8 @@ impl LeaseService<'_> {
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        // Write an empty renewal to advance the store's cluster time, from which the remaining TTL
-        // is computed.
+        // The remaining TTL is computed from the store's cluster time, which advances only with log
+        // entries. Bring that clock up to date by writing a renewal that lists no leases.
         self.etcd.write(Command::RenewLeases(Vec::new())).await?;
 
         let id = request.id;

@@ -214,8 +214,8 @@ impl WatchStream {
 
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        // The events share their memory with the history only in an in-memory store. A store on
-        // disk evicts records from memory long before they are compacted.
+        // The events share their memory with the store's history only if the store is in memory. A
+        // disk-based store evicts records from memory long before they are compacted.
         let is_shared = self.etcd.is_in_memory.load(Ordering::Relaxed);
         message.shared_at = match &first {
             Some(record) if is_shared => Some(record.mod_revision() - 1),

@@ -111,8 +111,8 @@ impl Member {
             _ => &me.address,
         };
         for (id, member) in membership.members.iter() {
-            // A member with this server's address is this server under an earlier ID, so it is
-            // skipped too.
+            // Also skip a member that has this server's address. That member is this same server
+            // under an earlier ID.
             let address = self.moves.address_of(*id, &member.address);
             if *id == me.id || address == *own || !is_dialled(*id, membership) {
                 continue;
@@ -207,9 +207,9 @@ impl Member {
         let server = &refused.refuser;
         if self.members().members.get(&peer).is_some_and(|it| it.incarnation == server.incarnation)
         {
-            // The server reports a former ID, so it is not running as `peer`. It has run as `peer`
-            // before if its former ID is at least as high, or if `peer` is a voter. In that case it
-            // has lost the votes of that ID and needs a repair.
+            // The server reports a former ID, so it is not running as `peer` now. It has run as
+            // `peer` before if `peer` is a voter, or if the former ID is not lower than `peer`. In
+            // that case it has lost the votes that it cast as `peer`, and needs a repair.
             let is_lost = |former| peer <= former || self.members().is_voter(peer);
             if server.former_id.is_some_and(is_lost) {
                 self.replica.begin_repair(now, peer);

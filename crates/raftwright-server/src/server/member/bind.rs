@@ -100,8 +100,9 @@ impl Member {
                 self.send_welcome(id, ConnectionKind::SnapshotFrom(peer), welcome);
                 self.actions.push(Action::SetUserTimeout(id));
             }
-            // Close the connection, so that the invited server redials soon and can then be
-            // admitted.
+            // The server was invited (added to the configuration before it started), and its
+            // invitation is now being accepted. Close the connection, so that the server redials
+            // soon and can then be admitted.
             (Role::InitialMember, _) if self.accept_invitation(now, &hello.from) => {
                 self.send_welcome(id, ConnectionKind::Closing, welcome);
             }
@@ -154,9 +155,9 @@ impl Member {
         if let Some(peer) = refused.refused.id
             && refused.is_normal_handshake_step()
         {
-            // The last boot of the peer that this member knows is older than all the boots listed
-            // in the hello. This member has to dial the peer to ask about that boot, so skip the
-            // backoff.
+            // The hello lists the peer's recent boots, but the last boot that this member knows is
+            // older than all of them. This member has to dial the peer to ask about that boot, so
+            // skip the backoff.
             self.dials.dial_without_backoff(now, peer.0, &mut self.actions);
         } else {
             self.note_refused_connection(now, &refused);

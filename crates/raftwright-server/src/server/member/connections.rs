@@ -153,8 +153,8 @@ impl Connections {
     /// Sets the role of a connection's remote end.
     pub(super) fn set_kind(&mut self, id: ConnectionId, kind: ConnectionKind) {
         if let Some(connection) = self.all.get_mut(&id) {
-            // Only clients count toward `unread`, and bytes such as a pong may already be waiting
-            // from before the hello.
+            // Only clients count toward `unread`, so a change of role can change that total. The
+            // connection may already have unsent bytes from before its hello, such as a pong.
             self.unread -= connection.unread_answer_bytes();
             connection.kind = kind;
             self.unread += connection.unread_answer_bytes();

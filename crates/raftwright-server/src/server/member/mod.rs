@@ -458,8 +458,8 @@ impl Member {
         self.replica.give_up_leadership(now);
     }
 
-    /// Makes a disk-based state machine commit its database early, because a scan is waiting for
-    /// that commit.
+    /// Makes a disk-based state machine commit its database early, because a read that scans the
+    /// database is waiting for that commit.
     pub fn hurry_database_commit(&mut self, now: Time) {
         self.replica.hurry_database_commit(now);
     }

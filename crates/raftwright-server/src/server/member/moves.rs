@@ -113,7 +113,7 @@ impl Member {
         !self.settings.is_own_address(&self.me.address)
     }
 
-    /// Returns `true` if this server could not know at startup whether its peers expect it at its
+    /// Returns `true` if, at startup, this server could not know whether its peers expect it at its
     /// current address.
     pub(super) fn was_address_in_doubt(&self) -> bool {
         self.has_moved() || self.settings.is_address_unconfirmed
@@ -250,8 +250,9 @@ impl Member {
         if let Some(wait) = &mut self.moves.wait {
             let members = self.replica.raft().membership().members.iter();
             for (id, member) in members.filter(|(_, it)| is_same_address(&it.address, &address)) {
-                // A copy is rejected both by its original and by an unrelated server. Only the
-                // incarnation distinguishes the two.
+                // If this server runs on a copy of a data directory, its probe is rejected by the
+                // original member as well as by an unrelated server. Only the incarnation shows
+                // which of the two responded.
                 if answered == Some(member.incarnation) {
                     wait.seen.insert(*id);
                 } else {

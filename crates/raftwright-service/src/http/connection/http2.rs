@@ -125,8 +125,8 @@ where
     B: Fn(Parts, RecvStream, SendResponse<Chunk>, Charge) -> F,
     F: Future<Output = Duration>,
 {
-    /// Runs rounds until the connection is closed. If it should close first, drains the calls in
-    /// progress.
+    /// Runs rounds until the connection is closed. If `closing` completes first, or the connection
+    /// becomes unwanted, sends a GOAWAY and lets the calls in progress finish.
     async fn serve(&mut self, closing: impl Future<Output = ()>) {
         let mut closing = pin!(closing);
         let has_ended = poll_fn(|context| match self.poll_round(context) {
