@@ -154,7 +154,7 @@ impl<'a> SegmentScan<'a> {
         let unknown = header.flags.unknown_bits();
         if unknown != 0 || header.group != 0 {
             let version = format!(
-                "with block flags {unknown:#x} and group {} at byte {offset}",
+                "extension (block kind {unknown:#x}, group {} at byte {offset})",
                 header.group
             );
             return Err(OpenError::TooNew { file: self.path.clone(), version });
