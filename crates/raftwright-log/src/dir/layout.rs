@@ -8,6 +8,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::io::ErrorKind::{NotADirectory, PermissionDenied};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -57,6 +58,7 @@ impl RealDisk {
 /// Returns `true` if a server has used this directory.
 #[must_use]
 pub fn is_data_dir(dir: &Path) -> bool {
+    // A directory that cannot be examined cannot be opened either, and opening it reports why.
     NODE_PLACES.iter().any(|place| dir.join(place).join(NODE_NAME).exists())
 }
 
@@ -66,6 +68,8 @@ pub fn is_data_dir(dir: &Path) -> bool {
 fn has_member_files(dir: &Path) -> bool {
     let is_segment =
         |file: fs::DirEntry| file.file_name().to_str().and_then(segment_number).is_some();
+    // `dir` may contain an unrelated `wal` that this user cannot read. A member's files are
+    // recognized by either their log or their `NODE` file, so one failed check does not hide them.
     let has_log =
         fs::read_dir(dir.join(WAL_DIR)).is_ok_and(|files| files.flatten().any(is_segment));
     has_log || dir.join(NODE_NAME).exists()
@@ -91,18 +95,22 @@ pub fn refuse_older_format(dir: &Path) -> Result<(), OpenError> {
 /// Completes an interrupted [`swap_member_dir`]. Call it before the directory is opened.
 ///
 /// # Errors
-/// If the directory has an older format, or if a rename fails.
+/// If the directory has an older format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
     refuse_older_format(dir)?;
-    if dir.join(SWAPPING_DIR).exists() {
-        let failed = |source| OpenError::Io {
-            doing: "finish replacing the member directory",
-            path: dir.to_owned(),
-            source,
-        };
-        finish_swap(dir).map_err(failed)?;
+    let failed = |source| OpenError::Io {
+        doing: "finish replacing the member directory",
+        path: dir.to_owned(),
+        source,
+    };
+    match dir.join(SWAPPING_DIR).try_exists() {
+        Ok(true) => finish_swap(dir).map_err(failed),
+        Ok(false) => Ok(()),
+        // These errors concern `dir` itself, and opening it explains them better.
+        Err(error) if matches!(error.kind(), NotADirectory | PermissionDenied) => Ok(()),
+        // `member/` may be absent during a swap, so the server must not start as a new one.
+        Err(error) => Err(failed(error)),
     }
-    Ok(())
 }
 
 /// Durably exchanges [`MEMBER_DIR`] and [`NEW_MEMBER_DIR`].
@@ -124,7 +132,7 @@ pub fn swap_member_dir(dir: &Path) -> io::Result<()> {
 /// Completes a swap in several steps. The new files are in [`SWAPPING_DIR`] at this point.
 fn finish_swap(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER_DIR);
-    if member.exists() {
+    if member.try_exists()? {
         fs::rename(&member, dir.join(NEW_MEMBER_DIR))?;
         sync(dir)?;
     }
@@ -189,5 +197,13 @@ mod tests {
         assert_eq!(member_dir(temp.path()), temp.path().join(MEMBER_DIR));
         create(temp.path(), "wal/00.seg", "");
         assert_eq!(member_dir(temp.path()), temp.path());
+    }
+
+    #[test]
+    fn a_swap_that_cannot_be_examined_is_not_skipped() {
+        let temp = tempfile::tempdir().unwrap();
+        // A link to itself makes `stat` fail, even for root.
+        std::os::unix::fs::symlink(SWAPPING_DIR, temp.path().join(SWAPPING_DIR)).unwrap();
+        assert!(matches!(settle(temp.path()), Err(OpenError::Io { .. })));
     }
 }

@@ -195,3 +195,15 @@ fn the_scrub_finds_a_changed_a_cut_an_unreadable_and_a_missing_file() {
         }
     }
 }
+
+#[test]
+fn the_scrub_reports_a_snapshot_that_it_cannot_open() {
+    let disk = MemDisk::default();
+    let (snapshots, mut scrub) = (snapshots_on(&disk, 1), Scrub::default());
+    checkpoint(&snapshots, 5, &[file(&snapshots, 1, 0..0)]);
+    assert!(!scrub.step(&snapshots, u64::MAX) && scrub.take_error().is_none());
+
+    disk.lose_sector("snap/5-1", 0);
+    assert!(!scrub.step(&snapshots, u64::MAX));
+    assert!(scrub.take_error().is_some_and(|error| error.to_string().contains("snap/5-1")));
+}

@@ -117,6 +117,8 @@ pub enum SnapshotDone {
     Scrubbed {
         /// `true` if the current scrub pass has more data to read.
         has_more: bool,
+        /// The error that made this step skip files, if any.
+        error: Option<String>,
     },
     /// Result of `Query`.
     Answered(SlowAnswer),
@@ -200,7 +202,9 @@ impl SnapshotWorker {
                 SnapshotDone::Maintained { has_failed: self.maintain(&*work)? }
             }
             SnapshotJob::Scrub => {
-                SnapshotDone::Scrubbed { has_more: self.scrub.step(&self.snapshots, SCRUB_BYTES) }
+                let has_more = self.scrub.step(&self.snapshots, SCRUB_BYTES);
+                let error = self.scrub.take_error().map(|error| error.to_string());
+                SnapshotDone::Scrubbed { has_more, error }
             }
             SnapshotJob::Begin { transfer, info, keeps_files } => {
                 SnapshotDone::Wanted(transfer, self.begin_receiving(transfer, info, keeps_files)?)
@@ -303,6 +307,7 @@ impl SnapshotWorker {
     /// Opens the newest readable snapshot for a peer. Returns `None` if there is none. That is not
     /// fatal, because the server then writes a new snapshot for the peer.
     fn open_for_peer(&mut self, peer: NodeId) -> Option<SnapshotInfo> {
+        // A new snapshot replaces the unreadable ones, and writing it reports a failing disk.
         let ids = self.snapshots.list().unwrap_or_default();
         let reader = ids.into_iter().find_map(|id| self.snapshots.open(id).ok())?;
         let info = reader.info();
@@ -314,6 +319,7 @@ impl SnapshotWorker {
     /// bytes if the chunk cannot be read.
     fn read_chunk(&self, peer: NodeId, offset: u64) -> Bytes {
         let Some(reader) = self.sent.get(&peer) else { return Bytes::new() };
+        // An empty chunk makes the caller abort the transfer.
         reader.read_at(offset, self.chunk_bytes).unwrap_or_default()
     }
 

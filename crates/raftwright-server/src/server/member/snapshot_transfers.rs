@@ -387,7 +387,11 @@ impl Member {
             SnapshotDone::Maintained { has_failed } => {
                 self.replica.handle_files_maintained(now, has_failed);
             }
-            SnapshotDone::Scrubbed { has_more } => {
+            SnapshotDone::Scrubbed { has_more, error } => {
+                if let Some(error) = error {
+                    let what = format!("some files were not checked for corruption: {error}");
+                    self.actions.push(Action::Log(Notice::Warning(what)));
+                }
                 self.replica.handle_files_scrubbed(now, has_more)
             }
             SnapshotDone::Answered(answer) => self.replica.handle_slow_answer(now, answer),
