@@ -19,7 +19,8 @@ use crate::output::text::format_size;
 /// Opens `path` if it is an etcd database. Returns `None` on any error, because the caller then
 /// tries to open the file in another format and reports the error from that attempt.
 pub(crate) fn open_etcd_file(path: &Path) -> Option<File> {
-    File::open(path).ok().filter(|file| is_database(file))
+    // The caller's next attempt to open the file reports the error.
+    File::open(path).ok().filter(|file| is_database(file).unwrap_or(false))
 }
 
 /// Reads and verifies a whole etcd database. `keeps_history` also imports old revisions, which is
@@ -38,6 +39,7 @@ pub(crate) fn read_etcd_file(
         return Err(Problem::new(Exit::Locked, what)
             .hint("stop etcd, or use a snapshot: etcdctl snapshot save FILE"));
     }
+    // The size only appears in a progress message. Reading the file reports any error.
     let size = format_size(file.metadata().map_or(0, |file| file.len()));
     let mut meter = ProgressLine::new("reading");
     let mut progress = |done, total| meter.show_count(done, total, &size);

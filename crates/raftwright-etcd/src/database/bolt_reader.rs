@@ -62,10 +62,13 @@ fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
 }
 
 /// Returns `true` if the file has bbolt's magic number, as etcd's database and its snapshots do.
-pub fn is_database(file: impl Read) -> bool {
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn is_database(file: impl Read) -> io::Result<bool> {
     let mut head = Vec::new();
-    file.take(HEAD_BYTES as u64 + 4).read_to_end(&mut head).is_ok()
-        && number(&head, HEAD_BYTES, 4).is_ok_and(|magic| magic == u64::from(FORMAT[0]))
+    file.take(HEAD_BYTES as u64 + 4).read_to_end(&mut head)?;
+    Ok(number(&head, HEAD_BYTES, 4).is_ok_and(|magic| magic == u64::from(FORMAT[0])))
 }
 
 /// Parses a page. Returns its key-value pairs and whether it is a leaf. In a branch page, the

@@ -85,7 +85,7 @@ impl Files<'_> {
             fs::rename(new, &scratch)?;
             sync(self.0)?;
             fs::remove_dir_all(&scratch)?;
-        } else if new.exists() {
+        } else if new.try_exists()? {
             let what =
                 format!("{} contains leftover data; move it away or delete it", new.display());
             return Err(io::Error::new(ErrorKind::AlreadyExists, what));
@@ -132,7 +132,7 @@ impl Files<'_> {
     pub(super) fn finish(self) -> io::Result<()> {
         let member = self.0.join(MEMBER_DIR);
         let etcd_files = self.0.join(NEW_MEMBER_DIR);
-        if etcd_files.exists() {
+        if etcd_files.try_exists()? {
             fs::rename(etcd_files, self.kept_dir())?;
         }
         remove_if_exists(&self.0.join(SCRATCH_DIR))?;
@@ -145,18 +145,46 @@ impl Files<'_> {
 
 fn read_agreement(dir: &Path) -> io::Result<Option<Agreement>> {
     let path = dir.join(AGREEMENT);
-    // An unreadable directory also ends up here. The node reports that error when it opens the
-    // directory.
-    if !path.exists() {
+    if !is_present(&path)? {
         return Ok(None);
     }
     Ok(Some(serde_json::from_slice(&fs::read(path)?)?))
 }
 
+/// Returns `true` if a file exists. A file in a directory that this user cannot enter counts as
+/// absent, because the node explains that problem better when it opens the directory.
+pub(super) fn is_present(path: &Path) -> io::Result<bool> {
+    match path.try_exists() {
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
+        found => found,
+    }
+}
+
 fn remove_if_exists(dir: &Path) -> io::Result<()> {
-    if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
+    if dir.try_exists()? { fs::remove_dir_all(dir) } else { Ok(()) }
 }
 
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn files_that_cannot_be_examined_do_not_count_as_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        let (files, member) = (Files(temp.path()), temp.path().join(MEMBER_DIR));
+        fs::create_dir(&member).unwrap();
+        // A link to itself makes `stat` fail, even for root.
+        symlink(AGREEMENT, member.join(AGREEMENT)).unwrap();
+        assert!(files.moved().is_err());
+
+        symlink(NEW_MEMBER_DIR, temp.path().join(NEW_MEMBER_DIR)).unwrap();
+        assert!(files.finish().is_err(), "the import finished without keeping etcd's files");
+    }
 }

@@ -51,15 +51,24 @@ const MIGRATION_ADVICE: &str = "All etcd members must migrate together: stop etc
 pub const CORRUPT_WARNING: &str = "etcd's CORRUPT alarm is active: its members have different \
     data, and this may be the wrong copy";
 
-/// Returns `true` if the data directory contains an etcd database.
+/// Returns `true` if the data directory contains an etcd database, or an unreadable file that may be
+/// one. [`Import::run`] reports why such a file cannot be read.
 #[must_use]
 pub fn has_etcd_data(dir: &Path) -> bool {
-    open_database(dir).is_some()
+    !matches!(open_database(dir), Ok(None))
 }
 
 /// Opens etcd's database in a data directory. Returns `None` if there is none.
-fn open_database(dir: &Path) -> Option<File> {
-    File::open(Files(dir).database()).ok().filter(|file| is_database(file))
+fn open_database(dir: &Path) -> io::Result<Option<File>> {
+    let path = Files(dir).database();
+    if !files::is_present(&path)? {
+        return Ok(None);
+    }
+    match File::open(path).and_then(|file| Ok(is_database(&file)?.then_some(file))) {
+        // In a member's own directory, this is the guard file, which nobody needs to read.
+        Err(_) if is_data_dir(dir) => Ok(None),
+        opened => opened,
+    }
 }
 
 /// The settings for importing etcd's data when a server starts. Progress is logged as `tracing`
@@ -111,7 +120,9 @@ impl Import<'_> {
         // or when etcd's files were moved back and the import must start over.
         loop {
             let importer = match self.files().moved().map_err(self.failed())? {
-                Some(_) if self.files().kept_dir().exists() => return self.finish(),
+                Some(_) if self.files().kept_dir().try_exists().map_err(self.failed())? => {
+                    return self.finish();
+                }
                 Some(agreement) => self.resume(agreement)?,
                 None if has_etcd_data(self.dir) => self.begin()?,
                 None => return Ok(()),
@@ -490,4 +501,18 @@ fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Resul
         return Ok(());
     }
     Err(ImportError::EtcdRuns)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_database_does_not_count_as_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        assert!(!has_etcd_data(temp.path()));
+        // Reading a directory fails, even for root.
+        std::fs::create_dir_all(Files(temp.path()).database()).unwrap();
+        assert!(has_etcd_data(temp.path()));
+    }
 }

@@ -28,10 +28,11 @@ pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
 /// cannot be read from etcd's files.
 #[must_use]
 pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
-    let database = open_database(dir)?;
+    // The import reads the same files again, and reports any error.
+    let database = open_database(dir).ok()??;
     let (wal, _) = read_wal(&choose_wal_dir(dir, wal_dir)).ok()?;
-    let id = wal.ids?.member_id;
     let listed = Database::open(database, &mut |_, _| {}).ok()?.members().ok()?;
+    let id = wal.ids?.member_id;
     let own = members(wal, listed).into_iter().find(|member| member.id == id)?;
     Address::any_of(own.peer_urls.iter().filter_map(|url| peer_address(url)))
 }
@@ -96,7 +97,8 @@ fn members(wal: WalSummary, in_database: Vec<StoredMember>) -> Vec<StoredMember>
 /// `--wal-dir`.
 fn choose_wal_dir(dir: &Path, named: Option<&Path>) -> PathBuf {
     match named {
-        Some(named) if !wal_files(named).is_empty() => named.to_owned(),
+        // A directory that cannot be listed may contain the WAL. Reading it reports the error.
+        Some(named) if !wal_files(named).is_ok_and(|files| files.is_empty()) => named.to_owned(),
         _ => dir.join(MEMBER_DIR).join("wal"),
     }
 }
@@ -105,7 +107,7 @@ fn choose_wal_dir(dir: &Path, named: Option<&Path>) -> PathBuf {
 /// could be read.
 fn read_wal(dir: &Path) -> io::Result<(WalSummary, bool)> {
     let mut wal = WalSummary::default();
-    for path in wal_files(dir) {
+    for path in wal_files(dir)? {
         match wal.read_file(BufReader::new(File::open(path)?)) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::InvalidData => return Ok((wal, false)),
@@ -115,13 +117,21 @@ fn read_wal(dir: &Path) -> io::Result<(WalSummary, bool)> {
     Ok((wal, true))
 }
 
-/// Returns the WAL files in a directory, oldest first.
-fn wal_files(dir: &Path) -> Vec<PathBuf> {
-    let names = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let paths = names.unwrap_or_default().into_iter().map(|file| file.path());
-    let mut files: Vec<_> = paths.filter(|path| path.extension() == Some("wal".as_ref())).collect();
+/// Returns the WAL files in a directory, oldest first. A missing directory has none.
+fn wal_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if path.extension() == Some("wal".as_ref()) {
+            files.push(path);
+        }
+    }
     files.sort();
-    files
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -139,5 +149,16 @@ mod tests {
             assert_eq!(address(url).as_deref(), Some("localhost:2380"), "{url}");
         }
         assert_eq!(address("unix://localhost:2380"), None);
+    }
+
+    #[test]
+    fn a_wal_that_cannot_be_listed_is_not_replaced_by_the_default_one() {
+        let temp = tempfile::tempdir().unwrap();
+        let named = temp.path().join("named");
+        assert_ne!(choose_wal_dir(temp.path(), Some(&named)), named);
+        // A link to itself cannot be listed, even by root.
+        std::os::unix::fs::symlink("named", &named).unwrap();
+        assert_eq!(choose_wal_dir(temp.path(), Some(&named)), named);
+        assert!(read_wal(&named).is_err());
     }
 }
