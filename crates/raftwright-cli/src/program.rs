@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment::{or_variable, without_empty_variables};
-use crate::output::{Format, Printer};
+use crate::output::{Format, Printer, is_still_open};
 use crate::usage;
 
 const USAGE: &str = "raft <COMMAND> [OPTIONS]
@@ -114,7 +114,7 @@ impl<More: MoreCommands> Cli<More> {
     pub fn run(self, output: Printer) -> Result<ExitCode, Problem> {
         let Self { command, secret_file, .. } = self.without_classic_flags()?;
         let Some(command) = command else {
-            let _ = with_overview(Self::command()).print_help();
+            is_still_open(with_overview(Self::command()).print_help())?;
             return Ok(Exit::Usage.into());
         };
         command.run(&Context { output, secret_file, definition: Self::command })?;
@@ -140,6 +140,7 @@ pub fn main<More: MoreCommands>() -> ExitCode {
     };
 
     let format = format_or_variable(cli.output);
+    // An invalid format is reported below, in the default format.
     let output = Printer { format: format.clone().unwrap_or_default() };
     format.and_then(|_| cli.run(output)).unwrap_or_else(|problem| {
         output.write_problem(&problem);
@@ -159,16 +160,18 @@ fn report_parse_error(
     args: &[OsString],
     definition: &clap::Command,
 ) -> ExitCode {
-    // Ignore an invalid RAFT_OUTPUT here, because the parse error is more relevant.
     let format = format_or_variable(Format::of_unparsed(env::args_os()));
+    // Ignore an invalid RAFT_OUTPUT here, because the parse error is more relevant.
     let output = Printer { format: format.unwrap_or_default() };
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
-        let _ = error.print();
-        return ExitCode::SUCCESS;
+        let Err(problem) = is_still_open(error.print()) else { return ExitCode::SUCCESS };
+        output.write_problem(&problem);
+        return problem.exit.into();
     }
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
         && !output.format.is_json()
     {
+        // This prints to standard error, and the exit code reports a failure in any case.
         let _ = error.print();
         return Exit::Usage.into();
     }

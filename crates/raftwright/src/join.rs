@@ -55,10 +55,13 @@ pub(crate) fn prepare_secret(
     let secret = &security.secret;
     let file = security.secret_file.as_deref();
     let has_other_source = join.is_some() || !secret.is_empty();
+    // If the path cannot be examined, the other source is used. Without one, reading or creating
+    // the file reports the error.
+    let exists = file.is_some_and(Path::exists);
     if let Some(file) = file
-        && (file.exists() || !has_other_source)
+        && (exists || !has_other_source)
     {
-        if is_new && is_alone && !file.exists() {
+        if is_new && is_alone && !exists {
             create_unused_secret(file).map_err(|error| file_failure("create", file, error))?;
             notice::emit(&Notice::Fact(format!("created a secret in {}", file.display())));
         }
@@ -172,7 +175,7 @@ fn unused_marker_path(file: &Path) -> PathBuf {
 /// Removes a file if it exists. It checks first, because on a read-only file system even the
 /// removal of a missing file fails.
 fn remove_if_exists(file: &Path) -> io::Result<()> {
-    if file.exists() { fs::remove_file(file) } else { Ok(()) }
+    if file.try_exists()? { fs::remove_file(file) } else { Ok(()) }
 }
 
 pub(crate) fn file_failure(

@@ -205,7 +205,7 @@ struct Scratch(PathBuf);
 
 impl Scratch {
     fn create(dir: PathBuf) -> io::Result<Self> {
-        if dir.exists() {
+        if dir.try_exists()? {
             fs::remove_dir_all(&dir)?;
         }
         fs::create_dir(&dir)?;

@@ -84,3 +84,12 @@ fn variables_that_a_server_ignores_are_named() {
     assert_eq!(ignored.len(), warnings.len(), "{lines:?}");
     assert!(ignored.iter().zip(warnings).all(|(line, text)| line.contains(text)), "{lines:?}");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn help_that_cannot_be_written_is_a_failure() {
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("a device");
+    let ended = raft(["--help"]).stdout(full).output().expect("a process");
+    assert!(!ended.status.success());
+    assert!(String::from_utf8_lossy(&ended.stderr).contains("cannot write to standard output"));
+}

@@ -69,3 +69,14 @@ fn a_server_reports_its_state_to_systemd() {
         manager.wait_for("STOPPING=1");
     }
 }
+
+#[test]
+fn a_notification_that_cannot_be_sent_is_logged() {
+    let mut cluster = Cluster::new(1);
+    let name = format!("raft-e2e-deaf-{}-{}", process::id(), cluster.port(0));
+    let address = SocketAddr::from_abstract_name(&name).expect("a short name");
+    let socket = UnixDatagram::bind_addr(&address).expect("a socket");
+    socket.shutdown(std::net::Shutdown::Read).expect("shut down");
+    let _manager = Manager::start(&mut cluster, 0, socket, &format!("@{name}"));
+    cluster.servers[0].process().wait_err("to systemd: ");
+}

@@ -143,6 +143,7 @@ fn start_workers(
         threads.push(run_on_thread(
             "http-clients",
             runtime,
+            // `Service::wait` reports why the node stopped.
             async move { _ = node.ended().await },
         )?);
     }
@@ -234,6 +235,7 @@ async fn run(
     // Close the listeners first, so that clients that are disconnected below cannot reconnect.
     acceptors.shutdown().await;
     etcd.close();
+    // Stop even if some clients have not disconnected in time.
     let _drained = timeout(DRAIN_TIMEOUT, closed.recv()).await;
     node.stop();
 }
@@ -271,9 +273,16 @@ impl Acceptor {
 
     async fn accept(&self, listener: &Listener) {
         for worker in self.workers.iter().cycle() {
-            let Ok(socket) = listener.accept().await else {
-                sleep(PAUSE).await;
-                continue;
+            let socket = match listener.accept().await {
+                Ok(socket) => socket,
+                Err(error) => {
+                    // A client that gives up early is not a problem of this server.
+                    if error.kind() != io::ErrorKind::ConnectionAborted {
+                        self.endpoint.refusals.log("a connection", &error.to_string());
+                    }
+                    sleep(PAUSE).await;
+                    continue;
+                }
             };
             let Some(permit) = self.budget.admit(&socket, socket.peer(), CONNECTION_BYTES).await
             else {

@@ -48,6 +48,7 @@ impl Systemd {
         let mut ready = "READY=1\n";
         while changes.next().await.is_some() {
             let status = node.status().await.map(|status| describe_role(&status));
+            // The status is unavailable only if the node is stopping.
             self.send(&format!("{ready}STATUS={}", status.unwrap_or_default()));
             ready = "";
         }
@@ -57,10 +58,12 @@ impl Systemd {
         self.send("STOPPING=1");
     }
 
-    /// Sends a notification. Errors are ignored: they mean that systemd has exited or has not read
-    /// the earlier notifications yet.
+    /// Sends a notification. This fails if systemd has exited or has not read the earlier
+    /// notifications yet.
     fn send(&self, message: &str) {
-        let _sent = self.0.send(message.as_bytes());
+        if let Err(error) = self.0.send(message.as_bytes()) {
+            warn!(target: "raft", "cannot send {message:?} to systemd: {error}");
+        }
     }
 }
 

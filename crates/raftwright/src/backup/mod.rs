@@ -125,6 +125,7 @@ impl Builder {
     ) -> Machine {
         let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial)
             .with_newest_format(newest_format(self.commands_version));
+        // If the location is unusable, creating the data directory there reports why.
         if let Ok(scratch) = scratch_files(&self.dir) {
             machine.set_files(scratch);
         }

@@ -40,7 +40,7 @@ impl<'a> NewDataDir<'a> {
         state: FirstState<'_>,
     ) -> Result<Self, Failure> {
         let failed = |error| Failure::of_directory("create", &new.dir, error);
-        if !new.dir.exists() {
+        if !new.dir.try_exists().map_err(failed)? {
             RealDisk::open(&new.dir).map_err(failed)?;
             AsOwner::of(parent_of(&new.dir), Some(&new.dir)).map_err(failed)?;
         }
@@ -69,12 +69,13 @@ impl<'a> NewDataDir<'a> {
         self.swap().map_err(|error| Failure::of_directory("replace", self.dir, error))?;
         let old = self.dir.join(NEW_MEMBER_DIR);
         let kept = self.dir.join(MEMBER_DIR).join(BEFORE_RECOVERY);
+        // The recovery is complete even if this fails. The returned path says where the files are.
         Ok(if fs::rename(&old, &kept).is_ok() { kept } else { old })
     }
 
     fn swap(&self) -> io::Result<()> {
         let new = self.dir.join(NEW_MEMBER_DIR);
-        if new.exists() {
+        if new.try_exists()? {
             // This is left over from an interrupted recovery or import. Keep it with the old files.
             let kept = format!("interrupted-{}", rand::random::<u32>());
             fs::rename(&new, self.dir.join(MEMBER_DIR).join(kept))?;

@@ -32,6 +32,7 @@ impl AsOwner {
     /// # Errors
     /// Fails if the operating system rejects the change of owner or user.
     pub fn of(path: &Path, dir_to_chown: Option<&Path>) -> io::Result<Option<Self>> {
+        // The owner is only used by root, which can examine every path that exists.
         let found = std::path::absolute(path)?.ancestors().find_map(|path| path.metadata().ok());
         let Some(metadata) = found.filter(|found| geteuid().is_root() && found.uid() != 0) else {
             return Ok(None);

@@ -184,6 +184,7 @@ impl Builder {
             _ => token.to_owned(),
         };
 
+        // If the path cannot be examined, creating the secret fails and reports why.
         let is_needed =
             |file: &PathBuf| all.len() == 1 && self.security.secret.is_empty() && !file.exists();
         let secret_file = self.security.secret_file.clone().filter(is_needed);

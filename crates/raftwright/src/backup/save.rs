@@ -102,12 +102,22 @@ fn save_at_least(at: LogId, snapshots: &Snapshots, file: &Path) -> Result<LogId,
         Some(saved) if saved.at.index >= at.index => return Ok(saved.at),
         Some(older) => {
             // Delete the file. It looks like a valid backup, but lacks acknowledged writes.
-            let _removed = fs::remove_file(file);
-            older.skipped.join("; ")
+            remove_outdated(file, older.skipped.join("; "))
         }
         None => "it no longer exists".into(),
     };
     Err(Failure::new(FailureClass::Damaged, format!("the snapshot at {at} was not saved: {why}")))
+}
+
+/// Removes a saved snapshot that is too old. Returns `why`, with a warning if the file remains.
+fn remove_outdated(file: &Path, why: String) -> String {
+    match fs::remove_file(file) {
+        Ok(()) => why,
+        Err(error) => format!(
+            "{why}; do not use {}, which contains an older snapshot and cannot be removed: {error}",
+            file.display()
+        ),
+    }
 }
 
 /// Opens the data directory of a current or former member in read-only mode.
@@ -133,6 +143,7 @@ fn open_target(file: &Path, overwrite: bool) -> Result<(RealDisk, &str), Failure
         let what = format!("{}: no such directory; create it first", parent.display());
         return Err(Failure::new(FailureClass::NotFound, what));
     }
+    // If the directory cannot be examined, opening it fails below.
     if !overwrite && file.symlink_metadata().is_ok() {
         return Err(Failure::new(
             FailureClass::Refused,
@@ -159,5 +170,15 @@ impl From<InspectError> for Failure {
             InspectError::Refused(refusal) => refusal.into(),
             absent => Self::from_error(FailureClass::NotFound, absent),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_outdated_backup_that_remains_is_reported() {
+        // A directory cannot be removed like a file, even by root.
+        let temp = tempfile::tempdir().unwrap();
+        assert!(super::remove_outdated(temp.path(), "why".into()).contains("do not use"));
     }
 }

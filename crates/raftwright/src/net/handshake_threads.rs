@@ -5,13 +5,14 @@
 //! Handshakes are CPU-intensive. With separate threads, a burst of new clients delays neither the
 //! event loop nor this server's connection attempts to other members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raftwright_server::notice::Notice;
 use raftwright_server::server::DialId;
 use rustix::event::{PollFd, Timespec, poll};
 use tokio::net::TcpStream;
@@ -86,6 +87,8 @@ impl RuntimeThread {
         let handle = runtime.get().handle().clone();
         let (_stop, stopped) = oneshot::channel::<()>();
         let thread = notice::spawn(name, move || {
+            // The wait finishes with an error when the sender is dropped, which is the signal to
+            // stop.
             let _stopped = runtime.get().block_on(stopped);
         })?;
         Ok(Self { runtime: handle, _stop, _thread: JoinOnDrop(Some(thread)) })
@@ -125,7 +128,7 @@ impl HandshakeThreads {
         budget: Arc<Budget>,
         events: UnboundedSender<ReactorEvent>,
     ) -> io::Result<()> {
-        let _runtime = self.accepting.runtime.enter();
+        let _guard = self.accepting.runtime.enter();
         for (certificates, users) in self.security.all_certificates() {
             tokio::spawn(Arc::clone(certificates).reload_on_change(users));
         }
@@ -190,13 +193,27 @@ impl Acceptor {
     /// Runs the accept loop. While a new connection waits for a permit, later connections wait in
     /// the OS listen backlog.
     async fn run(self: Arc<Self>, listener: tokio::net::TcpListener) {
+        // Each kind of error is logged once, because it may recur at every retry.
+        let mut logged = BTreeSet::new();
         loop {
-            let Ok((stream, peer)) = listener.accept().await else {
-                sleep(ACCEPT_RETRY).await;
-                continue;
+            let (stream, peer) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    // A client that gives up early is not a problem of this server.
+                    if error.kind() != ErrorKind::ConnectionAborted
+                        && logged.insert(error.raw_os_error())
+                    {
+                        let what = format!("cannot accept a connection: {error}; retrying");
+                        notice::emit(&Notice::Warning(what));
+                    }
+                    sleep(ACCEPT_RETRY).await;
+                    continue;
+                }
             };
             match self.budget.admit(&stream, peer.ip(), CONNECTION_BYTES).await {
-                Some(permit) => _ = tokio::spawn(Arc::clone(&self).accept(stream, permit)),
+                Some(permit) => {
+                    tokio::spawn(Arc::clone(&self).accept(stream, permit));
+                }
                 // The node may have stopped already.
                 None => _ = self.events.send(ReactorEvent::ConnectionLimit),
             }

@@ -3,18 +3,20 @@
 //! It reads old entries for lagging members and for a state machine that is catching up. It also
 //! preallocates spare WAL segments and measures disk usage.
 
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use raftwright_log::{Disk, LogReader, ReadError, Space, SpareMaker, StateFiles};
+use raftwright_server::notice::Notice;
 use raftwright_server::replica::LogRead;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::event::ReactorEvent;
 use crate::workers::worker::Worker;
-use crate::{Failure, FailureClass};
+use crate::{Failure, FailureClass, notice};
 
 /// A job for the helper thread.
 #[derive(Debug)]
@@ -38,7 +40,8 @@ pub(crate) fn start(
     disk: Arc<dyn Disk>,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<HelperJob>> {
-    let helper = Helper { reader, spares, state_files, disk, answers: answers.clone() };
+    let size = DirectorySize::default();
+    let helper = Helper { reader, spares, state_files, disk, size, answers: answers.clone() };
     Worker::start("raft-helper", answers, move |job, other_jobs| {
         Some(match job {
             HelperJob::Read(read) => helper.read(&read),
@@ -54,6 +57,7 @@ struct Helper {
     spares: SpareMaker,
     state_files: StateFiles,
     disk: Arc<dyn Disk>,
+    size: DirectorySize,
     answers: UnboundedSender<ReactorEvent>,
 }
 
@@ -79,12 +83,13 @@ impl Helper {
         self.spares.fit_to_disk(self.free_space());
         let free = self.free_space();
         self.state_files.set_free_space(free);
-        ReactorEvent::Disk { used: used_bytes(&*self.disk), free }
+        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free }
     }
 
     /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.
     /// A write that runs out of space still reports the problem.
     fn free_space(&self) -> Space {
+        // `Unknown` is neither zero nor full.
         self.disk.free_space().unwrap_or(Space::Unknown)
     }
 
@@ -121,13 +126,65 @@ impl Helper {
     }
 }
 
-/// Returns the total size of the files in the data directory, in bytes. Files whose size cannot be
-/// read count as zero.
-fn used_bytes(disk: &dyn Disk) -> u64 {
-    let dir_bytes = |dir: &str, prefix: &str| -> u64 {
-        let names = disk.list(dir).unwrap_or_default();
-        let size = |name: &String| disk.file_bytes(&format!("{prefix}{name}")).ok();
-        names.iter().filter_map(size).sum()
-    };
-    dir_bytes(".", "") + dir_bytes("wal", "wal/") + dir_bytes("snap", "snap/")
+/// The size of the data directory at the last successful measurement.
+#[derive(Default)]
+struct DirectorySize {
+    bytes: Cell<u64>,
+    is_failing: Cell<bool>,
+}
+
+impl DirectorySize {
+    /// Returns the size of the data directory in bytes. If it cannot be measured, for example
+    /// because no file descriptor is free, logs a warning once and returns the previous size.
+    fn measure(&self, disk: &dyn Disk) -> u64 {
+        let measured = used_bytes(disk);
+        let was_failing = self.is_failing.replace(measured.is_err());
+        match measured {
+            Ok(bytes) => self.bytes.set(bytes),
+            Err(_) if was_failing => {}
+            Err(error) => notice::emit(&Notice::Warning(format!(
+                "cannot measure the data directory: {error}; its reported size may be outdated"
+            ))),
+        }
+        self.bytes.get()
+    }
+}
+
+/// Returns the total size of the files in the data directory, in bytes.
+fn used_bytes(disk: &dyn Disk) -> io::Result<u64> {
+    let mut total = 0;
+    for (dir, prefix) in [(".", ""), ("wal", "wal/"), ("snap", "snap/")] {
+        for name in disk.list(dir)? {
+            match disk.file_bytes(&format!("{prefix}{name}")) {
+                // The file was removed after the directory was listed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                bytes => total += bytes?,
+            }
+        }
+    }
+    Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use raftwright_log::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_listed_does_not_count_as_empty() {
+        let temp = tempfile::tempdir().unwrap();
+        let (disk, wal) = (RealDisk::open(temp.path()).unwrap(), temp.path().join("wal"));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), [0; 100]).unwrap();
+        let size = DirectorySize::default();
+        assert_eq!(size.measure(&disk), 100);
+
+        // A regular file cannot be listed, even by root.
+        fs::remove_dir_all(&wal).unwrap();
+        fs::write(&wal, []).unwrap();
+        assert_eq!(size.measure(&disk), 100);
+    }
 }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::client::ClientConfig;
 use crate::errors::{Problem, READ};
+use crate::exit::Exit;
 use crate::offline::open::{no_snapshot_problem, open_snapshots, snapshot_problem, with_data_dirs};
 use crate::offline::snapshots::{snapshot_object, snapshot_table};
 use crate::output::Printer;
@@ -58,7 +59,10 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
         output.write_note(&format!("skipped a newer snapshot that is unusable: {fault}"));
     }
 
-    let bytes = file.metadata().map_or(0, |file| file.len());
+    let unreadable = |error| {
+        Problem::new(Exit::Io, format!("saved {}, but cannot examine it: {error}", file.display()))
+    };
+    let bytes = file.metadata().map_err(unreadable)?.len();
     let object = json!({
         "file": file.display().to_string(),
         "index": id.index.0,

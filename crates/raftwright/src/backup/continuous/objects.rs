@@ -207,8 +207,10 @@ impl Objects {
 
         let mut size = lock(&self.size);
         let known = size.take().filter(|(counted, _)| counted.elapsed() < RECOUNT_INTERVAL);
-        let (_, taken) =
-            size.insert(known.unwrap_or_else(|| (Instant::now(), bytes_below(&folder))));
+        let (_, taken) = size.insert(match known {
+            Some(known) => known,
+            None => (Instant::now(), bytes_below(&folder)?),
+        });
         let needed = (FREE_FACTOR * node.disk_used.load(Ordering::Relaxed)).max(*taken);
         if Volume::of(&folder).free.as_limit() < needed {
             let why = format!(
@@ -223,16 +225,20 @@ impl Objects {
     }
 }
 
-/// Returns the disk space used by all files below a directory. Files that cannot be examined count
-/// as zero.
-fn bytes_below(folder: &std::path::Path) -> u64 {
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
-    let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
+/// Returns the disk space used by a file, or by all files below a directory.
+fn bytes_below(path: &std::path::Path) -> io::Result<u64> {
+    let measure = || {
+        let metadata = path.metadata()?;
+        if !metadata.is_dir() {
+            return Ok(metadata.blocks() * 512);
+        }
+        fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum::<io::Result<u64>>()
     };
-    entries.flatten().map(size).sum()
+    match measure() {
+        // Objects are renamed and deleted concurrently.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        measured => measured,
+    }
 }
 
 impl Target for Objects {
@@ -328,6 +334,7 @@ fn without_details(error: &str) -> String {
 
 /// Resolves `..` in an absolute path, as far as the path exists.
 fn without_dots(dir: &std::path::Path) -> std::path::PathBuf {
+    // A prefix that cannot be resolved is skipped in favor of a shorter one.
     let resolve =
         |base: &std::path::Path| Some(base.canonicalize().ok()?.join(dir.strip_prefix(base).ok()?));
     let has_dots = dir.components().any(|part| part == std::path::Component::ParentDir);
@@ -392,5 +399,15 @@ mod tests {
         let error = "403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
             <Message>It has expired.</Message><Token-0>secret</Token-0></Error>";
         assert_eq!(super::without_details(error), "403 Forbidden: ExpiredToken: It has expired.");
+    }
+
+    #[test]
+    fn a_backup_that_cannot_be_measured_does_not_count_as_empty() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path().join("folder");
+        assert_eq!(super::bytes_below(&folder).unwrap(), 0);
+        // A link to itself cannot be listed, even by root.
+        std::os::unix::fs::symlink("folder", &folder).unwrap();
+        assert!(super::bytes_below(&folder).is_err());
     }
 }
