@@ -48,6 +48,7 @@ pub struct LeaderNotice {
 /// 3. The servers on this machine's default ports.
 pub(crate) fn default_endpoints(secret_file: Option<&Path>) -> Vec<Address> {
     let listed = |socket: &Path| {
+        // The cluster may just have stopped. The next source of endpoints is used then.
         let text = fs::read_to_string(socket.with_extension("servers")).ok()?;
         addresses(text.trim()).ok()
     };
@@ -81,6 +82,7 @@ pub fn connect_to_running_clusters() -> Vec<(PathBuf, UnixStream)> {
     let Ok(files) = check_dir_is_private(&dir).and_then(|()| fs::read_dir(&dir)) else {
         return Vec::new();
     };
+    // Clusters start and stop at any time, so skip the sockets that have disappeared.
     let mut sockets: Vec<(SystemTime, PathBuf)> = files
         .flatten()
         .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file.path())))
@@ -88,6 +90,7 @@ pub fn connect_to_running_clusters() -> Vec<(PathBuf, UnixStream)> {
         .collect();
     sockets.sort();
     let newest_first = sockets.into_iter().rev();
+    // A cluster that does not accept a connection is not running.
     newest_first
         .filter_map(|(_, path)| Some((path.clone(), connect_or_remove_socket(&path).ok()?)))
         .collect()

@@ -66,6 +66,8 @@ fn find(file: Option<&Path>) -> Result<Secret, Problem> {
             .map_err(|why| Problem::usage(format!("RAFT_SECRET in the environment: {why}")));
     }
     match default_file() {
+        // An inaccessible home directory is normal, for example under `sudo -u`. Without the
+        // secret, a cluster that requires one denies access and says so.
         Some(file) if file.exists() => {
             refuse_shared_file(&file)?;
             read(&file)
@@ -77,6 +79,7 @@ fn find(file: Option<&Path>) -> Result<Secret, Problem> {
 /// Returns `true` if `RAFT_SECRET` is set or the secret file exists.
 pub(crate) fn is_set(named: Option<&Path>) -> bool {
     let is_given = env::var_os("RAFT_SECRET").is_some_and(|text| !text.is_empty());
+    // As when loading the secret, an inaccessible file counts as absent.
     is_given || file_from_environment(named).or_else(default_file).is_some_and(|file| file.exists())
 }
 
@@ -115,6 +118,7 @@ fn default_file() -> Option<PathBuf> {
 
 /// Returns an error if the file's permissions give the group or other users any access.
 fn refuse_shared_file(file: &Path) -> Result<(), Problem> {
+    // If the file cannot be examined, reading it fails next and reports why.
     let mode = file.metadata().map_or(0, |metadata| metadata.permissions().mode());
     if mode & 0o077 == 0 {
         return Ok(());
@@ -147,5 +151,6 @@ pub(crate) fn endpoints_file(secret_file: &Path) -> PathBuf {
 /// Returns the addresses that `raft auth login` stored with the secret.
 pub(crate) fn known_endpoints(named: Option<&Path>) -> Option<Vec<Address>> {
     let file = file_from_environment(named).or_else(default_file)?;
+    // The file is optional. Without it, the default endpoints are used.
     addresses(fs::read_to_string(endpoints_file(&file)).ok()?.trim()).ok()
 }

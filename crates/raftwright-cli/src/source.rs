@@ -58,6 +58,7 @@ impl SourceArgs {
         let certificate =
             both((self.source_cert, self.source_key), "--source-cert and --source-key")?;
         let password = self.source_password_file;
+        // If the file cannot be examined, reading the password reports why.
         if let Some(path) = &password
             && path.metadata().is_ok_and(|metadata| !metadata.is_file())
         {

@@ -33,8 +33,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Parses a time in the past into milliseconds since the Unix epoch. Accepts a timestamp with an
 /// offset (`2027-01-31T14:05:00Z`), a local time (`2027-01-31 15:05`) or an age (`10m ago`).
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
+    // A time that is out of range is reported like any other invalid time.
     let local = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::system()).ok();
     let time = match text.strip_suffix(" ago") {
+        // The same applies to an age that is out of range.
         Some(age) => Timestamp::now().checked_sub(duration(age)?).ok(),
         None => text.parse().ok().or_else(|| Some(local()?.timestamp())),
     };

@@ -148,6 +148,7 @@ fn serve_live_page(
     let local_users =
         if cluster_dir.is_open_to_all() { LocalUsers::all() } else { LocalUsers::default() };
     let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
+    // Try the next port if one is taken.
     let listeners = ports.find_map(|at| http::bind(at, access.clone()).ok());
     let opened = match listeners {
         Some(listeners) => {

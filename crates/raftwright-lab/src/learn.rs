@@ -67,6 +67,7 @@ fn serve_page(page: String, output: &Printer) -> Result<(), Problem> {
     let local_users =
         if LocalUsers::are_identified() { LocalUsers::default() } else { LocalUsers::all() };
     let access = http::AccessOptions { local_users, ..http::AccessOptions::default() };
+    // Try the next port if one is taken.
     let listeners = ports.find_map(|port| http::bind(Address::local(port), access.clone()).ok());
     let listeners = listeners.ok_or_else(|| {
         Problem::new(Exit::Io, format!("no free port at or above {FIRST_PORT}"))

@@ -202,6 +202,7 @@ pub async fn cutover<S: Source>(
         Phase::Stopping if open_addresses(operator, &state).await.len() < state.addresses.len() => {
             None
         }
+        // The old cluster is being stopped in this phase, so it may be unreachable.
         Phase::Stopping => connect().await.ok(),
         _ => Some(connect().await?),
     };

@@ -107,6 +107,7 @@ pub async fn follow<S: Source>(
             Err(_) => None,
             Ok(before) => {
                 let Err(error) = follower.follow_member(&connect).await;
+                // If the problem cannot be recorded now, the next failed attempt records it.
                 follower.record_problem(error, &before).await.ok().flatten()
             }
         };

@@ -201,6 +201,7 @@ impl Users {
             // A configuration entry has no timestamp. Use that of the last audit record, which is
             // usually the record of this membership change.
             let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
+            // This command is never rejected for root.
             let _never_refused =
                 self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
         }

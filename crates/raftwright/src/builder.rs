@@ -479,6 +479,7 @@ impl Builder {
     /// Logs the data directory, and any settings that are insecure or have no effect.
     fn report_settings(&self, address: &Address, identity: &NodeState) {
         notice::emit(&Notice::Fact(format!("data in {}", self.dir.display())));
+        // The mode only selects a warning, and the directory has already been opened.
         if self.dir.metadata().is_ok_and(|dir| dir.permissions().mode() & 0o1002 == 0o002) {
             let dir = self.dir.display();
             let what = format!(

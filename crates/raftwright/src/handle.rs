@@ -412,6 +412,7 @@ impl<M: StateMachine> Node<M> {
     pub(crate) async fn snapshot_files(&self) -> Option<raftwright_log::Snapshots> {
         let (answer, snapshots) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::Snapshots(answer));
+        // The channel closes if the node has stopped.
         snapshots.await.ok()?
     }
 
@@ -463,6 +464,7 @@ impl<M> Node<M> {
     pub(crate) async fn skip_time_to(&self, time: u64) -> Option<u64> {
         let (applied, answer) = tokio::sync::oneshot::channel();
         self.shared.send(NodeRequest::SkipTimeTo(time, applied));
+        // The channel closes if the node has stopped.
         answer.await.ok()
     }
 }

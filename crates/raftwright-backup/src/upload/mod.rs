@@ -273,6 +273,7 @@ impl<'a, L: Leader, T: Target> Upload<'a, L, T> {
         }
         let newest = self.folder.checkpoints().await?.pop();
         let manifest = match newest {
+            // An unusable manifest is treated like a missing one. Other errors are returned.
             Some(number) => or_unusable(self.folder.manifest(number).await)?.ok(),
             None => None,
         };

@@ -141,6 +141,7 @@ fn exit_with_problem(problem: Problem, log: Log) -> Result<(), Problem> {
     if thread::Builder::new().name("last-error".into()).spawn(report).is_err() {
         return Err(problem);
     }
+    // Exit even if standard error is blocked. The exit code still reports the failure.
     let _reported_or_late = wait.recv_timeout(LAST_ERROR_TIMEOUT);
     process::exit(problem.exit.code().into())
 }

@@ -47,6 +47,7 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
     let ask = || ask_servers(&config, &answering, top::sections(top::SECONDS));
     let mut reports = surveyed.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let top = if reports.any(load::is_full_of_keys) {
+        // The sizes only add detail to a finding.
         ClusterTop::with_sizes(ask, None, &config.route).unwrap_or_default()
     } else {
         ClusterTop::of(&ask()?, None)

@@ -51,6 +51,7 @@ pub(crate) fn choose_data_dir(
 /// Returns `true` if `dir` is on a file system that is kept in memory, such as tmpfs. If `dir` does
 /// not exist yet, its closest existing ancestor is checked.
 pub fn is_in_memory(dir: &Path) -> bool {
+    // The result only selects a warning. Opening the directory reports any error.
     let existing = dir.ancestors().find(|ancestor| ancestor.exists());
     let status = existing.and_then(|dir| rustix::fs::statfs(dir).ok());
     status.is_some_and(|status| super::system::is_ram_disk(&status))
@@ -60,7 +61,9 @@ pub fn is_in_memory(dir: &Path) -> bool {
 /// name.
 fn find_data_dir_of_old_hostname(parent: &Path, ours: &Path, port: u16) -> Option<PathBuf> {
     let suffix = format!("_{port}");
+    // Skip directories that cannot be read, because the server could not use them either.
     let dirs = fs::read_dir(parent).ok()?.flatten().map(|entry| entry.path());
+    // A file or an unreadable directory is not a usable data directory.
     dirs.filter(|dir| dir != ours)
         .filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().ends_with(&suffix)))
         .filter(|dir| fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()))

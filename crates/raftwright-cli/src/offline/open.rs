@@ -36,6 +36,7 @@ fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
 
 /// Returns the member address stored in a data directory, or `None` if it is missing or unreadable.
 pub(crate) fn member_address(dir: &Path) -> Option<Address> {
+    // The address is optional. The error is reported when the directory is opened for use.
     let (identity, _) = snapshots_of(&open_dir_read_only(dir).ok()?).ok()?;
     identity.address.parse().ok()
 }
@@ -75,6 +76,7 @@ pub(crate) fn with_data_dirs(problem: Problem, dir: &Path) -> Problem {
 /// Returns the data directories directly under `dir` as a comma-separated list. This helps a user
 /// who passed `~/.goraft` instead of one of its subdirectories.
 fn data_dirs_in(dir: &Path) -> Option<String> {
+    // The list is only a hint for another error.
     let mut found: Vec<String> = fs::read_dir(dir)
         .ok()?
         .flatten()

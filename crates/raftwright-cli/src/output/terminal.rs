@@ -68,6 +68,7 @@ pub fn restore_terminal() {
         send_escape_sequence(LEAVE);
     }
     if let Some(settings) = changes.settings.take() {
+        // This fails only if the terminal is gone.
         let _restored = tcsetattr(io::stdin(), OptionalActions::Now, &settings);
     }
 }
@@ -100,6 +101,7 @@ fn read_keys(full_screen: bool, on_key: impl Fn(Option<u8>) + Send + 'static) ->
 /// closed.
 fn send_escape_sequence(sequence: &str) {
     let mut stdout = io::stdout();
+    // This fails only if the terminal is gone.
     let _sent = stdout.write_all(sequence.as_bytes()).and_then(|()| stdout.flush());
 }
 

@@ -149,6 +149,7 @@ impl ClusterService<'_> {
     fn peer_urls(&self, address: &str) -> Vec<String> {
         let peers = self.etcd.node.peers();
         let is_https = matches!(peers, PeerTrust::Certificates(_)) && !peers.admits_everybody();
+        // An address that is not valid has no URLs.
         address.parse::<Address>().map(|address| address.urls(is_https)).unwrap_or_default()
     }
 

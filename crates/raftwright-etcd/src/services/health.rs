@@ -77,6 +77,7 @@ impl HealthService<'_> {
     ) -> HealthCheckResponse {
         let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
         loop {
+            // The check fails for an unknown service, which a watch reports as a status.
             let response = self.check(request).await.unwrap_or(unknown);
             if Some(response) != last {
                 return response;

@@ -427,6 +427,7 @@ impl Etcd {
             (store.key_count(), store.lease_count(), lag, has_problem)
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
+        // The caller receives `None` rather than counts of zero.
         let (keys, leases, standby_lag, has_standby_problem) =
             own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
         Some(Counts {

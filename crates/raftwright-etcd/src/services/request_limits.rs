@@ -190,10 +190,12 @@ pub(crate) fn first_key(call: Method, request: &[u8]) -> Option<&[u8]> {
 }
 
 fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
+    // A malformed request has no key. It is rejected when it is decoded.
     let (number, mut first) = next_message(&mut txn).ok()??;
     if !BRANCHES.contains(&number) {
         return find_field(first, COMPARED_KEY);
     }
+    // The same applies to a malformed operation.
     match next_message(&mut first).ok()?? {
         (INNER_TXN, inner) if depth < NESTING_MAX => first_key_of_txn(inner, depth + 1),
         (_, request) => find_field(request, 1),
@@ -202,6 +204,7 @@ fn first_key_of_txn(mut txn: &[u8], depth: usize) -> Option<&[u8]> {
 
 /// Returns the contents of the first length-delimited field with the number `wanted`.
 fn find_field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
+    // Stop at a malformed field. The request is rejected when it is decoded.
     let mut fields = std::iter::from_fn(|| next_message(&mut message).ok()?);
     fields.find(|(number, _)| *number == wanted).map(|(_, bytes)| bytes)
 }

@@ -156,6 +156,7 @@ impl Collector {
             }
             report.watchers.shrink();
 
+            // Serialization cannot fail, because the report is plain data.
             done(serde_json::to_value(report).unwrap_or_default());
         }
     }
@@ -167,6 +168,7 @@ impl Collector {
     /// waiting requests during a long scan.
     fn count_sizes(&self, mut meanwhile: impl FnMut()) -> Option<(Sizes, u64)> {
         let read = self.node.read_inline_for_any_user(Consistency::Local, Store::map_view);
+        // The read fails if the node has stopped or is not serving. No sizes are reported then.
         let view = block_on(read).ok()?;
         let counted_ms = date_ms();
 
@@ -190,6 +192,7 @@ impl Collector {
             }
             Ok(())
         };
+        // A partial scan is not reported. The store records a failed read as corruption.
         view.visit_sizes(add).ok()?;
         prefixes.shrink();
         Some((Sizes { revision: view.revision(), counted_ms, prefixes }, records))

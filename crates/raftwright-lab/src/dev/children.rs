@@ -129,6 +129,7 @@ impl ServerProcess {
 
     fn signal(&self, signal: Signal) {
         if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
+            // This fails only if the process has exited, which is reported elsewhere.
             let _ = kill_process(pid, signal);
         }
     }
@@ -183,6 +184,7 @@ fn show_output_lines(from: Option<impl Read>, address: &str, log: &Mutex<LogFile
     for line in lines_of(from) {
         log_line(log, &line);
         let whole = [before.as_bytes(), &line, b"\n"].concat();
+        // Keep reading if the output is closed, because the server would block otherwise.
         let _ = to.write_all(&whole).and_then(|()| to.flush());
     }
 }
@@ -215,9 +217,11 @@ fn send_notices(
 }
 
 fn log_line(log: &Mutex<LogFile>, line: &[u8]) {
+    // The cluster keeps running if the copy of its output cannot be written.
     let _ = log.lock().unwrap_or_else(PoisonError::into_inner).append_line(line);
 }
 
 fn lines_of(from: Option<impl Read>) -> impl Iterator<Item = Vec<u8>> {
+    // A read error means the same as the end of the output: the server has exited.
     from.into_iter().flat_map(|from| BufReader::new(from).split(b'\n')).map_while(Result::ok)
 }

@@ -275,6 +275,7 @@ fn initial_members_in(dir: &Path) -> Option<Vec<Address>> {
 }
 
 fn read_cluster_state(dir: &Path) -> Option<Value> {
+    // The file is optional: the servers' own directories record the membership.
     serde_json::from_slice(&fs::read(dir.join(STATE_NAME)).ok()?).ok()
 }
 
@@ -332,12 +333,14 @@ fn ports_in(dir: &Path) -> io::Result<Vec<u16>> {
 /// Returns `true` if a server uses this data directory. Takes its lock for a moment to find out.
 fn is_data_dir_in_use(data: &Path) -> bool {
     let lock = File::open(raftwright_cli::host::datadir::member_dir(data).join("LOCK"));
+    // A server that is running has created its lock file, under the same user.
     lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Reserves a port if it is free. Two local clusters that start at once find the same TCP ports
 /// free, but only one of them can bind the UDP port of the same number, which servers do not use.
 fn reserve_port(port: u16) -> Option<UdpSocket> {
+    // The port is taken, so the caller tries another one or reports that.
     let reserved = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
     is_port_free(port).then_some(reserved)
 }

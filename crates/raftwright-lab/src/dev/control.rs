@@ -138,6 +138,7 @@ impl ControlSocket {
         let listen = move || {
             for stream in listener.incoming().flatten() {
                 let events = events.clone();
+                // Without a thread, the connection is closed and the requester reports that.
                 let _ =
                     thread::Builder::new().spawn(move || serve_control_request(&stream, &events));
             }
@@ -155,6 +156,7 @@ impl Drop for ControlSocket {
 
 /// Reads one request from a connection of the control socket and answers it.
 fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
+    // This fails only if the connection is closed, which the read detects.
     let _ = stream.set_read_timeout(Some(REQUEST_MAX));
     let mut line = String::new();
     if BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line).is_err() {
@@ -169,6 +171,7 @@ fn serve_control_request(stream: &UnixStream, events: &Sender<DevEvent>) {
         json!({ "error": { "what": what, "hint": hint, "exit": exit.code() } })
     });
     let mut stream = stream;
+    // The requester may have disconnected.
     let _ = writeln!(stream, "{answer}");
 }
 
@@ -184,6 +187,7 @@ pub(super) fn handle_page_request(line: &str, events: &Sender<DevEvent>) -> Resu
 
 /// Returns the port at which the leader serves etcd's API.
 pub(super) fn etcd_port_of_leader(events: &Sender<DevEvent>) -> Option<u16> {
+    // This fails only while the cluster is stopping, when there is no leader to find.
     let all = ask_cluster_thread(ControlRequest::Servers, events).ok()?;
     let leader = all["servers"].as_array()?.iter().find(|row| row["address"] == all["leader"])?;
     leader["etcd_port"].as_u64()?.try_into().ok()

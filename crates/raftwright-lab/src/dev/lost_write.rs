@@ -92,6 +92,7 @@ fn isolate_and_append(
     })?;
 
     let before = config.wait(client.status(), READ)?.last_log_id;
+    // The write cannot commit, so do not wait for its result.
     let _pending = client.write(raftwright_store::message(message));
     let mut last = before;
     poll_until(leader, "append the message", || {

@@ -118,6 +118,7 @@ impl DevCommand {
 fn connect_to_cluster(dir: Option<&Path>) -> Result<(UnixStream, usize), Problem> {
     if let Some(dir) = dir {
         let socket = cluster_dir::socket_in(dir);
+        // A cluster that does not accept a connection is reported as not running.
         let stream =
             socket.and_then(|socket| local_cluster::connect_or_remove_socket(&socket).ok());
         return stream.map(|stream| (stream, 0)).ok_or_else(|| {

@@ -223,6 +223,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
+        // The existence of the file is what matters. The index only appears in messages.
         let index = String::from_utf8_lossy(&text).trim().parse().unwrap_or(0);
         Ok(Some(Index(index).min(Index::MAX)))
     }
@@ -318,6 +319,8 @@ fn refuse_foreign_files(disk: &dyn Disk) -> Result<(), OpenError> {
             continue;
         }
         let is_ours = match &*name {
+            // Whatever cannot be listed, such as a regular file of this name, is rejected as
+            // foreign.
             WAL_DIR => list(WAL_DIR).is_ok_and(|names| {
                 names.iter().all(|name| is_segment_file(name) || name == LOST_AND_FOUND)
             }),
@@ -391,6 +394,7 @@ fn lock(disk: &dyn Disk, holder: &LockHolder) -> Result<Arc<dyn DiskFile>, OpenE
 
 fn locked_error(disk: &dyn Disk, file: &dyn DiskFile) -> OpenError {
     let mut text = [0; LOCK_BYTES];
+    // The contents only add details to the error that is returned.
     let read = file.read_at(&mut text, 0).unwrap_or(0);
     let text = String::from_utf8_lossy(&text[..read]);
     let value = |key| text.lines().find_map(|line| line.strip_prefix(key));

@@ -192,6 +192,7 @@ impl RealDisk {
     /// Opens the directory; creates it and its parents if they do not exist.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
+        // A directory that cannot be examined counts as missing, and creating it reports the error.
         let missing: Vec<&Path> = root.ancestors().take_while(|dir| !dir.exists()).collect();
         if !missing.is_empty() {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
@@ -253,6 +254,7 @@ impl RealDisk {
             make_private(&fd);
         }
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
+        // Not all file systems support direct I/O. Writes then go through the page cache.
         let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
         Ok(RealFile { file, direct, staging, read_only })
     }
@@ -280,6 +282,7 @@ impl RealDisk {
     /// are not followed, because the operating system's message does not say so.
     fn explain_symlink_error(&self, name: &str, error: Errno) -> io::Error {
         let is_link = || {
+            // If this fails too, the original error is returned.
             rustix::fs::statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW)
                 .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Symlink)
         };
@@ -295,6 +298,7 @@ impl RealDisk {
 /// Revokes all access to a file except its owner's. This is needed for existing files too, because
 /// Kubernetes grants a group access every time it mounts the volume.
 fn make_private(file: &OwnedFd) {
+    // The next operation on the file reports the error.
     let Ok(stat) = rustix::fs::fstat(file) else { return };
     let mode = Mode::from_raw_mode(stat.st_mode);
     let of_others = Mode::RWXG | Mode::RWXO;
@@ -372,6 +376,7 @@ impl Volume {
     #[must_use]
     pub fn of(dir: &Path) -> Self {
         let Ok(dir) = std::path::absolute(dir) else { return Self::default() };
+        // `dir` may not exist yet, so use the closest ancestor that can be measured.
         match dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()) {
             Some(stat) => Self::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail),
             None => Self::default(),
@@ -391,6 +396,7 @@ impl Disk for RealDisk {
         // locks, the thread truncates nothing.
         let is_being_truncated =
             matches!(opened.file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        // If the file cannot be examined, reading it reports the error.
         let was_truncated =
             opened.file.metadata().is_ok_and(|file| file.nlink() == 0 && file.len() == 0);
         if is_being_truncated || was_truncated {
@@ -426,6 +432,7 @@ impl Disk for RealDisk {
 
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
+        // The free space only decides how quickly the file is freed.
         let free = self.free_space().unwrap_or(Space::Unknown);
         if Trash::should_free_gradually(self.file_bytes(name)?, free.as_limit())
             && let Ok(file) = self.remove_and_keep_open(name)

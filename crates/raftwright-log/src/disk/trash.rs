@@ -40,6 +40,7 @@ impl Trash {
                 let _ = file.free();
             }
         };
+        // Without the thread, `add` closes each file at once.
         let _started = std::thread::Builder::new().name("raft-trash".into()).spawn(free_all);
         Self(sender)
     }
@@ -51,6 +52,7 @@ impl Trash {
     }
 
     pub(super) fn add(&self, file: RemovedFile) {
+        // If the queue is full, the file is closed here, which frees its space at once.
         let _taken = self.0.try_send(file);
     }
 }

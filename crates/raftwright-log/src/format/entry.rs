@@ -116,6 +116,7 @@ pub fn decode_entries(bytes: &Bytes) -> Result<Vec<Entry>, EntryError> {
 
 /// Decodes the first entry in `bytes`. Returns `None` if `bytes` is empty or the entry is corrupt.
 pub(crate) fn decode_first_entry(bytes: &Bytes) -> Option<Entry> {
+    // The caller handles `None` as a malformed entry.
     Some(RawEntries::new(bytes).next()?.ok()?.with_shared_payload(bytes))
 }
 

@@ -326,6 +326,7 @@ pub(crate) fn replay_segment(
     // During an inspection, a running server may have created the file after the directory was
     // listed.
     let is_listed = |number| found.segments.iter().any(|segment| segment.file.number == number);
+    // A file that is not listed and cannot be opened is reported as missing below.
     let exists = |number| is_listed(number) || disk.open(&segment_name(number)).is_ok();
     if let Some(number) = tail.successor.filter(|number| !exists(*number)) {
         let what = format!(

@@ -175,6 +175,7 @@ impl Snapshots {
         // Reuse only an older snapshot, because a newer state may have dropped records that the
         // offered snapshot needs.
         let earlier = self.list()?.into_iter().find(|id| id.index < info.id.index);
+        // If the older snapshot is unreadable, all files are downloaded instead.
         let earlier = earlier.and_then(|id| self.open(id).ok());
         let own = earlier.map(|reader| reader.file_rows).unwrap_or_default();
         SnapshotReceiver::begin(&self.store, info, own)

@@ -336,6 +336,7 @@ impl SnapshotReceiver {
             // Best effort, because everything can be received again.
             let _ = self.store.remove(&incoming.name);
         }
+        // Best effort: pruning after the next snapshot also removes the file.
         let _ = self.store.remove(&self.temporary);
     }
 }

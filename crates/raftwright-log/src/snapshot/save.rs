@@ -34,6 +34,7 @@ impl Snapshots {
             // Comparing IDs is not enough to detect a change, because the newest snapshot may be
             // replaced by another snapshot of the same entry with different state files.
             let newest = || {
+                // An error here also makes the attempt below fail, which reports it.
                 let id = *self.list().ok()?.first()?;
                 Some(self.open(id).ok()?.info())
             };

@@ -111,7 +111,7 @@ impl SpareMaker {
 
     /// Creates a spare of at least `bytes` bytes. Blocks on disk I/O.
     pub fn make(&self, bytes: u64) -> Result<(), SpareSegmentError> {
-        let _one_at_a_time = self.shared.lock_making();
+        let _guard = self.shared.lock_making();
         self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN), None)
     }
 
@@ -130,7 +130,7 @@ impl SpareMaker {
         bytes: u64,
         pause: &mut dyn FnMut() -> bool,
     ) -> Result<(), SpareSegmentError> {
-        let _one_at_a_time = self.shared.lock_making();
+        let _guard = self.shared.lock_making();
         let bytes = bytes.next_power_of_two().max(SEGMENT_BYTES_MIN);
         let free = self.free_bytes();
         let mut pace = |filled: u64| {
@@ -375,7 +375,7 @@ impl SharedLogState {
         }
         // The background thread may be creating a spare slowly. Tell it to skip its pauses.
         self.waits.store(true, Ordering::Relaxed);
-        let _one_at_a_time = self.lock_making();
+        let _guard = self.lock_making();
         self.waits.store(false, Ordering::Relaxed);
         loop {
             if let Some(spare) = self.pool().take(least, wanted) {

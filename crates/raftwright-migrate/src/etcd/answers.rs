@@ -61,12 +61,14 @@ pub(super) async fn find_scheme(url: &ClientUrl) -> Option<ClientUrl> {
     let find = async {
         for is_tls in [url.is_tls, !url.is_tls] {
             let speaks = if is_tls { speaks_tls(url).await } else { speaks_http2(url).await };
+            // If this scheme fails, the next one is tried.
             if speaks.unwrap_or(false) {
                 return Ok(Some(ClientUrl { is_tls, ..url.clone() }));
             }
         }
         Ok(None)
     };
+    // This is a probe, and an error means that nothing usable is listening.
     within(url, TIMEOUT, find).await.ok().flatten()
 }
 

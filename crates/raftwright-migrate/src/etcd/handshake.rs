@@ -54,6 +54,7 @@ pub(super) async fn observe_handshake<S: Stream>(
     observed: &mut TlsObservation,
 ) -> Result<TlsStream<S>, Failure> {
     let mut tls = client_config(Vec::new(), config.certificate.as_ref())?;
+    // Without trusted issuers, the handshake is still observed, but not verified.
     let verifier = config.issuers().ok().map(TrustedServers::new);
     let own = tls.client_auth_cert_resolver;
     let recorder = Arc::new(Recorder { verifier, own, observed: Mutex::default() });
@@ -75,6 +76,7 @@ pub(super) async fn lacks_certificate(config: &SourceConfig, url: &ClientUrl) ->
     if url.is_tls && config.certificate.is_none() {
         let handshake =
             async { observe_handshake(config, url.host(), dial(url).await?, &mut observed).await };
+        // The server may reject the handshake. Only its request for a certificate matters.
         let _may_be_refused = within(url, TIMEOUT, handshake).await;
     }
     observed.client_issuers.is_some()

@@ -126,6 +126,7 @@ impl Inspector {
                     Ok(runtime) => runtime.block_on(inspect),
                     Err(_) => None,
                 };
+                // Serialization cannot fail, because the inspection is plain data.
                 done(serde_json::to_value(inspection).unwrap_or_default());
             }
         };
@@ -202,6 +203,7 @@ impl Member {
 
         let visit = async |url| {
             let url = find_scheme(url).await?;
+            // The URLs include guesses, so skip those that do not accept a connection.
             let stream = within(&url, TIMEOUT, dial(&url)).await.ok()?;
             let is_local = url.address.is_loopback() && url.host() != WILDCARD_TEST_HOST;
             let reception = Reception::observe(config, &url, stream, is_local).await;

@@ -108,6 +108,7 @@ impl Verification {
             id: *id,
             address: address.clone(),
             verdict: said.as_ref().map_or(Verdict::NoAnswer, verdict),
+            // The verdict shows that the member did not respond.
             state: said.clone().ok(),
             error: said.clone().err(),
         };

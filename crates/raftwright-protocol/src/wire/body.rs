@@ -199,6 +199,7 @@ impl Frame {
         let mut decoder = super::FrameDecoder::new();
         decoder.set_frame_bytes_max(bytes.len());
         decoder.buffer().extend_from_slice(bytes);
+        // The caller only needs to know whether the frame is valid.
         let frame = decoder.next_frame().ok()??.decode().ok()?;
         decoder.buffer().is_empty().then_some(frame)
     }

@@ -391,6 +391,7 @@ impl Replica {
                 Some(Changed::AlreadyMember { id: *id, address: address.clone() })
             }
             (MemberChange::Demote(name), ChangeRefused::NotVoter) => {
+                // If there is no such member, the caller returns the original rejection.
                 let (id, member) = self.member_named(name).ok()?;
                 Some(Changed::AlreadyLearner { id, address: member.address.clone() })
             }

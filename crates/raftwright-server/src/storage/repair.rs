@@ -83,6 +83,8 @@ impl Damage {
             return Err(NoRepair::TooOften(repairs));
         }
 
+        // The log is known to be corrupt, so it may be unreadable. The member then knows only its
+        // initial configuration.
         let log = inspect(dir.disk(), &mut |_| {}).map(|found| found.log).unwrap_or_default();
         if let Some(at) = outvoted_at(me.id, &log, Index(0))
             && dir.has_database()

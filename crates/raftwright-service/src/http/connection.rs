@@ -80,6 +80,7 @@ pub(crate) async fn serve(
     let etcd = etcd.as_deref();
     let begin = async {
         let is_open = etcd.is_none_or(|etcd| etcd.phase() == Phase::Open);
+        // A client that disconnects or stays silent has made no request that could fail.
         let (stream, proof) =
             timeout(HANDSHAKE_TIMEOUT, open(socket, &endpoint, is_open)).await.ok()??;
         let is_http2 = stream.buffer().starts_with(b"PR");
@@ -160,6 +161,7 @@ async fn open(
     type Check = Box<dyn FnOnce(raftwright::LocalUsers) -> Result<(), String> + Send>;
     let (stream, check): (Box<dyn Stream>, Check) = match socket {
         Accepted::Tcp(stream, peer) => {
+            // The socket calls in this function fail only if the client has disconnected.
             let own = stream.local_addr().ok()?;
             (
                 Box::new(TcpStream::from_std(stream).ok()?),
@@ -168,6 +170,7 @@ async fn open(
         }
         Accepted::Unix(stream) => {
             let stream = UnixStream::from_std(stream).ok()?;
+            // A client that cannot be identified is disconnected.
             let user = stream.peer_cred().ok()?.uid();
             (Box::new(stream), Box::new(move |users| users.check_user(user)))
         }
@@ -175,6 +178,7 @@ async fn open(
 
     let mut stream = BufReader::with_capacity(READ_BYTES, stream);
     let mut proof = Proof::default();
+    // A read error means that the client has disconnected.
     if *stream.fill_buf().await.ok()?.first()? == tls::TLS_START {
         let (encrypted, proved) =
             tls::accept(endpoint.tls.as_ref(), &endpoint.refusals, stream, peer, offers_http2)
@@ -182,10 +186,12 @@ async fn open(
         // The TLS session has its own buffer. This one is only for peeking at the first two bytes.
         stream = BufReader::with_capacity(2, encrypted);
         proof = proved;
+        // A read error means that the client has disconnected.
         stream.fill_buf().await.ok()?.first()?;
     }
 
     if let Some(users) = users {
+        // If the check panics, the client is disconnected.
         proof.local_refusal = spawn_blocking(|| check(users)).await.ok()?.err();
     }
     Some((stream, proof))
@@ -214,6 +220,7 @@ async fn serve_http1(
         () = connection.permit.displaced() => return,
         () = closing => served.as_mut().graceful_shutdown(),
     }
+    // The connection is closed whether or not the last response was delivered.
     let _ended = timeout(http2::CLOSE_TIMEOUT, served).await;
 }
 

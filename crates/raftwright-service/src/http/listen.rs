@@ -231,6 +231,7 @@ impl HttpListeners {
 
     /// Returns the local addresses of the TCP sockets.
     pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
+        // A bound socket always has an address.
         self.tcp.iter().filter_map(|listener| listener.local_addr().ok()).collect()
     }
 

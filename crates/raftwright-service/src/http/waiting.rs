@@ -56,6 +56,7 @@ pub(crate) async fn open_when_promoted(
                 Err(_) => {}
             },
             Ok((_, Some((Phase::Stopping, epoch)))) if reported_epoch != Some(epoch) => {
+                // After an error, the next iteration tries again.
                 reported_epoch = hold(&cluster, closed, &mut held).await.ok().flatten();
             }
             Ok((_, Some((Phase::Stopping, _)))) | Err(_) => {}
@@ -81,6 +82,7 @@ async fn hold(
     };
 
     if held.is_none() {
+        // Binding fails as long as the old server is listening, so the caller retries.
         *held = closed.open().ok();
     }
     let Some(bound) = held.as_ref().map(HttpListeners::sockets) else { return Ok(None) };

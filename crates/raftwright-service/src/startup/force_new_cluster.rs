@@ -114,6 +114,7 @@ fn ask_former_peers(
         let client = Client::new([address], options).map_err(Error::Thread)?;
         probes.push((client.status(), client));
     }
+    // The former peers are expected to be down. Only a response proves that one is running.
     let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
     let is_member = |status: &NodeStatus| {
         status.cluster == Some(survivor.old_id)

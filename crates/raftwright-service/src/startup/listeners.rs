@@ -113,7 +113,8 @@ fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
 pub(crate) fn client_url(config: &Config) -> Option<String> {
     let urls = config.client_urls.iter();
     let at_urls = urls.map(|url| HttpListeners::closed_at_url(url, Content::Everything));
-    // Prefer an address that other machines can reach, then loopback, then a Unix socket.
+    // Prefer an address that other machines can reach, then loopback, then a Unix socket. An invalid
+    // address is reported when the listeners are opened.
     let best =
         at_urls.chain(closed_http_addresses(config).ok()?).min_by_key(
             |listeners| match listeners.address() {

@@ -48,6 +48,7 @@ pub fn verb_and_key(command: &Bytes) -> Option<(&'static str, Cow<'_, [u8]>)> {
 
 fn outline_transaction(start: &Bytes) -> Option<String> {
     let Ok(Some((verb, key, has_more))) = first_key(start) else { return None };
+    // `start` may be cut off, and the verb is only a label for statistics.
     let verb = if is_cas(start).unwrap_or(false) { "cas" } else { verb };
     Some(format!("{verb} {}{}", decode_text(&key), if has_more { " ..." } else { "" }))
 }

@@ -181,6 +181,7 @@ impl SortedRun {
 
     /// Estimates [`Self::count`] at the newest revision, using only the pages that are in memory.
     pub(super) fn estimate_count(&self, keys: &Keys) -> i64 {
+        // This cannot fail, because the closure never returns an error.
         self.sum_between(keys, |key| Ok(self.0.estimate_weight_before(key))).unwrap_or(0)
     }
 

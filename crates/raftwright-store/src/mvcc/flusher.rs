@@ -124,7 +124,7 @@ impl Flush {
     /// Writes the files and returns the resulting file set. If another thread has already started
     /// this flush, waits for that thread's result instead.
     fn run(&self, dir: &StateFiles) -> io::Result<&Arc<FileSet>> {
-        let _running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(result) = self.result.get() {
             return Ok(result);
         }

@@ -97,6 +97,7 @@ impl Leases {
     pub(crate) fn set_ttl(&mut self, id: u64, ttl_ms: u64) {
         match self.all.get_mut(&id) {
             Some(lease) => lease.ttl_ms = ttl_ms,
+            // This cannot fail, because the lease does not exist.
             None => _ = self.grant(id, ttl_ms, 0),
         }
     }

@@ -296,6 +296,7 @@ impl MvccMap {
     /// Creates the lease `id` with an unknown TTL, unless it already exists.
     fn ensure_lease(&mut self, id: u64) {
         if id != 0 {
+            // The grant fails if the lease exists, and leaves that lease unchanged.
             let _exists = self.leases.grant(id, 0, 0);
         }
     }

@@ -56,6 +56,7 @@ pub fn raise_open_files_limit() {
 #[must_use]
 pub fn available_memory() -> u64 {
     let all = system::machine_memory();
+    // Not every system has cgroups.
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_memory_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(all, |limit| limit.min(all))
 }
@@ -78,6 +79,7 @@ fn cgroup_memory_limit(groups: &str, root: &Path) -> Option<u64> {
         };
         let limit = |group: &Path| {
             let group = group.strip_prefix("/").unwrap_or(group);
+            // The file is absent in a group without a memory controller.
             let text = fs::read_to_string(root.join(group).join(file)).ok()?;
             text.trim().parse::<u64>().ok()
         };

@@ -154,6 +154,7 @@ impl Budget {
         loop {
             let retry_at = lock(&self.connections).displace_oldest(Instant::now(), grace);
             if let Ok(permit) = timeout_at(retry_at, &mut permit).await {
+                // This fails only if the semaphore is closed.
                 return permit.ok();
             }
         }

@@ -139,6 +139,7 @@ impl PartialFrameLimits {
     /// budget allows it, and the previous size otherwise.
     fn count_read(&mut self, bytes_read: usize, room: usize) -> usize {
         self.pace.count_moved_bytes(bytes_read);
+        // If the budget has no room, the buffer keeps its size.
         let _resized = self.buffer.resize(room);
         self.buffer.bytes().max(READ_BYTES_MIN)
     }

@@ -82,7 +82,7 @@ impl Rendezvous {
         let security = Arc::new(builder.security);
         let host = Arc::new(Host { security: Arc::clone(&security), own, answer });
         for listener in listeners {
-            let _runtime = thread.runtime.enter();
+            let _guard = thread.runtime.enter();
             let listener = TcpListener::from_std(listener)
                 .map_err(Failure::cannot("register the listening sockets"))?;
             tokio::spawn(Arc::clone(&host).accept_from(listener));

@@ -31,6 +31,7 @@ pub(crate) fn wait_for(dir: &Path) {
     let Ok(dir) = path::absolute(dir) else { return };
     let found = stopping().iter().find(|(used, _)| *used == dir).cloned();
     if let Some((_, mut end)) = found {
+        // Only the moment at which the earlier node stops matters here, not its result.
         let _ended = block_on(end.wait_for(Option::is_some));
     }
 }

@@ -106,6 +106,7 @@ pub struct ClientCertificate(pub(super) Arc<ClientConfig>);
 impl CertificateFiles {
     fn stamps(&self) -> Vec<Option<FileStamp>> {
         let stamp = |file: &PathBuf| {
+            // A missing stamp counts as a change, and loading the file then reports the error.
             let found = fs::metadata(file).ok()?;
             Some(FileStamp {
                 mtime: found.mtime(),

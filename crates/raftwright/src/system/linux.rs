@@ -45,6 +45,7 @@ pub fn set_user_timeout(socket: &impl AsFd, time_limit: Duration) -> io::Result<
 
 /// Returns `true` if `user` belongs to `group`. May block on the system's user database.
 pub(crate) fn is_in_group(user: &User, group: Gid) -> bool {
+    // A name from the user database never contains a NUL byte.
     let name = CString::new(user.name.clone()).unwrap_or_default();
     getgrouplist(&name, user.gid).is_ok_and(|groups| groups.contains(&group))
 }

@@ -276,6 +276,7 @@ impl<M: StateMachine> Script<'_, M> {
                 Disturbance::None | Disturbance::LateSnapshot => {}
                 Disturbance::Commit => second.commit(*at as u64)?,
                 Disturbance::Pause => thread::sleep(PAUSE),
+                // The result is not an error. It only says whether there is more to reclaim.
                 Disturbance::Reclaim => _ = M::EXTENSIONS.reclaim(&mut second.machine),
                 Disturbance::Restore => {
                     jump = (*at..self.steps.len()).find(is_saved);

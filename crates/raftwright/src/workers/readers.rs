@@ -26,10 +26,9 @@ impl Default for Readers {
     fn default() -> Self {
         let threads = READERS_MAX as usize;
         let mut pool = Builder::new_current_thread();
-        // Building the runtime cannot fail, because without I/O and timers it needs no OS
-        // resources.
-        let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build().ok();
-        Self { pool: DetachedRuntime(pool), permits: Arc::new(Semaphore::new(threads)) }
+        let pool = pool.max_blocking_threads(threads).thread_name("raft-read").build();
+        let pool = pool.expect("a runtime without I/O and timers needs no OS resources");
+        Self { pool: DetachedRuntime(Some(pool)), permits: Arc::new(Semaphore::new(threads)) }
     }
 }
 

@@ -27,6 +27,7 @@ impl LoginArgs {
         let join_token = &self.join_token;
         let output = &context.output;
         let file = secret::file_to_create(context.secret_file.as_deref())?;
+        // If the path cannot be examined, creating the file fails later and reports why.
         if file.exists() {
             let what = format!("the secret file {} already exists", file.display());
             return Err(Problem::new(Exit::Identity, what).hint(

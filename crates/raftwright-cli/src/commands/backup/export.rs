@@ -38,6 +38,7 @@ impl ExportArgs {
                 .hint("pass a client URL, for example --endpoints http://127.0.0.1:2379")
         })?;
         let file = self.file.display();
+        // This check only fails early. Saving never overwrites a file, and reports its own errors.
         if self.file.symlink_metadata().is_ok() {
             return Err(Problem::new(Exit::Refused, format!("{file} already exists"))
                 .hint("use another file name"));

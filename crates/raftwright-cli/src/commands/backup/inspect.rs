@@ -1,6 +1,5 @@
 //! `raft backup inspect`: reads a whole snapshot or data directory, and shows what it contains.
 
-use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -146,9 +145,9 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
 fn write_facts(facts: &[(&str, String)], object: Value, output: &Printer) -> Result<(), Problem> {
     let mut text = String::new();
     for (name, value) in facts {
-        let _ = match output.format {
-            Format::Plain => writeln!(text, "{name}\t{value}"),
-            _ => writeln!(text, "{name:<10}  {value}"),
+        text += &match output.format {
+            Format::Plain => format!("{name}\t{value}\n"),
+            _ => format!("{name:<10}  {value}\n"),
         };
     }
     output.write_line(text.trim_end(), object)

@@ -26,6 +26,7 @@ pub(super) const JOIN_TOKEN_VALID: Duration = Duration::from_secs(3600);
 /// runs an embedding application instead of `raft server`, the instructions name its state machine.
 pub(super) fn describe_start(join_token: &str, server: &Address, config: &ClientConfig) -> String {
     let client = config.with_endpoints(vec![server.clone()]).client_without_notices();
+    // The status only selects the wording of the instructions.
     let status = client.ok().and_then(|client| client.status().wait().ok());
     match status.as_ref().and_then(other_program) {
         Some(name) => format!("the `{name}` application and the join token '{join_token}'"),

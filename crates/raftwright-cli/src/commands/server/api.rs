@@ -164,6 +164,7 @@ async fn get_top(State(api): State<Arc<Api>>, uri: Uri) -> Response {
         let _guard = guard;
         let first =
             SurveyedServer { address: report.status.address.parse().ok()?, answer: Ok(report) };
+        // The caller turns `None` into an error response.
         let servers = survey_others(&api.config, vec![first], sections).ok()?;
         Some(ClusterTop::of(&servers, depth).object())
     };

@@ -92,6 +92,7 @@ impl Log {
     /// Writes a line with a single call, so that it is not interleaved with other output. Write
     /// errors are ignored.
     pub(super) fn write(&self, line: LogLine) {
+        // There is no other place to report that standard error has failed.
         let _ = io::stderr().write_all((self.render(line) + "\n").as_bytes());
     }
 
@@ -122,6 +123,7 @@ impl Log {
             LogLevel::Error => "error",
         };
         let text = match (self.format, line.fields.get("term").and_then(Value::as_u64)) {
+            // Serialization cannot fail, because all keys are strings.
             (Some(LogFormat::Json), _) => serde_json::to_string(&line).unwrap_or_default(),
             // The fields are for programs. They repeat what the message says.
             (Some(LogFormat::Text), _) => {

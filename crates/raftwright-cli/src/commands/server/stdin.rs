@@ -29,6 +29,7 @@ pub(super) fn follow_parent() -> Result<Arc<Mutex<FaultInjection>>, Problem> {
     let injection = Arc::new(Mutex::new(FaultInjection::default()));
     let shared = Arc::clone(&injection);
     spawn_thread("parent", move || {
+        // A read error means the same as the end of the input: the parent process is gone.
         for faults in io::stdin().lock().bytes().map_while(Result::ok).filter_map(decode_faults) {
             let mut state = shared.lock().unwrap_or_else(PoisonError::into_inner);
             state.faults = faults;

@@ -40,6 +40,7 @@ impl StoreState {
         };
         let config = config.with_endpoints(row.address.parse().into_iter().collect());
         let standby = if store.is_standby {
+            // A member that cannot be read is reported by its own row.
             read_standby(&config, output, Consistency::Local).unwrap_or_default()
         } else {
             None

@@ -97,6 +97,7 @@ fn format_age(date: u64) -> String {
 impl Layout {
     /// Returns the summary and the tables, truncated to the size of the terminal.
     pub(super) fn format(self, top: &ClusterTop) -> String {
+        // This fails if the output is not a terminal, which has no size then.
         let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0);
         let (width, height) = match size {
             Some(size) => (usize::from(size.ws_col), usize::from(size.ws_row)),

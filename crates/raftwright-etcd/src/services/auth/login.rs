@@ -317,6 +317,7 @@ impl Etcd {
     pub fn is_administrator(&self, headers: &HeaderMap, client: &Client) -> bool {
         let user = match token_of(headers).filter(|_| self.requires_logins()) {
             Some(token) => self.use_token(token),
+            // A client that cannot be identified is not an administrator.
             None => self.user_of(client).ok(),
         };
         user.is_some_and(|user| self.check_administrator(user).is_ok())

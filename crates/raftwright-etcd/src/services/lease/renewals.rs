@@ -118,6 +118,7 @@ impl Renewals {
         let shared = async {
             let (answer, answered) = oneshot::channel();
             self.queue.send(Request { user, ids: ids.to_vec(), answer }).await.ok()?;
+            // If the shared renewal is dropped, the leases are renewed separately below.
             answered.await.ok()
         };
         let limit = locked(&self.expiries).wait_limit(ids, now);

@@ -122,6 +122,7 @@ impl MaintenanceService<'_> {
             let node = self.etcd.own.with_timeout(LEADER_TIMEOUT);
             let (_caught_up, full) =
                 tokio::join!(node.ready(), self.members_out_of_space(LEADER_TIMEOUT));
+            // Without a response from the leader, only the stored alarms are known.
             alarms.extend(full.unwrap_or_default());
         }
 

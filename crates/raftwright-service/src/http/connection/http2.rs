@@ -154,6 +154,7 @@ where
         self.h2.abrupt_shutdown(Reason::NO_ERROR);
         let Self { mut h2, mut socket, .. } = self;
         let close = async {
+            // A protocol error does not matter, because the connection is being closed.
             let _closed = poll_fn(|context| h2.poll_closed(context)).await;
             socket.shutdown().await?;
             // Drain the socket. Closing it with unread data would reset the TCP connection, and the
@@ -162,8 +163,10 @@ where
             std::io::Result::Ok(())
         };
         if is_urgent {
+            // Closing is best effort. Dropping the socket closes it in any case.
             let _closed = close.now_or_never();
         } else {
+            // The client may have disconnected, or may never close its end.
             let _closed = timeout(ANSWER_TIMEOUT, close).await;
         }
     }
@@ -206,6 +209,7 @@ where
                 // Send only headers. A response body could stay buffered indefinitely and would
                 // itself need memory.
                 let refusal = Endpoint::refuse_at_once(self.connection, &head, error.into());
+                // The client may have reset the stream.
                 let _sent = respond.send_response(refusal.map(drop), true);
                 self.throttle.add(throttle::REFUSED);
             }

@@ -146,6 +146,7 @@ impl ClusterMonitor {
             fail_fast: true,
             ..self.credentials.client_options()
         });
+        // This fails if no thread can be started. The member then has no report.
         Client::new([address.parse().ok()?], options).ok().as_deref().cloned()
     }
 

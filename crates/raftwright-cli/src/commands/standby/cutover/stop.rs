@@ -63,6 +63,7 @@ impl Stopper {
         if let Some(Ok(shell)) = &mut *self.shell.borrow_mut()
             && matches!(shell.try_wait(), Ok(None))
         {
+            // This fails only if the shell has exited in the meantime.
             let _may_have_ended = shell.kill().and_then(|()| shell.wait());
             self.output.write_note(
                 "warning: killed the shell that ran the stop command; processes that it started \

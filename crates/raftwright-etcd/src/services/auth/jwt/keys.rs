@@ -87,6 +87,7 @@ fn private_key(algorithm: Algorithm, pem: &[u8]) -> Option<(EncodingKey, Vec<u8>
         }
     };
     let pair = EcdsaKeyPair::from_private_key_der(curve, der).ok()?;
+    // The caller reports that the key is unusable.
     let pkcs8 = pair.to_pkcs8v1().ok()?;
     Some((EncodingKey::from_ec_der(pkcs8.as_ref()), pair.public_key().as_ref().into()))
 }
@@ -115,6 +116,7 @@ fn public_key(algorithm: Algorithm, pem: &[u8]) -> Option<Vec<u8>> {
             &signature::RSA_PKCS1_2048_8192_SHA256
         }
     };
+    // The caller reports that the key is unusable.
     ParsedPublicKey::new(kind, bits).ok()?;
     Some(bits.into())
 }
