@@ -23,6 +23,8 @@ pub(crate) struct Tree {
 pub(crate) struct RustFile {
     /// Path from the repository root.
     pub(crate) path: String,
+    /// The production code of the file. Test code is replaced with spaces.
+    pub(crate) production: String,
     /// The test code of the file. Production code is replaced with spaces.
     pub(crate) tests: String,
 }
@@ -91,11 +93,12 @@ impl Tree {
             || self.files.keys().any(|file| file.starts_with(&folder))
     }
 
-    /// Returns the Rust files of all crates.
+    /// Returns the Rust files of all crates and examples.
     pub(crate) fn rust(&self) -> Vec<RustFile> {
         let test_homes = self.test_homes();
         let rust = |(path, text): (&str, &str)| {
-            let (_, rest) = path.strip_prefix("crates/")?.split_once('/')?;
+            let in_package = path.strip_prefix("crates/").or(path.strip_prefix("examples/"))?;
+            let (_, rest) = in_package.split_once('/')?;
             if !has_extension(path, "rs") {
                 return None;
             }
@@ -105,8 +108,9 @@ impl Tree {
                     .iter()
                     .any(|home| stem == home || path.starts_with(&format!("{home}/")));
             let code = source::code_of(text);
-            let tests = if only_tests { code } else { source::split_tests(&code).1 };
-            Some(RustFile { path: path.to_owned(), tests })
+            let (production, tests) =
+                if only_tests { (String::new(), code) } else { source::split_tests(&code) };
+            Some(RustFile { path: path.to_owned(), production, tests })
         };
         self.files().filter_map(rust).collect()
     }
