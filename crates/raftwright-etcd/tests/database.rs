@@ -54,7 +54,7 @@ fn mend_checksums(file: &mut [u8]) {
 #[test]
 fn keys_history_leases_and_users_are_read() {
     for file in SNAPSHOTS.into_iter().flat_map(|file| [file.to_vec(), without_hash(file)]) {
-        assert!(is_database(&*file)?);
+        assert!(is_database(&*file).unwrap());
         let Imported { store, users, file: hash, has_corrupt_alarm } = read(&file).unwrap();
         assert_eq!((hash.is_checked, has_corrupt_alarm), (file.len() % PAGE > 0, false));
         assert_eq!((store.oldest_revision(), store.revision()), (5, 9));
