@@ -26,6 +26,7 @@ mod password;
 mod refusal_log;
 mod services;
 mod status;
+mod store_problem;
 pub mod top;
 mod transport;
 mod unread;
@@ -60,6 +61,7 @@ pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd, StandbyLag};
 pub use status::{Code, Status};
+pub use store_problem::{STILL_FENCED, store_problem};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 
 /// Describes how to recognize an etcd member that connects to the peer port, and what to tell the

@@ -5,6 +5,7 @@
 //! - [`hello`] implements the handshake, which decides whether a connection is allowed.
 //! - [`client_core`] contains the client's logic: sessions, retries and failover between servers.
 //! - [`report`] defines the status and diagnostics that a server reports about itself.
+//! - [`health`] decides from those reports whether a cluster is healthy.
 //!
 //! This crate uses no sockets, threads or clocks.
 
@@ -32,7 +33,7 @@ pub use error_source::ErrorSource;
 pub use handshake::{bootstrap, credential, earlier_starts, hello, refused};
 pub use idempotency::{IdempotencyKey, IdempotencyKeyError};
 pub use report::problem::{MemberProblem, ProblemKind};
-pub use report::{Sections, ServerReport, diagnosis, stats, status, verification};
+pub use report::{Sections, ServerReport, diagnosis, health, stats, status, verification};
 pub use request::{
     Allowed, Answer, Changed, Consistency, InitObstacle, MemberChange, MemberName, Outcome,
     ReadAnswer, Reason, Refusal, Repeat, Reply, Request, Rules, WaitCondition,

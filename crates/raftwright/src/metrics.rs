@@ -6,9 +6,11 @@
 //! This module writes the format directly. The node already maintains its own counters, so a
 //! metrics library would only be needed for formatting.
 
+use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 
 use raftwright_protocol::NodeStatus;
+use raftwright_protocol::health::diagnose_alone;
 pub use raftwright_protocol::stats::Durations;
 use raftwright_protocol::stats::{BUCKETS_US, Usage};
 
@@ -44,11 +46,6 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
         "uptime_seconds",
         "Time since the server started.",
         micros_to_seconds(stats.uptime_ms * 1000),
-    );
-    page.gauge(
-        "problems",
-        "Number of problems listed in this server's status.",
-        stats.problems.len(),
     );
     page.gauge(
         "state_differs",
@@ -94,8 +91,29 @@ fn add_server_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     );
 }
 
+fn add_health_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let findings = diagnose_alone(status);
+    let own = findings.iter().filter(|finding| finding.member.as_ref() == Some(&status.address));
+    page.gauge("problems", "Number of findings about this server itself.", own.count());
+
+    // Findings can have equal labels, and Prometheus rejects a series that appears twice.
+    let mut series = BTreeSet::new();
+    for finding in &findings {
+        let member = escape_label(finding.member.as_deref().unwrap_or_default());
+        let (kind, severity) = (finding.kind, finding.severity);
+        series.insert(format!("{{kind=\"{kind}\",severity=\"{severity}\",member=\"{member}\"}}"));
+    }
+    let help = "1 for each thing that this server finds wrong with itself or with a peer.";
+    page.write_header("finding", "gauge", help);
+    for labels in series {
+        page.write_sample(&labels, 1);
+    }
+}
+
 fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
-    let is_damaged = status.damage.is_some() || status.lost_entries.is_some();
+    let is_damaged = status.damage.is_some()
+        || status.lost_entries.is_some()
+        || status.signals.corrupt_file.is_some();
     page.gauge(
         "damaged",
         "Whether this member has corrupt files or lost entries and awaits a leader: 1 or 0.",
@@ -288,6 +306,7 @@ impl MetricsPage {
         add_load_metrics(status, &mut self);
         add_peer_metrics(status, &mut self);
         add_server_metrics(status, &mut self);
+        add_health_metrics(status, &mut self);
         add_backup_metrics(status, &mut self);
         add_budget_metrics(budget, &mut self);
         self

@@ -95,8 +95,9 @@ fn two_processes_with_one_identity_are_both_refused() {
     // `raft why` reports the same problem.
     let args = ["why", "--timeout", "5s", "--endpoints", &cluster.list];
     let why = run(&cluster.test_dir, raft(args)).exits(3);
-    let named = format!("the other members reject connections from {address}: {SAME_IDENTITY}");
-    assert!(why.out.lines().any(|line| line.starts_with(&named)), "{why:?}");
+    let named = format!("{address}: rejected: ");
+    let says = |line: &str| line.starts_with(&named) && line.contains(SAME_IDENTITY);
+    assert!(why.out.lines().any(says), "{why:?}");
     // The other two members still form a quorum.
     load.wait_for_more(20);
     let ports = others.iter().map(|&at| cluster.port(at)).collect::<Vec<_>>();

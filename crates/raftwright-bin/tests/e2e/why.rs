@@ -60,7 +60,7 @@ fn why_names_the_silent_members_without_a_majority() {
     for server in (0..3).filter(|&server| server != left) {
         let address = cluster.servers[server].address();
         assert!(line.contains(&address), "{asked:?}");
-        let told = |line: &str| line.contains(&address) && line.contains("does not respond");
+        let told = |line: &str| line.contains(&address) && line.contains("no response");
         assert!(asked.out.lines().skip(1).any(told), "{asked:?}");
     }
 }

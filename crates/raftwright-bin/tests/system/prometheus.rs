@@ -163,12 +163,16 @@ fn etcds_alerts_fire_when_they_are_caused() {
     let mut keys = 1..;
     let fill = || keys.by_ref().take(10).for_each(|key| put(ports[last], key, 20_000));
     prometheus.wait_while(&firing("etcdDatabaseQuotaLowSpace", Some(ports[last])), fill);
-    prometheus.wait_for(r#"ALERTS{alertname="RaftStateNearlyFull", what="map"}"#);
+    prometheus.wait_for(r#"ALERTS{alertname="RaftWarning", kind="state_nearly_full"}"#);
 
     cluster.servers[slow].kill();
     prometheus.wait_for(&firing("etcdMembersDown", None));
     prometheus.wait_for(&format!("{UNREACHABLE} == 1"));
 
+    let member = cluster.servers[slow].address();
+    prometheus.wait_for(&format!(r#"ALERTS{{kind="unreachable", member="{member}"}}"#));
+
     cluster.servers[other].kill();
+    prometheus.wait_for(r#"ALERTS{alertname="RaftCritical", kind="no_leader"}"#);
     prometheus.wait_for(&firing("etcdNoLeader", Some(ports[last])));
 }

@@ -226,7 +226,7 @@ fn add_leader_hint(config: &ClientConfig, problem: Problem) -> Problem {
         return problem;
     }
     let Ok(servers) = survey::survey_servers(config, Sections::STATUS) else { return problem };
-    let status_problem = StatusReport::of(servers, &config.route).problem();
+    let status_problem = StatusReport::of(&servers, &config.route).problem();
     match status_problem.and_then(|found| found.hint) {
         Some(hint) => problem.hint(hint),
         None => problem,

@@ -18,8 +18,6 @@ use crate::context::Context;
 use crate::errors::{Problem, READ};
 use crate::output::Printer;
 
-pub(super) use cutover::STILL_FENCED;
-
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum StandbyCommand {
     /// Promote a standby to replace its source (etcd or another cluster), keeping the same

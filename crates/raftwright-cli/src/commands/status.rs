@@ -4,7 +4,7 @@
 //! The command works in three stages:
 //!
 //! 1. `survey` queries the endpoints in parallel, and then the other members that they report.
-//! 2. `report` derives the problems from the responses, without sending further requests.
+//! 2. `report` has the responses diagnosed, and words the remedies as commands.
 //! 3. `view` formats the report as a table or as JSON.
 //!
 //! With `--watch`, the `watch` module repeats these stages.
@@ -64,19 +64,27 @@ impl StatusArgs {
 }
 
 fn read_report(config: &ClientConfig, output: &Printer) -> Result<StatusReport, Problem> {
-    let mut report =
-        StatusReport::of(survey::survey_servers(config, Sections::STATUS)?, &config.route);
-    report.store = StoreState::of(&report, config, output);
-    Ok(report)
+    Ok(diagnose_with_store(&survey::survey_servers(config, Sections::STATUS)?, config, output))
+}
+
+/// Diagnoses the surveyed servers and their store.
+pub(super) fn diagnose_with_store(
+    surveyed: &[SurveyedServer],
+    config: &ClientConfig,
+    output: &Printer,
+) -> StatusReport {
+    let report = StatusReport::of(surveyed, &config.route);
+    let store = StoreState::of(&report, config, output);
+    report.with_store(store)
 }
 
 /// Formats the status of a single server as the JSON object that `raft status` would print for it.
 pub(crate) fn member_object(address: &Address, status: NodeStatus, route: &Route) -> Value {
     let answer = Ok(ServerReport::of(status, Sections::STATUS));
-    let report = StatusReport::of(vec![SurveyedServer { address: address.clone(), answer }], route);
+    let report = StatusReport::of(&[SurveyedServer { address: address.clone(), answer }], route);
     // The report also has rows for the server's peers, which were not queried.
-    let own = report.rows.iter().find(|row| row.answer.is_ok());
-    own.map(view::row_object).unwrap_or_default()
+    let own = report.diagnosis.servers.iter().find(|row| row.answer.is_ok());
+    own.map(|row| view::row_object(&report, row)).unwrap_or_default()
 }
 
 fn show_status_report(report: &StatusReport, output: &Printer) -> Result<(), Problem> {
@@ -91,7 +99,7 @@ fn show_status_report(report: &StatusReport, output: &Printer) -> Result<(), Pro
         }
         Format::Json => output.write_text(&view::report_json_line(report)),
         Format::Jsonl => {
-            let mut rows = report.rows.iter().map(view::row_object);
+            let mut rows = report.diagnosis.servers.iter().map(|row| view::row_object(report, row));
             rows.try_for_each(|row| output.write_line("", row))
         }
     }

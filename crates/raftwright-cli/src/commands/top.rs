@@ -215,7 +215,7 @@ impl ClusterTop {
             let surveyed = ask()?;
             top = Self::of(&surveyed, depth);
             if top.members.is_empty() {
-                return Err(top.problem(surveyed, route));
+                return Err(top.problem(&surveyed, route));
             }
             if top.report.sizes.is_some() {
                 break;
@@ -225,7 +225,7 @@ impl ClusterTop {
     }
 
     /// Returns the error for the case that none of the responses contains a load report.
-    fn problem(&self, surveyed: Vec<SurveyedServer>, route: &Route) -> Problem {
+    fn problem(&self, surveyed: &[SurveyedServer], route: &Route) -> Problem {
         let (address, why) = self.missing.first().cloned().unwrap_or_default();
         match StatusReport::of(surveyed, route).overriding_problem() {
             Some(problem) if problem.exit == Exit::Denied => {

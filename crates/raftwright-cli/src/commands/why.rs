@@ -2,15 +2,14 @@
 //! membership change is stuck, or why requests are rejected. Exits with code 3 if anything is
 //! wrong.
 //!
-//! The command queries all servers in parallel, as `raft status` does, and then analyzes the
-//! responses:
+//! The command shows the same findings as `raft status`, and adds to them:
 //!
-//! - `findings` derives the problems, each with its evidence.
-//! - `load` adds findings from the load statistics that `raft top` shows.
+//! - `evidence` supports each finding with what the servers have observed.
+//! - `load` adds notes from the load statistics that `raft top` shows.
 //! - `wording` describes the requests that servers have recently rejected.
 //! - `view` formats the findings as text or JSON.
 
-mod findings;
+mod evidence;
 mod load;
 mod view;
 mod wording;
@@ -19,8 +18,8 @@ use raftwright_etcd::top::Report;
 use raftwright_protocol::Sections;
 use serde_json::json;
 
+use super::status::diagnose_with_store;
 use super::status::report::StatusReport;
-use super::status::store::StoreState;
 use super::status::survey::{ask_servers, survey_servers};
 use super::top::{self, ClusterTop};
 
@@ -34,11 +33,7 @@ use crate::route::Route;
 pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let config = client.load(context)?;
     let surveyed = survey_servers(&config, Sections::DIAGNOSIS)?;
-    let store = StoreState::of(
-        &StatusReport::of(surveyed.clone(), &config.route),
-        &config,
-        &context.output,
-    );
+    let report = diagnose_with_store(&surveyed, &config, &context.output);
 
     // The load statistics are a separate request, so that collecting them cannot delay the
     // diagnosis request. Wait for the prefix sizes only if the store is running out of space.
@@ -53,37 +48,34 @@ pub(crate) fn run(client: ClientArgs, context: &Context) -> Result<(), Problem> 
         ClusterTop::of(&ask()?, None)
     };
 
-    let (text, problem) =
-        explain_with(&surveyed, &store, &top.report, &config.route, context.output.format);
-    context.output.write_text(&text)?;
+    context.output.write_text(&render(&report, &surveyed, &top.report, context.output.format))?;
     if top.needs_secret() {
         context.output.write_note(
             "only the status was checked; checking rejected requests and the load requires the \
              cluster secret",
         );
     }
-    problem.map_or(Ok(()), Err)
+    report.problem().map_or(Ok(()), Err)
 }
 
 /// Returns the output of `raft why` for the given responses, and the command's error if anything is
 /// wrong. Load statistics and standby state are not included.
 pub fn explain(surveyed: &[SurveyedServer], format: Format) -> (String, Option<Problem>) {
-    explain_with(surveyed, &StoreState::default(), &Report::default(), &Route::default(), format)
+    let report = StatusReport::of(surveyed, &Route::default());
+    (render(&report, surveyed, &Report::default(), format), report.problem())
 }
 
-fn explain_with(
+fn render(
+    report: &StatusReport,
     surveyed: &[SurveyedServer],
-    store: &StoreState,
     top: &Report,
-    route: &Route,
     format: Format,
-) -> (String, Option<Problem>) {
-    let verdict = findings::find_problems(surveyed, store, top, route);
-    let text = match format {
-        Format::Table => view::format_findings(&verdict),
-        Format::Plain => view::format_findings_plain(&verdict),
-        Format::Json => view::findings_json_line(&verdict, surveyed),
-        Format::Jsonl => verdict.findings.iter().map(|it| json_line(json!(it))).collect(),
-    };
-    (text, verdict.problem)
+) -> String {
+    let statements = evidence::explain_findings(report, surveyed, top);
+    match format {
+        Format::Table => view::format_findings(&statements),
+        Format::Plain => view::format_findings_plain(&statements),
+        Format::Json => view::findings_json_line(report, &statements, surveyed),
+        Format::Jsonl => statements.iter().map(|it| json_line(json!(it))).collect(),
+    }
 }

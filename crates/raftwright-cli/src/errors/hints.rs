@@ -8,16 +8,16 @@ use std::io;
 use raftwright::frontend::HTTP_AT_ENDPOINT;
 use raftwright::{FailureClass, StateMachine};
 use raftwright_log::OpenError;
-use raftwright_protocol::{Address, InitObstacle, NodeStatus, Reason};
+use raftwright_protocol::{Address, InitObstacle, Reason};
 use raftwright_store::Store;
 
 use crate::route::Route;
 use crate::values::join_addresses;
 
-/// Returns the name of the server's state machine if the server is an application that embeds the
+/// Returns the name of a server's state machine if the server is an application that embeds the
 /// library. Returns `None` for `raft server`.
-pub(crate) fn other_program(status: &NodeStatus) -> Option<&str> {
-    Some(&*status.stats.state_machine).filter(|name| !["", Store::NAME].contains(name))
+pub(crate) fn other_program(state_machine: &str) -> Option<&str> {
+    Some(state_machine).filter(|name| !["", Store::NAME].contains(name))
 }
 
 /// Returns the steps by which a waiting server obtains the cluster secret and joins an existing

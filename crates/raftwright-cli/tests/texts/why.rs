@@ -15,6 +15,7 @@ use raftwright_protocol::diagnosis::{
     AppendResult, Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest,
     RequestVote, StateAtRefusal, VoteRefusal,
 };
+use raftwright_protocol::report::signals::{Contact, Signals};
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{
     Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
@@ -59,7 +60,38 @@ fn example_status(id: u64) -> NodeStatus {
         claims: Vec::new(),
         stats: Box::new(fill!(Stats { data_dir: format!("/var/lib/raft/n{id}") })),
         members: vec![example_member(1), example_member(2), example_member(3)],
+        signals: Box::new(fill!(Signals {
+            election_timeout_ms: 1000,
+            contacts: (1..=3).filter(|other| *other != id).map(example_contact).collect(),
+        })),
     })
+}
+
+fn example_contact(id: u64) -> Contact {
+    fill!(Contact { id: NodeId(id), connected: true })
+}
+
+fn contact_with(said: &mut ServerReport, id: u64) -> &mut Contact {
+    said.status.signals.contacts.iter_mut().find(|it| it.id == NodeId(id)).expect("a peer")
+}
+
+/// Changes a report so that its member has had no connection to these peers for 8 s.
+fn cut_from(mut said: ServerReport, peers: &[u64]) -> ServerReport {
+    for &id in peers {
+        *contact_with(&mut said, id) = fill!(Contact { id: NodeId(id), silent_ms: 8_000 });
+        said.peers.retain(|peer| peer.id != NodeId(id));
+        if said.status.role == ServerRole::Leader {
+            said.peers.push(fill!(PeerView { connected: false, ..example_peer_view(id) }));
+        }
+    }
+    with_own_problems(said)
+}
+
+/// Lets the member derive its own problems from its status.
+fn with_own_problems(mut said: ServerReport) -> ServerReport {
+    let stats = (*said.status.stats).clone();
+    complete_status(&mut said.status, stats, 1000);
+    said
 }
 
 fn example_peer_view(id: u64) -> PeerView {
@@ -121,11 +153,12 @@ fn refused_client_request(asked: Asked, reason: Reason, last_ms: u64) -> PastRef
     past_refusal(RefusedItem::Client { asked, refusal }, 12, last_ms)
 }
 
-/// Returns example reports from the leader and from n3, which lacks entries 4 to 12.
+/// Returns example reports from the leader and from n3, which has lacked entries 4 to 12 for 5 s.
 fn leader_and_lagging_member() -> (ServerReport, ServerReport) {
     let (mut leader, mut follower) = (diagnosis(1), diagnosis(3));
     follower.status.last_log_id = LogId::new(3, 7);
     (follower.status.durable_index, leader.peers[1].match_index) = (Index(3), Index(3));
+    contact_with(&mut leader, 3).behind_ms = Some(5_000);
     (leader, follower)
 }
 
@@ -159,7 +192,9 @@ fn healthy_clusters() -> Vec<(&'static str, Heard)> {
     alone.status.members.truncate(1);
     alone.peers.clear();
     let on_its_way = {
-        let (leader, follower) = leader_and_lagging_member();
+        let (mut leader, follower) = leader_and_lagging_member();
+        leader.status.commit_index = Index(500_000);
+        contact_with(&mut leader, 3).behind_ms = Some(900);
         vec![answer(leader), answer(diagnosis(2)), answer(follower)]
     };
     vec![
@@ -184,16 +219,14 @@ fn clusters_without_leader() -> Vec<(&'static str, Heard)> {
         vec![refused_vote(1, VoteRefusal::AlreadyVoted { candidate: NodeId(2) }, 1_200)];
     let mut old = leaderless(2);
     old.refused = vec![refused_vote(1, VoteRefusal::StaleTerm, 3_600_000)];
-    let apart = |id| fill!(ServerReport { reaches: Vec::new(), ..leaderless(id) });
+    let apart = |id| cut_from(leaderless(id), &[id % 3 + 1, (id + 1) % 3 + 1]);
     let mut hangs = leaderless(2);
     hangs.status.stats.problems.push(MemberProblem::new(
         ProblemKind::DiskHangs,
         "disk hangs",
         HANGS,
     ));
-    let mut half = leaderless(1);
-    half.reaches = vec![NodeId(2)];
-    let deaf = fill!(ServerReport { reaches: vec![NodeId(1)], ..leaderless(2) });
+    let [half, deaf] = [1, 2].map(|id| cut_from(leaderless(id), &[3]));
     let mut joint = leaderless(1);
     for known in &mut joint.status.members {
         known.old_voter = known.id != Some(NodeId(3));
@@ -262,9 +295,8 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     let with = |leader: ServerReport, third: ServerReport| {
         vec![answer(leader), answer(diagnosis(2)), answer(third)]
     };
-    let (mut cut, follower) = leader_and_lagging_member();
-    cut.peers[1].connected = false;
-    let unheard = with(cut, follower);
+    let (leader, follower) = leader_and_lagging_member();
+    let unheard = with(cut_from(leader, &[3]), follower);
     let (leader, mut follower) = leader_and_lagging_member();
     let thing = RefusedItem::Entries { from: NodeId(1), bytes: 65_536, free: 4_096 };
     follower.refused = vec![past_refusal(thing, 31, 150)];
@@ -280,8 +312,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     let transfer = fill!(SnapshotTransfer { peer, outgoing: false, done: bytes / 4, bytes });
     follower.status.snapshots.transfers = vec![transfer];
     let installing = with(leader, follower);
-    let (mut leader, follower) = leader_and_lagging_member();
-    leader.status.commit_index = Index(20_000);
+    let (leader, follower) = leader_and_lagging_member();
     let far = with(leader, follower);
     let (mut leader, mut follower) = leader_and_lagging_member();
     leader.peers[1].answered_ms = Some(5_000);
@@ -293,6 +324,7 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     leader.peers[1].connected = false;
     let why = "another running process has the same identity (start 3, nonce 0b, against start 2, \
                nonce 0a)";
+    contact_with(&mut leader, 3).rejected = Some(why.into());
     let hello = RefusedItem::Hello { from: NodeId(3), why: why.into() };
     leader.refused = vec![past_refusal(hello.clone(), 9, 200), past_refusal(hello, 4, 3_600_000)];
     let twice = with(leader, follower);
@@ -315,6 +347,39 @@ fn clusters_with_member_problems() -> Vec<(&'static str, Heard)> {
     ]
 }
 
+/// Idle clusters, in which every member has every entry.
+fn clusters_with_idle_faults() -> Vec<(&'static str, Heard)> {
+    let all = |reports: [ServerReport; 3]| reports.map(answer).to_vec();
+    let cut = |id, peers: &[u64]| cut_from(diagnosis(id), peers);
+    let mut unanswered = diagnosis(1);
+    unanswered.peers[0].answered_ms = Some(8_000);
+    contact_with(&mut unanswered, 2).silent_ms = 8_000;
+    let mut corrupt = diagnosis(2);
+    corrupt.status.signals.corrupt_file = Some("7.sst is corrupt at offset 4096".into());
+    let mut resyncing = corrupt.clone();
+    resyncing.status.signals.awaits_resync = true;
+    (resyncing.status.diverged_at, resyncing.status.leader) = (Some(Index(12)), None);
+    let mut stuck = diagnosis(2);
+    (stuck.status.applied_index, stuck.status.signals.apply_wait_ms) = (Index(11), 6_000);
+    let mut slow = diagnosis(2);
+    slow.status.stats.sync_p50_us = 800_000;
+    let second = |said| all([diagnosis(1), with_own_problems(said), diagnosis(3)]);
+    vec![
+        (
+            "a follower is partitioned",
+            all([cut(1, &[2]), cut_from(leaderless(2), &[1, 3]), cut(3, &[2])]),
+        ),
+        ("a follower's responses are lost", all([unanswered, diagnosis(2), diagnosis(3)])),
+        ("two followers have no link", all([diagnosis(1), cut(2, &[3]), cut(3, &[2])])),
+        ("one follower cannot dial another", all([diagnosis(1), diagnosis(2), cut(3, &[2])])),
+        ("the scrub has found corruption", second(corrupt)),
+        ("a corrupt file is being replaced", second(resyncing)),
+        ("a state machine is stuck", second(stuck)),
+        ("a disk is too slow for a percentile", second(slow)),
+        ("a member was not queried", vec![answer(diagnosis(1)), answer(diagnosis(2))]),
+    ]
+}
+
 fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let all = |leader: ServerReport, new| {
         vec![answer(leader), answer(diagnosis(2)), answer(diagnosis(3)), new]
@@ -323,6 +388,10 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
     let gone = fill!(PeerView { connected: false, ..newcomer });
     let mut slow = with_joining_member(diagnosis(1), false);
     slow.peers.push(newcomer);
+    slow.status
+        .signals
+        .contacts
+        .push(fill!(Contact { behind_ms: Some(14_000), ..example_contact(16) }));
     let mut learner = fill!(ServerReport { reaches: Vec::new(), ..diagnosis(3) });
     (learner.status.id, learner.status.address) = (Some(NodeId(16)), example_member(16).address);
     let mut stopped = with_joining_member(diagnosis(1), false);
@@ -349,8 +418,9 @@ fn clusters_with_membership_changes() -> Vec<(&'static str, Heard)> {
 
 fn clusters_with_refused_requests() -> Vec<(&'static str, Heard)> {
     let mut full = diagnosis(1);
-    full.status.stats.problems =
-        vec![MemberProblem::new(ProblemKind::DiskNearlyFull, "disk nearly full", "12 MiB left")];
+    full.status.stats.disk_free = Some(12 << 20);
+    full.status.signals.rejected_writes = Some(Reason::DiskFull.to_string());
+    let mut full = with_own_problems(full);
     full.refused = vec![refused_client_request(Asked::Write, Reason::DiskFull, 400)];
     let mut busy = diagnosis(1);
     let what = "too much data is waiting to be committed".to_owned();
@@ -394,6 +464,7 @@ fn all_test_clusters() -> Vec<(&'static str, Heard)> {
         clusters_without_leader(),
         clusters_with_contradictions(),
         clusters_with_member_problems(),
+        clusters_with_idle_faults(),
         clusters_with_membership_changes(),
         clusters_with_refused_requests(),
         clusters_with_an_outvoted_member(),
@@ -458,6 +529,8 @@ fn for_programs() {
     let document: Value = serde_json::from_str(&line).expect("one line of JSON");
     assert_eq!((&document["v"], &document["healthy"]), (&1.into(), &false.into()));
     assert_eq!(document["findings"][0]["about"], "leader");
+    let [kind, severity] = ["kind", "severity"].map(|key| &document["findings"][0][key]);
+    assert_eq!((kind, severity), (&"no_leader".into(), &"critical".into()));
     let refused = &document["servers"][0]["refused"][1];
     assert_eq!(refused["what"], "vote");
     assert_eq!(
@@ -466,5 +539,6 @@ fn for_programs() {
     );
     assert_eq!(document["servers"][2]["error"], "connection refused");
     let (plain, _) = explain(&heard, Format::Plain);
-    assert!(plain.starts_with("leader\t\t\t\tno leader: :9990 refused to vote"), "{plain}");
+    assert!(plain.starts_with("leader\t\t\t\tno leader, although 2 of 3 voters"), "{plain}");
+    assert!(plain.contains("\t4\trefused to vote for :9991"), "{plain}");
 }

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use raftwright::Leadership;
 use raftwright::frontend::Frontend;
-use raftwright_protocol::{MembershipState, NodeStatus, ProblemKind};
+use raftwright_protocol::{Consistency, MemberProblem, MembershipState, NodeStatus, ProblemKind};
+use raftwright_store::Store;
 use tokio::time::{sleep, timeout};
 
 use crate::messages::health_check_response::ServingStatus;
@@ -18,12 +19,13 @@ use crate::services::Etcd;
 use crate::services::cluster::is_learner;
 use crate::services::maintenance::MaintenanceService;
 use crate::status::{Code, Status, precondition};
+use crate::{date_ms, store_problem};
 
 /// The names of the `/readyz` checks, as in etcd. `/livez` runs only the first check.
 pub const READY_CHECKS: [&str; 4] =
     ["serializable_read", "data_corruption", "non_learner", "linearizable_read"];
 
-/// How long [`Etcd::hand_over`] waits for the new leader.
+/// How long [`Etcd::hand_over`] waits for the new leader, and [`Etcd::store_problem`] for the state.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the node's status is polled. Leader changes are noticed immediately, without polling.
@@ -238,6 +240,17 @@ impl Etcd {
         self.own.checked_status().await
     }
 
+    /// Returns the [problem of the store](store_problem), if it has one. Returns `None` if the state
+    /// cannot be read within 1 s.
+    pub async fn store_problem(&self) -> Option<MemberProblem> {
+        let read = |store: &Store| {
+            store_problem(store.standby(), store.fences().next().is_some(), date_ms())
+        };
+        let own = self.own.with_timeout(TIMEOUT);
+        // Whatever keeps the state from being read is a problem in the status.
+        own.read_inline_for_any_user(Consistency::Local, read).await.ok()?
+    }
+
     /// Checks that this server can serve etcd clients, given its `status`. The server must not be a
     /// learner or be stopping, and its [node must be ready](raftwright::Node::readiness).
     ///
@@ -255,7 +268,8 @@ impl Etcd {
     /// # Errors
     /// Returns a human-readable reason if the check fails.
     pub async fn check(&self, name: &str, status: &NodeStatus) -> Result<(), String> {
-        match (name, status.stats.problem(ProblemKind::Diverged)) {
+        let stopped = [ProblemKind::Diverged, ProblemKind::Damaged];
+        match (name, stopped.into_iter().find_map(|kind| status.stats.problem(kind))) {
             ("data_corruption", Some(problem)) => Err(problem.to_string()),
             ("non_learner", _) if is_learner(status) => {
                 Err("this server is a learner and rejects most calls until it is promoted".into())

@@ -1,8 +1,8 @@
 //! The data that a server reports to help diagnose a cluster that is making no progress: its
 //! connections, the work that it is waiting for, and the requests that it recently rejected.
 //!
-//! These types contain no analysis. A client such as `raft why` collects them from several servers
-//! and draws the conclusions.
+//! These types contain no analysis. `raft why` shows them as evidence for the findings of
+//! [`health`](super::health).
 //!
 //! Times are given as ages in milliseconds rather than as timestamps, because the servers' clocks
 //! may differ.

@@ -6,8 +6,10 @@
 
 pub mod backup;
 pub mod diagnosis;
+pub mod health;
 mod json;
 pub mod problem;
+pub mod signals;
 pub mod stats;
 pub mod status;
 pub mod verification;

@@ -1,16 +1,15 @@
 //! Derives a member's problems, such as a slow disk or a missing leader, from its status.
 //!
-//! `raft status`, `raft why`, `/readyz` and `/metrics` all use this list of problems instead of
-//! making their own checks.
+//! This is the first stage of the [diagnosis](super::health). A problem that is added here appears
+//! in `raft status`, `raft why`, the console, `/readyz`, `/metrics` and the alerts.
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
 use crate::stats::{DISK_FREE_LOW, Usage};
 use crate::status::{AddressClaim, NodeStatus};
-
-/// Number of committed but unapplied entries above which a problem is reported.
-const LAG_HIGH: u64 = 10_000;
 
 /// A problem is reported if a certificate expires in less than this many seconds (30 days).
 const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
@@ -31,7 +30,7 @@ pub struct MemberProblem {
     pub details: String,
 }
 
-/// Kind of a [`MemberProblem`].
+/// Kind of a [`MemberProblem`], or of a finding about a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -52,7 +51,8 @@ pub enum ProblemKind {
     LostEntries,
     /// A write to the log has been in progress for longer than the election timeout.
     DiskHangs,
-    /// The 99th percentile of fsync latency exceeds a tenth of the election timeout.
+    /// The 99th percentile of fsync latency exceeds a tenth of the election timeout, or the median
+    /// exceeds half of it.
     SlowDisk,
     /// The disk is nearly full.
     DiskNearlyFull,
@@ -62,16 +62,55 @@ pub enum ProblemKind {
     HistoryShortened,
     /// One of the server's certificates has expired or will expire soon.
     Certificate,
-    /// Many committed entries have not been applied yet.
+    /// Committed entries have been waiting for the state machine for several election timeouts.
     NotApplied,
     /// The leader cannot write the continuous backup, or the backup lags too far behind.
     Backup,
     /// The state machine cannot produce a snapshot that it can also restore. For an in-memory state
     /// machine, this means that the log keeps growing.
     SnapshotFailed,
+    /// A file of the state machine is corrupt, and the member is serving the rest of its data.
+    CorruptFile,
+    /// Writes are being rejected because a disk or the state machine is full.
+    WritesRejected,
+    /// The cluster is a standby that is not following its source, or whose cutover is unfinished.
+    Standby,
+    /// The cluster is fenced, and rejects writes.
+    Fenced,
+    /// There is no recent report from the server.
+    Unknown,
+    /// The server does not respond to the observer.
+    NoResponse,
+    /// The server denies access to the observer.
+    AccessDenied,
+    /// The server has not created or joined a cluster yet.
+    NoCluster,
+    /// The server was removed from its cluster.
+    Removed,
+    /// The server is not the member that the configuration expects, or is not in the configuration.
+    WrongServer,
+    /// A new member at the same address is about to replace this member.
+    BeingReplaced,
+    /// The member and some of its peers cannot reach each other, in one direction or in both.
+    Unreachable,
+    /// A peer rejects the member's connections.
+    ConnectionsRejected,
+    /// The member has lacked committed entries for several election timeouts.
+    Behind,
+    /// The member considers itself the leader, although a later term has a leader.
+    StaleLeader,
+    /// Two members are leaders of the same term.
+    TwoLeaders,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
+}
+
+/// Formats the kind as the same word that is used in JSON.
+impl fmt::Display for ProblemKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 impl MemberProblem {
@@ -101,8 +140,11 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some((kind, summary, details)) = describe_damage(status) {
         add(kind, summary, &details);
     }
+    if let Some((kind, summary, details)) = describe_corrupt_file(status) {
+        add(kind, summary, &details);
+    }
     if status.leader.is_none() && !status.is_out_of_service() {
-        add(ProblemKind::NoLeader, "no leader", "");
+        add(ProblemKind::NoLeader, "no leader", &describe_isolation(status));
     }
     if let Some((kind, summary, details)) = describe_divergence(status) {
         add(kind, summary, &details);
@@ -111,15 +153,18 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     // Problems with the disk.
     let stats = &status.stats;
     if stats.log_write_ms > election_timeout {
-        let seconds = stats.log_write_ms / 1000;
-        let tenths = stats.log_write_ms % 1000 / 100;
-        let details = format!("a write to the log has been in progress for {seconds}.{tenths} s");
+        let time = format_seconds(stats.log_write_ms);
+        let details = format!("a write to the log has been in progress for {time}");
         add(ProblemKind::DiskHangs, "disk hangs", &details);
     }
     // Multiplying milliseconds by 100 gives a tenth of the election timeout in microseconds.
     if stats.sync_p99_us > election_timeout * 100 {
         let details =
             format!("the 99th percentile of fsync latency is {} ms", stats.sync_p99_us / 1000);
+        add(ProblemKind::SlowDisk, "slow disk", &details);
+    } else if stats.sync_p50_us > election_timeout * 500 {
+        // A disk that is this slow completes too few fsyncs to have a 99th percentile.
+        let details = format!("the median fsync latency is {} ms", stats.sync_p50_us / 1000);
         add(ProblemKind::SlowDisk, "slow disk", &details);
     }
     if let Some(free) = stats.disk_free
@@ -143,6 +188,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         }
     }
 
+    if let Some(why) = &status.signals.rejected_writes {
+        add(ProblemKind::WritesRejected, "writes rejected", why);
+    }
+
     match stats.certificate_seconds {
         Some(left) if left < 0 => {
             let details = "clients and members that verify the certificate cannot connect";
@@ -155,9 +204,13 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         _ => {}
     }
 
-    let lag = status.commit_index.0.saturating_sub(status.applied_index.0);
-    if lag > LAG_HIGH && status.diverged_at.is_none() {
-        add(ProblemKind::NotApplied, &format!("{lag} committed entries are not applied yet"), "");
+    if status.signals.apply_wait_ms > status.signals.patience_ms() && status.diverged_at.is_none() {
+        let details = format!(
+            "it has not applied entry {}, which was committed at least {} ago",
+            status.applied_index.next(),
+            format_seconds(status.signals.apply_wait_ms)
+        );
+        add(ProblemKind::NotApplied, "slow to apply", &details);
     }
     if let Some(error) = &stats.snapshot_error {
         add(ProblemKind::SnapshotFailed, "snapshot failed", error);
@@ -184,10 +237,44 @@ fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, St
     Some((ProblemKind::LostEntries, "last write corrupt", details))
 }
 
+/// Returns the kind, summary and details of the problem if a file of the state machine is corrupt.
+fn describe_corrupt_file(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+    let file = status.signals.corrupt_file.as_deref();
+    if status.signals.awaits_resync {
+        let file = file.unwrap_or("a file of the state machine is corrupt");
+        let details = format!("{file}; the member has stopped serving until it has an intact copy");
+        return Some((ProblemKind::Damaged, "corrupt file", details));
+    }
+    let details = format!("{}; reads of this data fail on this member", file?);
+    Some((ProblemKind::CorruptFile, "corrupt file", details))
+}
+
+/// Names the voters to which a member without a leader has no connection. Returns an empty string
+/// if it has a connection to all of them.
+fn describe_isolation(status: &NodeStatus) -> String {
+    let is_cut_off =
+        |id| status.signals.contacts.iter().any(|it| Some(it.id) == id && !it.connected);
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let missed: Vec<&str> =
+        voters().filter(|it| is_cut_off(it.id)).map(|it| &*it.address).collect();
+    if missed.is_empty() {
+        return String::new();
+    }
+    let (count, names) = (voters().count(), crate::join_words(&missed));
+    format!("{} of {count} voters are needed, and it cannot reach {names}", count / 2 + 1)
+}
+
+/// Formats milliseconds as in `4.2 s`.
+pub(super) fn format_seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+}
+
 /// Returns the kind, summary and details of the problem if the member's log or state differs from
 /// that of other members.
 fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
-    Some(match (status.diverged_at, status.state_differs_at) {
+    // A member that waits for a resync has stopped in the same way, but nothing has diverged.
+    let diverged_at = status.diverged_at.filter(|_| !status.signals.awaits_resync);
+    Some(match (diverged_at, status.state_differs_at) {
         (None, None) => return None,
         (Some(at), None) => {
             let details = format!(

@@ -8,6 +8,7 @@ use raftwright_core::{Index, LogId, NodeId, RoleKind, Term};
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, LastEntry, Leader, SnapshotEntry};
+use super::signals::Signals;
 use crate::stats::Stats;
 
 /// If a log write takes longer than this many milliseconds, the member reports that it cannot serve
@@ -134,6 +135,9 @@ pub struct NodeStatus {
     pub awaits_init: bool,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.
     pub claims: Vec<AddressClaim>,
+    /// What the member observes about its own progress and about its peers.
+    #[serde(skip_serializing_if = "Signals::is_empty")]
+    pub signals: Box<Signals>,
 }
 
 /// A range of entries that a member has lost. See [`NodeStatus::lost_entries`].
@@ -184,6 +188,12 @@ pub struct AddressClaim {
 }
 
 impl NodeStatus {
+    /// Returns `true` if the server is a member of the cluster with this ID.
+    #[must_use]
+    pub fn is_member_of(&self, cluster: Option<u128>) -> bool {
+        self.membership_state == MembershipState::Member && self.cluster == cluster
+    }
+
     /// Returns `true` if the member neither serves requests nor votes, because it has diverged or
     /// its data is corrupt.
     #[must_use]

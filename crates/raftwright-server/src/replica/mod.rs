@@ -55,6 +55,7 @@ use peers::Peers;
 use postponed::PostponedRequests;
 use proposals::{EntryHeader, Proposals};
 use queries::Queries;
+use signals::SignalHistory;
 use snapshots::ReplicaSnapshots;
 use state_files::FileScheduler;
 use verification::Verifier;
@@ -87,6 +88,7 @@ mod ready;
 mod repair;
 mod replay;
 mod report;
+mod signals;
 mod slow_query;
 mod snapshots;
 mod start;
@@ -169,6 +171,8 @@ pub struct Replica {
     /// Recently rejected client requests, and messages that were rejected before they reached the
     /// core. Kept for diagnostics.
     refusals: Refusals<report::ReplicaRefusal>,
+    /// Tells how long peers have been silent or behind. Kept for diagnostics.
+    signals: SignalHistory,
     /// Buffer for the outputs of the core, empty between calls.
     outputs: Vec<Output>,
     /// Output collected since the last step.
@@ -209,6 +213,7 @@ impl Replica {
 
         let members = MemberRequests::new(config.election_timeout);
         let file_scheduler = FileScheduler::new(now, config.election_timeout);
+        let signals = SignalHistory::new(config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
@@ -237,6 +242,7 @@ impl Replica {
             stopping: false,
             last_number: 0,
             refusals: Refusals::default(),
+            signals,
             outputs: Vec::new(),
             ready: Ready::default(),
             replies_checked: 0,
@@ -280,6 +286,7 @@ impl Replica {
 
         self.transfer_for_space(now);
         self.expire_files(now);
+        self.sample_signals(now);
         self.schedule_file_work(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
@@ -422,6 +429,7 @@ impl Replica {
         self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
         if direction == Direction::Outbound {
+            self.signals.note_link(now, peer, up);
             if up {
                 self.peers.linked.insert(peer);
             } else {

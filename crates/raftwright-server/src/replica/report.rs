@@ -129,11 +129,21 @@ impl Replica {
         self.refusals.note(now, ReplicaRefusal { item, state });
     }
 
+    /// Returns what the replica has rejected in the last `period` milliseconds.
+    pub(super) fn recent_refusals(
+        &self,
+        now: Time,
+        period: u64,
+    ) -> impl Iterator<Item = &RefusedItem> {
+        self.refusals.iter().filter(move |it| now - it.last <= period).map(|it| &it.what.item)
+    }
+
     /// Returns this member's report. The server and the runtime later add the fields that only they
     /// know.
     pub(super) fn report(&self, now: Time, sections: Sections) -> ServerReport {
         let tail = self.last_entries(sections.tail);
-        let report = fill!(ServerReport { tail, ..ServerReport::of(self.status(), sections) });
+        let status = fill!(NodeStatus { signals: Box::new(self.signals(now)), ..self.status() });
+        let report = fill!(ServerReport { tail, ..ServerReport::of(status, sections) });
         if !sections.diagnosis {
             return report;
         }

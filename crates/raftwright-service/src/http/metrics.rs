@@ -71,6 +71,7 @@ mod tests {
 
     #[test]
     fn documents_alerts_and_the_dashboard_name_only_existing_metrics() {
+        // A server without a cluster has a finding, so that metric has a sample.
         let mut status = NodeStatus::default();
         status.stats.probes.insert(1, Default::default());
         status.stats.certificate_seconds = Some(1);
@@ -93,7 +94,7 @@ mod tests {
             ("troubleshooting.md", include_str!("../../../../docs/operate/troubleshooting.md"), 3),
             ("backups.md", include_str!("../../../../docs/operate/backups.md"), 1),
             ("tls.md", include_str!("../../../../docs/operate/tls.md"), 2),
-            ("packaging/alerts.yml", include_str!("../../../../packaging/alerts.yml"), 14),
+            ("packaging/alerts.yml", include_str!("../../../../packaging/alerts.yml"), 8),
             ("packaging/dashboard.json", include_str!("../../../../packaging/dashboard.json"), 15),
         ] {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '_');

@@ -16,6 +16,7 @@ use futures_util::stream::{self, StreamExt};
 use raftwright::UserId;
 use raftwright::budget::Budget;
 use raftwright_etcd::{Etcd, READY_CHECKS, RefusalLog};
+use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 
@@ -102,13 +103,15 @@ async fn get_metrics(
     Extension(etcd): Extension<Arc<Etcd>>,
 ) -> Response {
     match etcd.own_status().await {
-        Ok(status) => {
+        Ok(mut status) => {
+            let (problem, counts) = tokio::join!(etcd.store_problem(), etcd.counts());
+            status.stats.problems.extend(problem);
             let mut page = metrics::render_metrics(status, &app.budget);
             if let Some(bytes) = metrics::resident_memory() {
                 page += &metrics::render_memory(bytes);
             }
             page += &etcd.call_counts.render();
-            if let Some(counts) = etcd.counts().await {
+            if let Some(counts) = counts {
                 page += &metrics::render_counts(counts);
             }
             ([(header::CONTENT_TYPE, raftwright::metrics::CONTENT_TYPE)], page).into_response()
@@ -146,14 +149,19 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
             Err(why) => format!("[-]{name} failed: {why}"),
         });
     }
-    let problems = status.iter().flat_map(|status| &status.stats.problems);
-    lines.extend(problems.map(|problem| format!("problem: {problem}")));
+    if is_ok && !parameters().any(|one| one.split('=').next() == Some("verbose")) {
+        return text_response(StatusCode::OK, "ok");
+    }
 
+    // Findings only inform. A member that can serve must stay in its load balancer.
+    if let Ok(mut status) = status {
+        status.stats.problems.extend(etcd.store_problem().await);
+        let findings = diagnose_alone(&status).into_iter();
+        let own = findings.filter(|finding| finding.member.as_ref() == Some(&status.address));
+        lines.extend(own.map(|finding| format!("problem: {}", finding.cause)));
+    }
     if !is_ok {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, &lines.join("\n"));
-    }
-    if !parameters().any(|one| one.split('=').next() == Some("verbose")) {
-        lines.clear();
     }
     lines.push("ok".into());
     text_response(StatusCode::OK, &lines.join("\n"))

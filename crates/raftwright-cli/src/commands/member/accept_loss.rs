@@ -10,7 +10,7 @@ use raftwright_protocol::{Sections, join_words};
 use serde_json::json;
 
 use crate::client::ClientArgs;
-use crate::commands::status::report::{StatusReport, blocking_losses, silent_voters};
+use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey::survey_servers;
 use crate::context::Context;
 use crate::errors::Problem;
@@ -20,12 +20,12 @@ use crate::values::address;
 pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Result<(), Problem> {
     let mut config = client.load(context)?;
     let output = &context.output;
-    let report = StatusReport::of(survey_servers(&config, Sections::STATUS)?, &config.route);
+    let report = StatusReport::of(&survey_servers(&config, Sections::STATUS)?, &config.route);
     if let Some(problem) = report.overriding_problem() {
         return Err(problem);
     }
-    let losses = blocking_losses(&report.rows, report.cluster);
-    if report.leader.is_some() || losses.is_empty() {
+    let losses = report.diagnosis.blocking_losses();
+    if report.diagnosis.leader.is_some() || losses.is_empty() {
         let what = "not applied: the cluster has a leader, or is blocked by something other than \
                     lost entries";
         return Err(Problem::new(Exit::Refused, what).hint("for a diagnosis, run raft why"));
@@ -53,12 +53,12 @@ pub(super) fn run(dry_run: bool, client: ClientArgs, context: &Context) -> Resul
     }
     text += "\nNew writes will reuse the lost revisions, so restart clients that watch or cache \
              keys.";
-    let absent = silent_voters(&report.rows);
+    let absent = report.diagnosis.silent_voters();
     if !absent.is_empty() {
         text += &format!(
             "\nReplace {}. Do not restart a server with the old data, which may contain the only \
              copy of these entries.",
-            join_words(&absent)
+            join_words(&absent.iter().map(String::as_str).collect::<Vec<_>>())
         );
     }
     output.write_line(&text, json!({ "accepted": !dry_run, "members": objects, "absent": absent }))

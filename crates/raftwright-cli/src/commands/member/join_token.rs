@@ -28,7 +28,7 @@ pub(super) fn describe_start(join_token: &str, server: &Address, config: &Client
     let client = config.with_endpoints(vec![server.clone()]).client_without_notices();
     // The status only selects the wording of the instructions.
     let status = client.ok().and_then(|client| client.status().wait().ok());
-    match status.as_ref().and_then(other_program) {
+    match status.as_ref().and_then(|status| other_program(&status.stats.state_machine)) {
         Some(name) => format!("the `{name}` application and the join token '{join_token}'"),
         None => format!("RAFT_JOIN='{join_token}' raft server --listen HOST:{}", server.port()),
     }

@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use raftwright_etcd::STILL_FENCED;
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::{MEMBER_CLIENT_URLS, date_ms};
 use raftwright_migrate::etcd::{Connector, SourceAnswer, SourceConfig, StandbyCluster};
@@ -43,10 +44,6 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for connecting to an address of the source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Warning for a fence that an earlier cutover may have left on the source.
-pub(crate) const STILL_FENCED: &str = "the source may still be fenced and reject writes; to lift \
-    the fence, run: raft standby cutover --abort --source URLS";
 
 /// Hint for a cutover that failed partway.
 const RESUME_OR_ABORT: &str =

@@ -3,15 +3,15 @@
 //! A store rejects writes if it is a *standby*, which replicates a source cluster, or if it has
 //! been *fenced* by a cutover or by `raft standby fence`.
 
-use raftwright_etcd::date_ms;
-use raftwright_protocol::Consistency;
+use raftwright_etcd::{date_ms, store_problem};
+use raftwright_protocol::{Consistency, MemberProblem};
 use raftwright_store::StoreStatus;
 use raftwright_store::standby::{Phase, Standby};
 use serde_json::{Value, json};
 
 use super::report::StatusReport;
 use crate::client::ClientConfig;
-use crate::commands::standby::{STILL_FENCED, read_standby};
+use crate::commands::standby::read_standby;
 use crate::output::Printer;
 use crate::output::text::{format_count, format_seconds};
 
@@ -31,7 +31,7 @@ impl StoreState {
         config: &ClientConfig,
         output: &Printer,
     ) -> Self {
-        let stores = report.rows.iter().filter_map(|row| {
+        let stores = report.diagnosis.servers.iter().filter_map(|row| {
             let status = row.status()?;
             Some((status.applied_index, row, StoreStatus::decode(&status.stats.usage)?))
         });
@@ -51,26 +51,9 @@ impl StoreState {
         }
     }
 
-    /// Describes anything that needs an operator's attention.
-    pub(in crate::commands) fn problem(&self) -> Option<String> {
-        let Some(standby) = &self.standby else {
-            let text = "the cluster is fenced and rejects writes; unless a cutover is in progress, \
-                        lift the fence with raft standby fence --lift";
-            return self.is_fenced.then(|| text.into());
-        };
-        let of_cutover = match standby.phase {
-            Phase::Fencing | Phase::Stopping => Some(
-                "the source may be fenced; if raft standby cutover is no longer running, run it \
-                 again to resume, or add --abort",
-            ),
-            _ => standby.may_be_fenced.then_some(STILL_FENCED),
-        };
-        // While the source is being stopped, it is expected not to respond.
-        let is_stopping = standby.phase == Phase::Stopping && !standby.has_diverged;
-        match (standby.diagnose(date_ms()).filter(|_| !is_stopping), of_cutover) {
-            (Some(first), Some(second)) => Some(format!("{first}. Also, {second}")),
-            (first, second) => first.or(second.map(Into::into)),
-        }
+    /// Returns the store's problem, if it has one.
+    pub(super) fn problem(&self) -> Option<MemberProblem> {
+        store_problem(self.standby.as_ref(), self.is_fenced, date_ms())
     }
 
     /// Describes the standby's progress in one line. Returns `None` if the cluster is not a
@@ -104,7 +87,7 @@ impl StoreState {
             "revision": standby.revision,
             "source_revision": standby.source_revision,
             "lag_ms": standby.lag_ms(date_ms()),
-            "problem": self.problem(),
+            "problem": self.problem().map(|problem| problem.to_string()),
         }))
     }
 }

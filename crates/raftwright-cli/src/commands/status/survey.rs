@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
-use raftwright_protocol::client_core::ClientError;
-use raftwright_protocol::{Address, NodeStatus, Reason, Sections, ServerReport, fill};
+pub use raftwright_protocol::health::NoAnswer;
+use raftwright_protocol::{Address, NodeStatus, Sections, ServerReport, fill, health};
 
 use crate::client::ClientConfig;
 use crate::errors::Problem;
@@ -30,34 +30,6 @@ pub struct SurveyedServer {
     pub address: Address,
     /// The server's report, or the reason why there is none.
     pub answer: Result<ServerReport, NoAnswer>,
-}
-
-/// The reason why a server did not return its status.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{what}")]
-pub struct NoAnswer {
-    pub(in crate::commands) what: String,
-    /// Whether the server is running but denies access to this client.
-    pub(in crate::commands) is_denied: bool,
-    /// Whether the address speaks a different protocol.
-    pub(super) is_wrong_address: bool,
-}
-
-impl NoAnswer {
-    /// Creates the error for a server that could not be reached. `what` describes the cause.
-    pub fn silence(what: impl Into<String>) -> Self {
-        Self { what: what.into(), is_denied: false, is_wrong_address: false }
-    }
-}
-
-impl From<ClientError> for NoAnswer {
-    fn from(error: ClientError) -> Self {
-        Self {
-            is_denied: matches!(error.reason, Some(Reason::Denied { .. })),
-            is_wrong_address: matches!(error.reason, Some(Reason::Invalid(_))),
-            what: error.what,
-        }
-    }
 }
 
 impl SurveyedServer {
@@ -106,13 +78,9 @@ fn name_by_member_address(seen: &mut Vec<SurveyedServer>, route: &Route) {
     }
 }
 
-/// Chooses the cluster to report on, and returns its ID. This is the cluster that the most servers
-/// belong to. In a tie, the cluster of the server that was queried first wins.
+/// Returns the ID of the cluster to report on.
 pub(in crate::commands) fn choose_cluster(seen: &[SurveyedServer]) -> Option<u128> {
-    let clusters = || seen.iter().filter_map(|seen| seen.status()?.cluster);
-    let count = |cluster| clusters().filter(|other| *other == cluster).count();
-    // `max_by_key` returns the last of several maxima, so reverse the order to get the first.
-    clusters().collect::<Vec<_>>().into_iter().rev().max_by_key(|cluster| count(*cluster))
+    health::choose_cluster(seen.iter().filter_map(SurveyedServer::status))
 }
 
 /// Returns the addresses of the chosen cluster's members, or initial members, that have not been

@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use raftwright_protocol::report::signals::Contact;
 use raftwright_protocol::stats::Stats;
 use raftwright_protocol::{
     Address, Index, KnownMember, LogId, MemberProblem, MembershipState, NodeId, NodeStatus,
@@ -95,7 +96,7 @@ fn silent_server(port: u16) -> SurveyedServer {
 }
 
 fn report_of(seen: Vec<SurveyedServer>) -> StatusReport {
-    StatusReport::of(seen, &crate::Route::default())
+    StatusReport::of(&seen, &crate::Route::default())
 }
 
 fn report_text(report: &StatusReport) -> String {
@@ -106,7 +107,7 @@ fn report_text(report: &StatusReport) -> String {
 fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
     let report = report_of(seen);
     assert_eq!(report.problem().expect("a problem").exit, Exit::NotFound);
-    report.why.expect("a reason")
+    report.diagnosis.missing_leader().expect("a reason").cause.clone()
 }
 
 #[test]
@@ -152,6 +153,8 @@ fn problems_are_listed_below_the_table() {
     far.snapshots.transfers = vec![transfer];
     slow.commit_index = Index(20_018);
     slow.durable_index = Index(20_018);
+    slow.signals.election_timeout_ms = 1000;
+    slow.signals.contacts = vec![fill!(Contact { id: NodeId(2), behind_ms: Some(4_200) })];
     far.members[2].voter = false;
     let mut learner = example_status(3);
     slow.members[2].voter = false;
@@ -175,7 +178,7 @@ fn problems_are_listed_below_the_table() {
         report_text(&report),
         "\
 id  address  role      term  last  commit  applied    lag  sync p99  disk used    free  version  health
-n1  :9990    leader       2    17   20018       17      0    1.2 ms     64 MiB  12 GiB  0.1.0    slow disk
+n1  :9990    leader       2    17   20018       17      0    1.2 ms     64 MiB  12 GiB  0.1.0    disk nearly full
 n2  :9991    follower     2    17      17       17  20001     85 µs     64 MiB  12 GiB  0.1.0    behind
 n3  :9992    learner      2    17      17       17      1    1.2 ms     64 MiB  12 GiB  0.1.0    ok
 n4  :9993    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    another cluster
@@ -183,9 +186,9 @@ n5  :9994    removed      2    17      17       17      -    1.2 ms     64 MiB  
 -   :9995    waiting      0     0       0        0      -         -          -       -  0.1.0    no cluster
 n7  :9996    follower     2    17      17       17      -    1.2 ms     64 MiB  12 GiB  0.1.0    not a member
 
-:9990: slow disk: the 99th percentile of fsync latency is 120 ms
 :9990: disk nearly full: 12 MiB left
-:9991: behind the leader by 20001 entries; it has received 25% of a snapshot of 64 MiB
+:9990: slow disk: the 99th percentile of fsync latency is 120 ms
+:9991: behind: it lacks entries that were committed at least 4.2 s ago; it has received 25% of a snapshot of 64 MiB
 :9993: a member of another cluster (000000000000beef0000000000000000)
 :9994: removed from its cluster at index 9
 :9995: not in a cluster; waiting to be added

@@ -1,10 +1,11 @@
 //! Formats the report of `raft status`, as a table with a list of problems or as a JSON document.
 
 use anstyle::{AnsiColor, Style};
+use raftwright_protocol::health::{Absence, Finding, Server};
 use raftwright_protocol::{Index, MembershipState, NodeStatus, ServerRole, fill};
 use serde_json::{Map, Value, json};
 
-use super::report::{IssueKind, ServerRow, StatusReport};
+use super::report::StatusReport;
 use crate::output::text::{format_duration, format_size_or_dash};
 use crate::output::{Table, json_line};
 
@@ -47,7 +48,7 @@ pub(super) fn format_report(report: &StatusReport) -> String {
 
 /// Returns a notice if a server supports a newer format version than the cluster uses.
 fn unfinished_upgrade(report: &StatusReport) -> Option<String> {
-    let statuses = || report.rows.iter().filter_map(ServerRow::status);
+    let statuses = || report.diagnosis.servers.iter().filter_map(Server::status);
     let format = report.format()?;
     let newest = statuses().map(|status| status.newest_format).max()?;
     (format < newest).then(|| {
@@ -65,7 +66,7 @@ pub(super) fn member_table(report: &StatusReport) -> Table {
         HEALTHY => AnsiColor::Green.on_default(),
         _ => AnsiColor::Red.on_default().bold(),
     });
-    for row in &report.rows {
+    for row in &report.diagnosis.servers {
         table.add_row(member_cells(row));
     }
     table
@@ -73,20 +74,13 @@ pub(super) fn member_table(report: &StatusReport) -> Table {
 
 /// Returns one line per problem, starting with the reason why there is no leader.
 pub(super) fn problem_lines(report: &StatusReport) -> Vec<String> {
-    let mut lines: Vec<String> = report.why.clone().into_iter().collect();
-    for row in &report.rows {
-        // A missing leader is reported once, instead of for each member.
-        let is_listed = |kind| kind != IssueKind::NoLeader || report.why.is_none();
-        let issues = row.issues.iter().filter(|issue| is_listed(issue.kind));
-        lines.extend(issues.map(|issue| format!("{}: {}", row.address, issue.text)));
-    }
-    lines
+    report.diagnosis.findings().map(|finding| report.describe(finding)).collect()
 }
 
-fn member_cells(row: &ServerRow) -> Vec<String> {
+fn member_cells(row: &Server) -> Vec<String> {
     let none = || "-".to_owned();
     let id = row.id.map_or_else(none, |id| id.to_string());
-    let health = row.issues.first().map_or_else(|| HEALTHY.into(), |first| first.short.clone());
+    let health = row.findings.first().map_or_else(|| HEALTHY.into(), |first| first.summary.clone());
     let Ok(status) = &row.answer else {
         let mut cells = vec![none(); HEADINGS.len()];
         cells[0] = id;
@@ -111,7 +105,7 @@ fn member_cells(row: &ServerRow) -> Vec<String> {
     ]
 }
 
-fn role_of(row: &ServerRow, status: &NodeStatus) -> ServerRole {
+fn role_of(row: &Server, status: &NodeStatus) -> ServerRole {
     status.role.with_vote(row.voter.is_none_or(|vote| vote.new || vote.old))
 }
 
@@ -126,15 +120,17 @@ fn role_colour(cell: &str) -> Style {
 
 /// Returns the report of `raft status` as one line of JSON.
 pub(super) fn report_json_line(report: &StatusReport) -> String {
-    let leader = report.leader.as_ref();
+    let leader = report.diagnosis.leader.as_ref();
+    let rows = report.diagnosis.servers.iter().map(|row| row_object(report, row));
     let mut object = json!({
-        "healthy": report.has_no_problem(),
-        "cluster": report.cluster.map(|id| format!("{id:032x}")),
+        "healthy": report.diagnosis.is_healthy(),
+        "cluster": report.diagnosis.cluster.map(|id| format!("{id:032x}")),
         "leader": leader.map(|(id, _)| id.0),
         "leader_address": leader.map(|(_, address)| address),
-        "no_leader": report.why,
+        "no_leader": report.diagnosis.missing_leader().map(|finding| &finding.cause),
+        "findings": report.diagnosis.findings().collect::<Vec<_>>(),
         "format": report.format(),
-        "members": report.rows.iter().map(row_object).collect::<Vec<_>>(),
+        "members": rows.collect::<Vec<_>>(),
     });
     if let Some(standby) = report.store.object() {
         object["standby"] = standby;
@@ -147,16 +143,17 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
 
 /// Returns one server's row of the status report as a JSON object. All keys are always present;
 /// unknown values are null.
-pub(super) fn row_object(row: &ServerRow) -> Value {
+pub(super) fn row_object(report: &StatusReport, row: &Server) -> Value {
     let status = row.status();
-    let problems: Vec<&str> = row.issues.iter().map(|issue| issue.text.as_str()).collect();
+    let unnamed = |finding: &Finding| report.describe(&Finding { member: None, ..finding.clone() });
+    let problems: Vec<String> = row.findings.iter().map(unnamed).collect();
     let findings = json!({
         "id": row.id,
         "address": row.address,
-        "healthy": row.issues.is_empty(),
+        "healthy": row.findings.is_empty(),
         "problems": problems,
         "error": row.answer.as_ref().err().map(|error| &error.what),
-        "denied": row.is_denied(),
+        "denied": row.absence() == Some(Absence::Denied),
         "voter": row.voter.map(|vote| vote.new || vote.old),
         "role": status.map(|status| role_of(row, status)),
         "lag": row.lag,

@@ -1,4 +1,4 @@
-//! Findings from the load statistics: which key prefix fills the store, and which client causes the
+//! Notes from the load statistics: which key prefix fills the store, and which client causes the
 //! load.
 
 use raftwright_etcd::top::{Amount, Report};
@@ -6,7 +6,7 @@ use raftwright_protocol::diagnosis::RefusedItem;
 use raftwright_protocol::{ProblemKind, Reason, ServerReport};
 use raftwright_store::StoreStatus;
 
-use super::findings::{ClusterAnswers, Finding, FindingSubject, RECENT_MS};
+use super::evidence::{ClusterAnswers, RECENT_MS, Statement, Subject};
 use super::wording::format_size;
 use crate::commands::top::{describe_client, describe_prefix, format_share};
 use crate::output::text::format_count;
@@ -28,7 +28,7 @@ pub(super) fn is_full_of_keys(response: &ServerReport) -> bool {
 
 impl ClusterAnswers<'_> {
     /// Reports the largest key prefix, if the store is nearly full.
-    pub(super) fn find_largest_prefix(&self, top: &Report) -> Option<Finding> {
+    pub(super) fn find_largest_prefix(&self, top: &Report) -> Option<Statement> {
         let table = &top.sizes.as_ref()?.prefixes;
         if !self.answers().any(is_full_of_keys) {
             return None;
@@ -42,12 +42,12 @@ impl ClusterAnswers<'_> {
             format_count(size.keys as usize, "key"),
             format_size(size.history_bytes),
         );
-        Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+        Some(Statement::note(Subject::Requests, says))
     }
 }
 
 /// Reports the client with the most rejected requests.
-pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
+pub(super) fn find_refused_client(top: &Report) -> Option<Statement> {
     let rows = top.calls.clients.rows().into_iter();
     let (client, load) =
         rows.filter(|(_, load)| load.refused > 0).max_by_key(|(_, load)| load.refused)?;
@@ -59,11 +59,11 @@ pub(super) fn find_refused_client(top: &Report) -> Option<Finding> {
         load.calls,
         top.period_ms / 1000,
     );
-    Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+    Some(Statement::note(Subject::Requests, says))
 }
 
 /// Reports the busiest client, if any requests were throttled or rejected.
-pub(super) fn find_busiest_client(top: &Report) -> Option<Finding> {
+pub(super) fn find_busiest_client(top: &Report) -> Option<Statement> {
     let clients = &top.calls.clients;
     let total = clients.total();
     if top.calls.delayed + total.refused == 0 {
@@ -79,5 +79,5 @@ pub(super) fn find_busiest_client(top: &Report) -> Option<Finding> {
         format_size(load.bytes()),
         top.period_ms / 1000,
     );
-    Some(Finding::new(FindingSubject::Requests, says, Vec::new()))
+    Some(Statement::note(Subject::Requests, says))
 }

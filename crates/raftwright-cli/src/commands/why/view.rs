@@ -4,23 +4,24 @@ use raftwright_protocol::NodeId;
 use raftwright_protocol::diagnosis::{Asked, PastRefusal, RefusedItem, RefusedRequest};
 use serde_json::{Value, json};
 
-use super::findings::{ClusterFindings, Evidence, Finding, FindingSubject};
+use super::evidence::{Evidence, Statement, Subject};
 use super::wording;
+use crate::commands::status::report::StatusReport;
 use crate::commands::status::survey::SurveyedServer;
 use crate::commands::status::view::status_object;
 use crate::output::json_line;
 
 /// Formats each finding with its evidence indented below it. The evidence has the aligned columns
 /// server, age, count and text.
-pub(super) fn format_findings(verdict: &ClusterFindings) -> String {
-    let rows = || verdict.findings.iter().flat_map(|finding| &finding.evidence).map(evidence_cells);
+pub(super) fn format_findings(statements: &[Statement]) -> String {
+    let rows = || statements.iter().flat_map(|finding| &finding.evidence).map(evidence_cells);
     let width = |column: usize| rows().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths = [width(0), width(1), width(2)];
     let mut text = String::new();
-    for finding in &verdict.findings {
+    for finding in statements {
         text.push_str(&finding.says);
         text.push('\n');
-        if matches!(finding.about, FindingSubject::Nothing) && !finding.evidence.is_empty() {
+        if matches!(finding.about, Subject::Nothing) && !finding.evidence.is_empty() {
             text.push_str("earlier rejections (some are normal during startup or an election):\n");
         }
         for evidence in &finding.evidence {
@@ -45,9 +46,9 @@ fn evidence_cells(evidence: &Evidence) -> [String; 4] {
 
 /// Formats the findings as tab-separated columns: subject, server, age in milliseconds, count and
 /// text. The line for a finding itself leaves the three middle columns empty.
-pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
+pub(super) fn format_findings_plain(statements: &[Statement]) -> String {
     let mut text = String::new();
-    for Finding { about, says, evidence } in &verdict.findings {
+    for Statement { about, says, evidence, .. } in statements {
         text.push_str(&format!("{about}\t\t\t\t{says}\n"));
         for Evidence { who, ago, times, says } in evidence {
             let ago = ago.map(|ms| ms.to_string()).unwrap_or_default();
@@ -58,10 +59,14 @@ pub(super) fn format_findings_plain(verdict: &ClusterFindings) -> String {
 }
 
 /// Returns the findings and the servers' responses as one line of JSON.
-pub(super) fn findings_json_line(verdict: &ClusterFindings, surveyed: &[SurveyedServer]) -> String {
+pub(super) fn findings_json_line(
+    report: &StatusReport,
+    statements: &[Statement],
+    surveyed: &[SurveyedServer],
+) -> String {
     json_line(json!({
-        "healthy": verdict.problem.is_none(),
-        "findings": verdict.findings,
+        "healthy": report.diagnosis.is_healthy(),
+        "findings": statements,
         "servers": surveyed.iter().map(server_answer_object).collect::<Vec<_>>(),
     }))
 }

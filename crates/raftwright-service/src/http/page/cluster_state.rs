@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use raftwright_protocol::health::{Finding, NoAnswer, Observation, diagnose};
 use raftwright_protocol::report::{TailEntry, TailKind};
-use raftwright_protocol::{MemberRow, MembersView, NodeStatus, ServerReport};
+use raftwright_protocol::{MemberProblem, MemberRow, MembersView, NodeStatus, ServerReport};
 use serde_json::{Value, json};
 
 /// Maximum number of events that a new page receives.
@@ -18,7 +19,9 @@ pub(super) enum StateUpdate {
     /// List of the members, from the leader.
     Members(MembersView),
     /// A member's report, or the reason why the request failed.
-    Member { address: String, answer: Result<Box<ServerReport>, String> },
+    Member { address: String, answer: Result<Box<ServerReport>, NoAnswer> },
+    /// The problem of the local store, if it has one.
+    Store(Option<MemberProblem>),
 }
 
 /// State of the cluster that the console shows, combined from the reports of all members.
@@ -28,6 +31,7 @@ pub(super) struct ClusterState {
     own: Option<String>,
     view: Option<MembersView>,
     members: Vec<ObservedMember>,
+    store_problem: Option<MemberProblem>,
     /// Latest events, and the number of new ones among them.
     events: VecDeque<Value>,
     new_events: usize,
@@ -41,7 +45,9 @@ struct ObservedMember {
     /// Estimated start time in milliseconds since 1970.
     started: Option<i64>,
     /// Error of the last request, if it failed.
-    error: Option<String>,
+    error: Option<NoAnswer>,
+    /// When the last request finished, in milliseconds since 1970.
+    observed_at: i64,
     tail: Vec<TailEntry>,
     tail_is_new: bool,
 }
@@ -65,11 +71,13 @@ impl ClusterState {
     pub(super) fn apply_update(&mut self, update: StateUpdate, now: i64) {
         match update {
             StateUpdate::Members(view) => self.apply_members(view),
+            StateUpdate::Store(problem) => self.store_problem = problem,
             StateUpdate::Member { address, answer: Ok(recent) } => {
                 self.apply_answer(&address, *recent, now)
             }
             StateUpdate::Member { address, answer: Err(error) } => {
                 let Some(member) = self.find_member(&address) else { return };
+                member.observed_at = now;
                 let text = format!("{address} is not responding: {error}");
                 if member.error.replace(error).is_none() {
                     self.add_event(&address, now, "watch", &text);
@@ -91,9 +99,10 @@ impl ClusterState {
         self.view = Some(view);
     }
 
-    fn apply_answer(&mut self, address: &str, mut recent: ServerReport, now: i64) {
+    fn apply_answer(&mut self, address: &str, recent: ServerReport, now: i64) {
         let Some(member) = self.find_member(address) else { return };
-        let known = std::mem::take(&mut recent.status.members);
+        member.observed_at = now;
+        let known = recent.status.members.clone();
         let has_restarted = member
             .status
             .as_ref()
@@ -173,6 +182,15 @@ impl ClusterState {
         text
     }
 
+    /// Diagnoses the cluster from the latest report of each member.
+    fn findings(&self, now: i64) -> Vec<Finding> {
+        let mut diagnosis = diagnose(self.members.iter().map(|it| it.observation(now)).collect());
+        if let Some(problem) = &self.store_problem {
+            diagnosis.add_state_problem(problem);
+        }
+        diagnosis.findings().cloned().collect()
+    }
+
     fn render_document(&self, now: i64, members: Vec<Value>, events: Vec<Value>) -> String {
         let view = self.view.as_ref();
         json!({
@@ -182,6 +200,7 @@ impl ClusterState {
             "tail_max": TAIL,
             "joint": view.is_some_and(|view| view.joint),
             "job": view.and_then(|view| view.job.as_deref()),
+            "findings": self.findings(now),
             "members": members,
             "events": events,
         })
@@ -190,6 +209,16 @@ impl ClusterState {
 }
 
 impl ObservedMember {
+    fn observation(&self, now: i64) -> Observation {
+        let age_ms = u64::try_from(now - self.observed_at).unwrap_or(0);
+        let (answer, age_ms) = match (&self.error, &self.status) {
+            (Some(error), _) => (Err(error.clone()), age_ms),
+            (None, Some(status)) => (Ok(status.clone()), age_ms),
+            (None, None) => (Err(NoAnswer::unknown("no report yet")), 0),
+        };
+        Observation { address: self.address.clone(), answer, age_ms }
+    }
+
     /// Describes the uncommitted entries that a leader has overwritten since this member's previous
     /// report, if there are any.
     ///
@@ -227,13 +256,15 @@ impl ObservedMember {
         let mut object = json!({
             "address": self.address,
             "own": Some(&*self.address) == own,
-            "error": self.error,
+            "error": self.error.as_ref().map(|error| &error.what),
             "voter": row.is_none_or(|row| row.voter || row.outgoing),
             "leaving": row.is_some_and(|row| row.outgoing && !row.voter),
             "id": row.map(|row| row.id),
         });
         if let Some(status) = &self.status {
             object["status"] = json!(status);
+            // The document already lists the members.
+            object["status"]["members"] = json!([]);
         }
         if with_tail {
             object["tail"] = self.tail.iter().map(log_entry_object).collect();
@@ -259,7 +290,9 @@ fn entry_text(entry: &TailEntry) -> String {
 mod tests {
     use raftwright_protocol::report::RecentEvent;
     use raftwright_protocol::stats::Stats;
-    use raftwright_protocol::{Index, MembershipState, NodeId, ServerRole, Term, fill};
+    use raftwright_protocol::{
+        Index, KnownMember, MembershipState, NodeId, ServerRole, Term, fill,
+    };
 
     use super::*;
 
@@ -297,7 +330,8 @@ mod tests {
     }
 
     fn failed_answer() -> StateUpdate {
-        StateUpdate::Member { address: ":9990".into(), answer: Err("connection refused".into()) }
+        let answer = Err(NoAnswer::silence("connection refused"));
+        StateUpdate::Member { address: ":9990".into(), answer }
     }
 
     fn take_changes(cluster: &mut ClusterState) -> Value {
@@ -325,6 +359,30 @@ mod tests {
         let whole: Value = serde_json::from_str(&cluster.render_whole_state(9_200)).expect("JSON");
         assert_eq!(event_texts(&whole), ["it leads"]);
         assert_eq!(whole["members"][0]["tail"].as_array().map(Vec::len), Some(2));
+    }
+
+    #[test]
+    fn the_page_receives_the_cause_and_a_stale_report_is_unknown() {
+        let known = [":9990", ":9991", ":9992"].map(String::from);
+        let mut cluster = ClusterState::new(None, &known);
+        let cause = |cluster: &ClusterState, now| cluster.findings(now)[0].cause.clone();
+        assert!(cause(&cluster, 0).starts_with("the state of the cluster is unknown"));
+
+        let mut update = answer_with_events(1_000, &[], &[]);
+        if let StateUpdate::Member { answer: Ok(report), .. } = &mut update {
+            let voter = |(address, id): (&String, u64)| {
+                fill!(KnownMember { id: Some(NodeId(id)), address: address.clone(), voter: true })
+            };
+            report.status.members = known.iter().zip(1..).map(voter).collect();
+        }
+        cluster.apply_update(update, 9_000);
+        for address in known[1..].iter().cloned() {
+            let answer = Err(NoAnswer::silence("connection refused"));
+            cluster.apply_update(StateUpdate::Member { address, answer }, 9_000);
+        }
+        let sent = take_changes(&mut cluster)["findings"][0]["cause"].to_string();
+        assert!(sent.contains("no leader: 2 of 3 voters are needed"), "{sent}");
+        assert!(cause(&cluster, 60_000).starts_with("the state of the cluster is unknown"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use raftwright::Admin;
 use raftwright::client::{Client, ClientOptions};
 use raftwright::frontend::BoundedRequests;
 use raftwright_etcd::Etcd;
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Sections, ServerReport, fill};
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -107,6 +108,9 @@ impl ClusterMonitor {
         let mut tasks = JoinSet::new();
         let mut pollers = BTreeMap::<String, AbortHandle>::new();
         tasks.spawn(poll_members(self.asked.clone(), updates.clone()));
+        if let Some(etcd) = &self.etcd {
+            tasks.spawn(poll_store(Arc::clone(etcd), updates.clone()));
+        }
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle = 0;
@@ -186,7 +190,7 @@ impl ClusterMonitor {
                 uptime = now;
                 self.hide_unless_current(&address, report).await;
             }
-            let answer = answer.map(Box::new).map_err(|error| error.what);
+            let answer = answer.map(Box::new).map_err(NoAnswer::from);
             let update = StateUpdate::Member { address: address.clone(), answer };
             if updates.send((milliseconds_since_1970(), update)).await.is_err() {
                 return;
@@ -205,6 +209,19 @@ async fn poll_members(asked: Admin, updates: mpsc::Sender<TimedUpdate>) {
         if let Ok(view) = asked.members().await
             && updates.send((milliseconds_since_1970(), StateUpdate::Members(view))).await.is_err()
         {
+            return;
+        }
+    }
+}
+
+/// Checks the local store for a problem repeatedly.
+async fn poll_store(etcd: Arc<Etcd>, updates: mpsc::Sender<TimedUpdate>) {
+    let mut ticks = interval(MEMBERS_PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let update = StateUpdate::Store(etcd.store_problem().await);
+        if updates.send((milliseconds_since_1970(), update)).await.is_err() {
             return;
         }
     }

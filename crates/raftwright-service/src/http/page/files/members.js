@@ -23,6 +23,9 @@ export function showMembers(state) {
     }
     fill(row, member, state);
   }
+  const causes = findingsAbout(null, state).map(({ cause }) => `${cause[0].toUpperCase()}${cause.slice(1)}.`);
+  byId("diagnosis").hidden = !causes.length;
+  setText(byId("diagnosis"), causes.join(" "));
   showBackup(state.leader?.status.stats.backup);
   const job = byId("job");
   job.hidden = !state.job;
@@ -70,13 +73,12 @@ function fill({ line, cells, problem }, member, state) {
   setText(cells.last, isThere ? status.last_index : "–");
   setText(cells.commit, isThere ? status.commit_index : "–");
   setText(cells.applied, isThere ? status.applied_index : "–");
-  // A follower learns the commit index up to a heartbeat late, so a small difference does not count as lag.
-  const isBehind = isThere && member.before && member.before.commit_index < state.commit - 100;
-  cells.commit.classList.toggle("behind", Boolean(isBehind));
+  const findings = findingsAbout(member.address, state);
+  cells.commit.classList.toggle("behind", findings.some(({ kind }) => kind === "behind"));
   setText(cells.sync, isThere ? micros(status.stats.sync_p99_us) : "–");
   setText(cells.disk, isThere ? bytes(status.stats.disk_used) : "–");
   setText(cells.up, isThere ? age(status.stats.uptime_ms) : "–");
-  const problems = isThere ? status.stats.problems.map(describe).join("; ") : member.error ?? "";
+  const problems = findings.map(({ cause }) => cause).join("; ");
   problem.hidden = !problems;
   setText(cells.problem, problems);
 }
@@ -96,8 +98,7 @@ export function showStore(state) {
   byId("standby").hidden = !gauges.standby;
   if (gauges.standby) {
     const lag = `${(gauges.standby_lag_ms / 1000).toFixed(1)} s and ${gauges.standby_lag_revisions} revisions`;
-    const problem = gauges.standby_problem ? " Replication has a problem; run raft why for details." : "";
-    setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.${problem}`);
+    setText(byId("standby"), `This cluster is a standby, ${lag} behind its source. It accepts no writes.`);
   }
   const watchers = statuses.reduce((sum, status) => sum + (status.stats.gauges.watchers ?? 0), 0);
   for (const [name, count] of Object.entries({ keys, leases, watchers })) {
@@ -116,6 +117,8 @@ export function showSummary(state) {
   } else {
     parts.push(make("b", "", "no leader"), ` in term ${state.term}`);
   }
+  const count = state.findings.length;
+  if (answering.length && count) parts.push(" · ", make("b", "", count === 1 ? "1 problem" : `${count} problems`));
   parts.push(` · ${answering.length} of ${members.length} members respond · commit `);
   parts.push(make("b", "", String(state.commit)));
   const summary = byId("summary");
@@ -129,6 +132,7 @@ export function showSummary(state) {
     `served by ${state.own ?? "raft dev"}${cluster ? ` · cluster ${cluster.cluster} · raft ${cluster.version}` : ""}`);
 }
 
-function describe({ summary, details }) {
-  return details ? `${summary}: ${details}` : summary;
+/** Returns the findings about the member at an address, or those about the whole cluster for `null`. */
+function findingsAbout(address, state) {
+  return state.findings.filter((finding) => finding.member === address);
 }

@@ -14,6 +14,8 @@ export class State {
     /** The maximum number of entries that the server sends for each log. */
     this.tailMax = 0;
     this.job = null;
+    /** The server's diagnosis of the cluster. The page shows it, and makes no checks of its own. */
+    this.findings = [];
     /** The members as reported, each with the `tail` of its log. `before` is a member's status in the previous update. */
     this.members = [];
     this.events = [];
@@ -39,6 +41,7 @@ export class State {
     this.own = update.own;
     this.tailMax = update.tail_max;
     this.job = update.job;
+    this.findings = update.findings;
     this.changes = update.events;
     this.events = (isWhole ? update.events : this.events.concat(update.events)).slice(-EVENTS_MAX);
     this.forgetOtherCluster();

@@ -1,0 +1,164 @@
+//! Findings about a single server: it does not respond, it is not the expected member, or it reports
+//! a problem.
+
+use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
+use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
+
+impl Diagnosis {
+    pub(super) fn find_server_problems(&self, server: &Server) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        match &server.answer {
+            Err(error) => findings.push(self.explain_absence(server, error)),
+            Ok(status) => {
+                findings.extend(self.find_wrong_membership(server, status));
+                let problems = status.stats.problems.iter();
+                findings.extend(problems.map(|it| self.assess_problem(server, status, it)));
+                findings.extend(self.find_stale_leader(status));
+                findings.extend(self.find_missing_backup(server, status));
+            }
+        }
+        findings.into_iter().map(|finding| finding.about(&server.address)).collect()
+    }
+
+    fn explain_absence(&self, server: &Server, error: &NoAnswer) -> Finding {
+        let newer = self.servers.iter().find(|other| {
+            other.voter.is_some() && other.address == server.address && other.id > server.id
+        });
+        if let Some(old) = server.id
+            && let Some(new) = newer.and_then(|newer| newer.id)
+        {
+            let cause = format!("{new} replaces {old} as soon as it has caught up");
+            return Finding::new(ProblemKind::BeingReplaced, "being replaced", cause);
+        }
+
+        let finding = |kind, summary| Finding::new(kind, summary, format!("{summary} ({error})"));
+        let silent = finding(ProblemKind::NoResponse, "no response");
+        match error.absence {
+            Absence::Silent => {
+                silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
+            }
+            Absence::WrongProtocol => silent.with_remedy(Remedy::CorrectEndpoints),
+            Absence::Denied => finding(ProblemKind::AccessDenied, "access denied")
+                .with_remedy(Remedy::Authenticate),
+            Absence::Unknown => finding(ProblemKind::Unknown, "unknown"),
+        }
+    }
+
+    /// Turns a problem that a server reports about itself into a finding.
+    fn assess_problem(
+        &self,
+        server: &Server,
+        status: &NodeStatus,
+        problem: &MemberProblem,
+    ) -> Finding {
+        let mut finding = Finding::of_problem(problem);
+        if status.obstacle().as_ref() == Some(&finding.cause) {
+            finding.severity = Severity::Critical;
+        }
+        let address = server.address.clone();
+        finding.with_remedy(match problem.kind {
+            ProblemKind::Diverged if status.state_differs_at.is_some() => {
+                self.contact().map(|contact| Remedy::Resync { address, contact })
+            }
+            ProblemKind::Diverged => Some(Remedy::Preserve { address }),
+            _ => None,
+        })
+    }
+
+    /// Reports a server that is not a member of the cluster, or is not the member that is expected
+    /// at its address.
+    fn find_wrong_membership(&self, server: &Server, status: &NodeStatus) -> Option<Finding> {
+        let wrong = |summary, cause: &str| Finding::new(ProblemKind::WrongServer, summary, cause);
+        let address = server.address.clone();
+        let add = self.contact().map(|contact| Remedy::Add { address: address.clone(), contact });
+        Some(match status.membership_state {
+            MembershipState::Removed { at } => {
+                let cause = format!("removed from its cluster at index {at}");
+                Finding::new(ProblemKind::Removed, "removed", cause).with_remedy(add)
+            }
+            MembershipState::New if self.cluster.is_none() => {
+                self.explain_server_without_cluster(server, status)
+            }
+            MembershipState::New if server.voter.is_some() => {
+                let member = server.id.map_or_else(|| address.clone(), |id| id.to_string());
+                wrong("new directory", "running with a new data directory, not the member's")
+                    .with_remedy(self.contact().map(|contact| Remedy::Replace {
+                        member,
+                        address,
+                        contact,
+                    }))
+            }
+            MembershipState::New => {
+                let cause = "not in a cluster; waiting to be added";
+                Finding::new(ProblemKind::NoCluster, "no cluster", cause).with_remedy(add)
+            }
+            MembershipState::Member if status.cluster != self.cluster => {
+                let other = status.cluster.unwrap_or_default();
+                let cause = format!("a member of another cluster ({other:032x})");
+                match server.voter {
+                    Some(_) => Finding::new(ProblemKind::TwoClusters, "another cluster", cause),
+                    None => wrong("another cluster", &cause),
+                }
+            }
+            MembershipState::Member if server.voter.is_none() => wrong(
+                "not a member",
+                "not in the cluster's configuration: either it was removed and has not noticed, or \
+                 it was just added",
+            ),
+            MembershipState::Member if status.id != server.id => {
+                let who = status.id.map_or_else(|| "nobody".into(), |id| id.to_string());
+                wrong("another member", &format!("{who} responds at this address"))
+            }
+            MembershipState::Member => return None,
+        })
+    }
+
+    /// Describes a new server while no responding server belongs to a cluster.
+    fn explain_server_without_cluster(&self, server: &Server, status: &NodeStatus) -> Finding {
+        let is_claimed = |status: &NodeStatus| status.awaits_init && !status.claims.is_empty();
+        let state_machine = status.stats.state_machine.clone();
+        if is_claimed(status) {
+            let cause = "an existing cluster expects a member at this address, but the data \
+                         directory is new";
+            return Finding::new(ProblemKind::WrongServer, "new directory", cause)
+                .with_remedy(Remedy::Join { state_machine });
+        }
+
+        // If an existing cluster claims one of the servers, do not suggest creating a second one.
+        let may_init =
+            status.awaits_init && !self.servers.iter().filter_map(Server::status).any(is_claimed);
+        let init = Remedy::InitOrJoin { address: server.address.clone(), state_machine };
+        Finding::new(ProblemKind::NoCluster, "no cluster", "not in a cluster yet")
+            .with_remedy(may_init.then_some(init))
+    }
+
+    /// Reports a member that still considers itself the leader, although a later term has one.
+    fn find_stale_leader(&self, status: &NodeStatus) -> Option<Finding> {
+        let current = self.leading_server()?.status()?;
+        let is_stale = status.is_member_of(self.cluster)
+            && status.role == ServerRole::Leader
+            && current.role == ServerRole::Leader
+            && status.term < current.term;
+        if !is_stale {
+            return None;
+        }
+        let cause = format!(
+            "stale leader: it was elected in term {}, but {} is the leader of term {}; it cannot \
+             commit entries, and will step down when it learns of the new term",
+            status.term, current.address, current.term
+        );
+        Some(Finding::new(ProblemKind::StaleLeader, "stale leader", cause))
+    }
+
+    /// Reports a leader that lacks the `--backup` setting that other members have. Only the leader
+    /// writes the backup, so electing such a member silently stops the backup.
+    fn find_missing_backup(&self, server: &Server, status: &NodeStatus) -> Option<Finding> {
+        if !self.is_leader(server) || status.stats.backup.is_some() {
+            return None;
+        }
+        let target = &self.servers.iter().find_map(|it| it.status()?.stats.backup.as_ref())?.target;
+        let cause =
+            format!("no backup: the leader lacks the --backup {target} that other members have");
+        Some(Finding::new(ProblemKind::Backup, "no backup", cause))
+    }
+}

@@ -1,0 +1,167 @@
+//! Findings about the relations between members: broken links, rejected connections and lag.
+//!
+//! Both ends of a broken link report it, so a partitioned member complains about all healthy
+//! members. Each link is therefore attributed to the end that is more likely at fault. For example,
+//! if `:9992` is partitioned from the leader `:9990` and from `:9991`:
+//!
+//! ```text
+//! :9990 cannot reach :9992    :9992 cannot reach :9990
+//! :9991 cannot reach :9992    :9992 cannot reach :9991
+//! ```
+//!
+//! Only `:9992` knows no leader, so all four reports become one finding about `:9992`.
+
+use std::collections::BTreeSet;
+
+use super::servers::join_names;
+use super::{Absence, Diagnosis, Finding, Server};
+use crate::report::problem::format_seconds;
+use crate::report::signals::Contact;
+use crate::{NodeStatus, ProblemKind};
+
+/// What one member reports about another. Both are positions in [`Diagnosis::servers`].
+#[derive(Clone, Copy)]
+struct Link<'a> {
+    from: usize,
+    to: usize,
+    contact: &'a Contact,
+    /// The reporting member's limit for silence and lag, in milliseconds.
+    patience_ms: u64,
+}
+
+impl Link<'_> {
+    const fn is_broken(&self) -> bool {
+        self.contact.silent_ms > self.patience_ms
+    }
+}
+
+impl Diagnosis {
+    /// Returns each finding with the position of the server that it is about.
+    pub(super) fn find_replication_problems(&self) -> Vec<(usize, Finding)> {
+        let links = self.links();
+        let broken: Vec<Link<'_>> = links.iter().copied().filter(Link::is_broken).collect();
+        let mut findings = Vec::new();
+        for (at, server) in self.servers.iter().enumerate() {
+            let inbound = || links.iter().filter(|link| link.to == at);
+            let blamed: Vec<&Link<'_>> =
+                broken.iter().filter(|link| self.suspect(link, &broken) == at).collect();
+            let found = [
+                inbound().find_map(|link| self.find_rejection(link)),
+                self.describe_broken_links(at, &blamed),
+                inbound().find_map(|link| self.find_lag(link)),
+            ];
+            findings.extend(found.into_iter().flatten().map(|it| (at, it.about(&server.address))));
+        }
+        findings
+    }
+
+    /// Returns what the working members report about each other.
+    fn links(&self) -> Vec<Link<'_>> {
+        let mut links = Vec::new();
+        for (from, server) in self.servers.iter().enumerate() {
+            let Some(status) = self.working_status(server) else { continue };
+            let patience_ms = status.signals.patience_ms();
+            for contact in &status.signals.contacts {
+                let is_peer = |it: &Server| it.voter.is_some() && it.id == Some(contact.id);
+                if let Some(to) = self.servers.iter().position(is_peer) {
+                    links.push(Link { from, to, contact, patience_ms });
+                }
+            }
+        }
+        links
+    }
+
+    /// Returns the status of a server if it is the expected member and takes part in consensus.
+    fn working_status<'a>(&self, server: &'a Server) -> Option<&'a NodeStatus> {
+        let is_working = server.voter.is_some() && server.is_available(self.cluster);
+        server.status().filter(|status| is_working && status.id == server.id)
+    }
+
+    /// Returns `true` if a server has a finding that already explains why its peers miss it.
+    fn is_known_to_be_out(&self, server: &Server) -> bool {
+        match server.absence() {
+            // A member cannot respond to a new leader until it has stored the new term.
+            None => self
+                .working_status(server)
+                .is_none_or(|status| status.stats.problem(ProblemKind::DiskHangs).is_some()),
+            Some(Absence::Silent | Absence::WrongProtocol) => true,
+            Some(Absence::Denied | Absence::Unknown) => {
+                server.findings.iter().any(|it| it.kind == ProblemKind::BeingReplaced)
+            }
+        }
+    }
+
+    /// Returns the end of a broken link that is more likely at fault. The criteria are in order of
+    /// their weight.
+    fn suspect(&self, link: &Link<'_>, broken: &[Link<'_>]) -> usize {
+        let suspicion = |at: usize| {
+            let server = &self.servers[at];
+            let is_outside = server.status().is_none_or(|status| status.leader.is_none());
+            let own = broken.iter().filter(|it| it.from == at || it.to == at);
+            let peers: BTreeSet<usize> =
+                own.map(|it| if it.from == at { it.to } else { it.from }).collect();
+            let is_missed = broken.iter().any(|it| it.to == at);
+            let is_out = self.is_known_to_be_out(server);
+            (is_out, is_outside, peers.len(), !self.is_leader(server), is_missed, at)
+        };
+        if suspicion(link.from) > suspicion(link.to) { link.from } else { link.to }
+    }
+
+    /// Describes the broken links that are attributed to the server at position `at`.
+    fn describe_broken_links(&self, at: usize, links: &[&Link<'_>]) -> Option<Finding> {
+        let server = &self.servers[at];
+        let longest_ms = links.iter().map(|link| link.contact.silent_ms).max()?;
+        let missing = links.iter().filter(|link| link.to == at).map(|link| link.from);
+        let missed = links.iter().filter(|link| link.from == at).map(|link| link.to);
+        let [missing, missed] = [missing.collect::<Vec<_>>(), missed.collect()]
+            .map(|ends| join_names(ends.into_iter().map(|end| &self.servers[end])));
+
+        // A member without a leader already names the peers that it cannot reach.
+        let has_no_leader = server.findings.iter().any(|it| it.kind == ProblemKind::NoLeader);
+        if self.is_known_to_be_out(server) || (has_no_leader && missing.is_empty()) {
+            return None;
+        }
+        let what = match (&*missing, &*missed) {
+            (from, "") => format!("{from} cannot reach it"),
+            ("", to) => format!("it cannot reach {to}"),
+            (from, to) if from == to => format!("it has no contact with {to}"),
+            (from, to) => format!("{from} cannot reach it, and it cannot reach {to}"),
+        };
+        let cause = format!("partitioned: {what} (for {})", format_seconds(longest_ms));
+        Some(Finding::new(ProblemKind::Unreachable, "partitioned", cause))
+    }
+
+    /// Reports a member whose connections a peer rejects, for example because a copy of the member
+    /// is also running.
+    fn find_rejection(&self, link: &Link<'_>) -> Option<Finding> {
+        let why = link.contact.rejected.as_ref()?;
+        let by = &self.servers[link.from].address;
+        let cause = format!("rejected: {by} rejects its connections: {why}");
+        Some(Finding::new(ProblemKind::ConnectionsRejected, "rejected", cause))
+    }
+
+    /// Reports a member that responds to the leader, but is late in storing committed entries.
+    ///
+    /// Lag is measured in time. A number of entries would be no evidence, because a busy cluster has
+    /// thousands of entries in transit, and in an idle cluster a single one can be overdue.
+    fn find_lag(&self, link: &Link<'_>) -> Option<Finding> {
+        let server = &self.servers[link.to];
+        let behind_ms = link.contact.behind_ms.filter(|ms| *ms > link.patience_ms)?;
+        let is_explained = link.is_broken() || self.is_known_to_be_out(server);
+        if is_explained || !self.is_leader(&self.servers[link.from]) {
+            return None;
+        }
+
+        let mut cause = format!(
+            "behind: it lacks entries that were committed at least {} ago",
+            format_seconds(behind_ms)
+        );
+        let mut transfers = server.status().into_iter().flat_map(|it| &it.snapshots.transfers);
+        if let Some(transfer) = transfers.find(|transfer| !transfer.outgoing) {
+            let percent = transfer.done.saturating_mul(100) / transfer.bytes.max(1);
+            let size = transfer.bytes.div_ceil(1 << 20);
+            cause += &format!("; it has received {percent}% of a snapshot of {size} MiB");
+        }
+        Some(Finding::new(ProblemKind::Behind, "behind", cause))
+    }
+}

@@ -1,0 +1,61 @@
+//! The measurements in a member's status that exist for the [diagnosis](super::health): how long
+//! the member has been waiting for its peers and for its state machine, and what it had to reject.
+//!
+//! Times are ages in milliseconds on the reporting member's clock, because the clocks may differ.
+
+use raftwright_core::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// How long a peer may be silent or behind, and a committed entry may remain unapplied, before that
+/// is reported. The unit is the election timeout, which the operator has chosen to be well above the
+/// normal delays of the network and the disks.
+pub const PATIENCE_TIMEOUTS: u64 = 3;
+
+/// What a member observes about its own progress and about its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Signals {
+    /// The member's election timeout, in milliseconds.
+    pub election_timeout_ms: u64,
+    /// The other members in the member's configuration, except those that were only invited.
+    pub contacts: Vec<Contact>,
+    /// A lower bound for how long the oldest unapplied entry has been committed. Zero if there is no
+    /// such entry.
+    pub apply_wait_ms: u64,
+    /// Why writes were rejected for lack of space in the last few seconds, if any were.
+    pub rejected_writes: Option<String>,
+    /// Describes a corrupt file of the state machine, which the scrub or a read has found.
+    pub corrupt_file: Option<String>,
+    /// Whether the member has stopped serving until that file has been replaced.
+    pub awaits_resync: bool,
+}
+
+/// What a member observes about one of its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Contact {
+    /// ID of the peer.
+    pub id: NodeId,
+    /// Whether the member has an outbound connection to the peer.
+    pub connected: bool,
+    /// How long there has been no connection or, on the leader, no response.
+    pub silent_ms: u64,
+    /// A lower bound for how long the oldest entry that the peer lacks has been committed. Only the
+    /// leader knows this.
+    pub behind_ms: Option<u64>,
+    /// Why the member rejected a connection from the peer in the last few seconds, if it did.
+    pub rejected: Option<String>,
+}
+
+impl Signals {
+    /// Returns [`PATIENCE_TIMEOUTS`] in milliseconds.
+    #[must_use]
+    pub const fn patience_ms(&self) -> u64 {
+        self.election_timeout_ms.saturating_mul(PATIENCE_TIMEOUTS)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
