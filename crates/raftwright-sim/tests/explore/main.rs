@@ -25,6 +25,7 @@ const ONE_TERM: Bounds = Bounds {
     campaigns: 3,
     proposals: 0,
     crashes: 0,
+    corruptions: 0,
     reconnects: 0,
     removals: 0,
     heartbeats: false,
@@ -102,6 +103,34 @@ fn heartbeats() {
 #[test]
 fn reconnect() {
     close("reconnect", &Bounds { reconnects: 1, crashes: 1, ..TWO_TERMS }, 3_000_000);
+}
+
+/// A crash corrupts the last write of any member, which may have acknowledged its entries. The
+/// member must not help to elect a leader that lacks them. The Raft paper's proof does not cover
+/// this rule.
+#[test]
+fn corrupt_last_write() {
+    close("corrupt last write", &Bounds { corruptions: 1, ..TWO_TERMS }, 800_000);
+}
+
+/// With a command, a member can lose a part of its log, and a leader's commit index can end the
+/// loss early.
+#[test]
+fn large_corrupt_last_write_and_a_command() {
+    let bounds = Bounds { corruptions: 1, proposals: 1, ..TWO_TERMS };
+    close("corrupt last write and a command", &bounds, 1);
+}
+
+/// Both copies of a committed entry can be lost, or one member can lose entries twice.
+#[test]
+fn large_two_corrupt_writes() {
+    close("two corrupt writes", &Bounds { corruptions: 2, ..TWO_TERMS }, 1);
+}
+
+/// A member must remember its loss if it crashes again before it has caught up.
+#[test]
+fn large_corrupt_last_write_and_a_crash() {
+    close("corrupt last write and a crash", &Bounds { corruptions: 1, crashes: 1, ..TWO_TERMS }, 1);
 }
 
 /// The leader reads the entries that a follower lacks from its disk, and other events can happen
@@ -228,4 +257,15 @@ fn faults_of_the_driver_are_found() {
         println!("{fault:?}: {} states, {violation}", closure.states);
         assert!(violation.what.contains(rule), "{fault:?}: {violation}");
     }
+}
+
+/// Breaks the voting rule for lost entries, and checks that a leader without a committed entry is
+/// then elected.
+#[test]
+fn a_vote_that_disregards_lost_entries_is_found() {
+    let bounds = Bounds { corruptions: 1, fault: Some(Fault::IgnoresCorruption), ..TWO_TERMS };
+    let closure = explore(&bounds, &mut |_| ());
+    let violation = closure.violation.expect("found");
+    println!("{} states, {violation}", closure.states);
+    assert!(violation.what.starts_with("leader completeness: "), "{violation}");
 }

@@ -4,7 +4,8 @@
 use raftwright_core::{NodeId, RoleKind};
 
 use super::Bounds;
-use super::catalog::StateCatalog;
+use super::catalog::{LastWrite, StateCatalog};
+use super::disk::Corruption;
 use super::member::MemberEvent;
 use super::world::WorldState;
 
@@ -27,9 +28,11 @@ pub(super) enum EventKind {
     Crash,
     Reconnect,
     Read,
+    CorruptEntries,
+    CorruptHeader,
 }
 
-const KINDS: [EventKind; 11] = [
+const KINDS: [EventKind; 13] = [
     EventKind::Persist,
     EventKind::Timeout,
     EventKind::Campaign,
@@ -41,6 +44,8 @@ const KINDS: [EventKind; 11] = [
     EventKind::Crash,
     EventKind::Reconnect,
     EventKind::Read,
+    EventKind::CorruptEntries,
+    EventKind::CorruptHeader,
 ];
 
 /// Codes from this value upward are message deliveries. Lower codes are other events.
@@ -89,7 +94,9 @@ impl EventCode {
             EventKind::TransferLate => MemberEvent::TransferLate,
             EventKind::Propose => MemberEvent::Propose,
             EventKind::Remove => MemberEvent::Remove(peer),
-            EventKind::Crash => MemberEvent::Crash,
+            EventKind::Crash => MemberEvent::Crash(None),
+            EventKind::CorruptEntries => MemberEvent::Crash(Some(Corruption::Entries)),
+            EventKind::CorruptHeader => MemberEvent::Crash(Some(Corruption::Header)),
             EventKind::Reconnect => MemberEvent::Reconnect(peer),
             EventKind::Read => MemberEvent::Read(peer),
         })
@@ -100,7 +107,7 @@ impl EventCode {
     pub(super) fn events_at_peers(self, members: usize) -> Vec<Self> {
         let at = self.at();
         match self.kind() {
-            Some(EventKind::Crash) => {
+            Some(EventKind::Crash | EventKind::CorruptEntries | EventKind::CorruptHeader) => {
                 let peers = (0..members).filter(|peer| *peer != at);
                 peers.map(|peer| Self::of(EventKind::Reconnect, peer, at)).collect()
             }
@@ -154,6 +161,10 @@ fn list_events_at(
     };
     may(EventKind::Persist, glance.writes);
     may(EventKind::Crash, chronicle.crashes < bounds.crashes);
+    if chronicle.corruptions < bounds.corruptions {
+        may(EventKind::CorruptEntries, glance.last_write == Some(LastWrite::Entries));
+        may(EventKind::CorruptHeader, glance.last_write.is_some());
+    }
     if glance.role_and_term.role == RoleKind::Leader {
         may(EventKind::QuorumLost, young);
         may(EventKind::Heartbeat, bounds.heartbeats);

@@ -59,6 +59,15 @@ pub(super) struct MemberSummary {
     pub(super) hands_over: bool,
     /// A bitmask of the peers for which a log read is pending.
     pub(super) reads: u8,
+    /// The write that a crash can corrupt, if any.
+    pub(super) last_write: Option<LastWrite>,
+}
+
+/// What a member's last completed write contained.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LastWrite {
+    Entries,
+    NoEntries,
 }
 
 /// The properties of a message that determine whether it can still have an effect, and how it is
@@ -283,6 +292,10 @@ impl StateCatalog {
         self.labels[envelope as usize].kind == MessageKind::TimeoutNow
     }
 
+    pub(super) fn is_append_response(&self, envelope: u32) -> bool {
+        self.labels[envelope as usize].kind == MessageKind::AppendResponse
+    }
+
     pub(super) fn is_vote_request(&self, envelope: u32) -> bool {
         matches!(
             self.labels[envelope as usize].kind,
@@ -316,6 +329,13 @@ impl MemberSummary {
             follows: role == RoleKind::Follower && member.raft.leader().is_some(),
             hands_over: member.raft.handing_over().is_some(),
             reads: member.reads().fold(0, |reads, id| reads | 1 << (id.0 - 1)),
+            last_write: member.disk.before_last_write.as_ref().map(|earlier| {
+                if earlier.log == member.disk.log {
+                    LastWrite::NoEntries
+                } else {
+                    LastWrite::Entries
+                }
+            }),
         }
     }
 }

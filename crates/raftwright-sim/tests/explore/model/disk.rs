@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftwright_core::{EntryKind, EntryMeta, HardState, Index, LogId, Membership, Recovered, Term};
 
-use super::member::EntryWithCreator;
+use super::member::{EntryWithCreator, last_log_id};
 
 /// The data that survives a crash, which is exactly what has been persisted.
 #[derive(Clone, Debug, Default, Hash)]
@@ -13,7 +13,29 @@ pub(super) struct DurableState {
     pub(super) log: Vec<EntryWithCreator>,
     /// A lower bound on the commit index. Every write includes it (rule R10 in
     /// `docs/learn/paper-to-code.md`).
+    pub(super) commit_hint: usize,
+    /// The last entry that corruption may have removed from the log, until a write declares the log
+    /// complete again.
+    pub(super) lost_through: Option<LogId>,
+    /// What corruption of the last write would leave. Only searches with corruption record this,
+    /// because it makes otherwise equal states differ.
+    pub(super) before_last_write: Option<EarlierLog>,
+}
+
+/// The log and its commit hint as they were before a write.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct EarlierLog {
+    pub(super) log: Vec<EntryWithCreator>,
     commit_hint: usize,
+}
+
+/// The part of the last write that a crash corrupts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Corruption {
+    /// The entries. The block header still says which entries the write contained.
+    Entries,
+    /// The block header, so any number of entries may be lost.
+    Header,
 }
 
 /// A pending write, with the entries as they were when it was issued.
@@ -24,9 +46,36 @@ pub(super) struct UnfinishedWrite {
     pub(super) first: usize,
     pub(super) entries: Vec<EntryWithCreator>,
     pub(super) commit_hint: usize,
+    /// Whether the core considered no entries lost when it issued the write.
+    pub(super) is_log_complete: bool,
 }
 
 impl DurableState {
+    /// Records the current log, so that corruption can undo the next write.
+    pub(super) fn remember_log(&mut self) {
+        let (log, commit_hint) = (self.log.clone(), self.commit_hint);
+        self.before_last_write = Some(EarlierLog { log, commit_hint });
+    }
+
+    /// Corrupts the last write, and draws the same conclusions as the log's recovery does in
+    /// `raftwright-log/src/recover/tail.rs`.
+    ///
+    /// The write's entries are lost. Its truncation is in the same block, so the entries that it
+    /// replaced return. The term and the vote survive, because they are written twice (rule R16).
+    pub(super) fn corrupt_last_write(&mut self, corruption: Corruption) {
+        let Some(earlier) = self.before_last_write.take() else { return };
+        let index = match corruption {
+            Corruption::Header => Index::MAX,
+            Corruption::Entries if earlier.log == self.log => return,
+            Corruption::Entries => Index(self.log.len() as u64),
+        };
+        (self.log, self.commit_hint) = (earlier.log, earlier.commit_hint);
+        let lost = LogId { term: self.hard_state.term, index };
+        if lost > last_log_id(&self.log) {
+            self.lost_through = self.lost_through.max(Some(lost));
+        }
+    }
+
     /// Applies a completed write to the disk.
     pub(super) fn apply_write(&mut self, write: UnfinishedWrite) -> Result<(), String> {
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
@@ -41,6 +90,9 @@ impl DurableState {
             self.log.extend(write.entries);
         }
         self.commit_hint = write.commit_hint.min(self.log.len());
+        if write.is_log_complete {
+            self.lost_through = None;
+        }
         Ok(())
     }
 
@@ -70,7 +122,7 @@ impl DurableState {
             term_starts,
             commit_index: Index(self.commit_hint as u64),
             memberships,
-            lost_through: None,
+            lost_through: self.lost_through,
         }
     }
 }

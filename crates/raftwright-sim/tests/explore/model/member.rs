@@ -10,7 +10,7 @@ use raftwright_core::{
     RoleKind, Term, Time, VoteResponse, WriteId,
 };
 
-use super::disk::{DurableState, UnfinishedWrite};
+use super::disk::{Corruption, DurableState, UnfinishedWrite};
 use super::{Bounds, Fault, rules};
 
 /// The member that created a log entry, and its restart count at that time. Two entries are the
@@ -79,8 +79,8 @@ pub(super) enum MemberEvent<'a> {
     Propose,
     /// A client asks to remove a member.
     Remove(NodeId),
-    /// The process crashes and restarts from its disk.
-    Crash,
+    /// The process crashes and restarts from its disk. The crash may corrupt the last write.
+    Crash(Option<Corruption>),
     /// The connections to a peer break and are reestablished.
     Reconnect(NodeId),
     /// A leader's log read for a peer completes.
@@ -91,6 +91,7 @@ pub(super) enum MemberEvent<'a> {
 pub(super) struct Setting {
     pub(super) initial_members: Arc<Membership>,
     one_entry_a_message: bool,
+    corrupts: bool,
     fault: Option<Fault>,
     changes: bool,
     slow_reads: bool,
@@ -107,6 +108,7 @@ impl Setting {
         Self {
             initial_members: Arc::new(initial_members),
             one_entry_a_message: bounds.one_entry_a_message,
+            corrupts: bounds.corruptions > 0,
             fault: bounds.fault,
             changes: bounds.removals > 0,
             slow_reads: bounds.slow_reads,
@@ -214,7 +216,8 @@ impl MemberState {
         self.reads = self.reads.iter().map(|(&peer, &read)| (names(peer), read)).collect();
         let voted = |state: &mut HardState| state.voted_for = state.voted_for.map(names);
         voted(&mut self.disk.hard_state);
-        let logs = self.log.iter_mut().chain(&mut self.disk.log);
+        let earlier = self.disk.before_last_write.iter_mut().flat_map(|earlier| &mut earlier.log);
+        let logs = self.log.iter_mut().chain(&mut self.disk.log).chain(earlier);
         logs.for_each(|entry| entry.rename(names));
         for write in &mut self.writes {
             write.hard_state.iter_mut().for_each(voted);
@@ -236,7 +239,12 @@ impl MemberState {
                 let (from, message) = (envelope.from, envelope.message.clone());
                 self.step(now, Input::Receive { from, message }, Some(envelope), &mut sent)?;
             }
-            MemberEvent::Persist => self.finish_write(&mut sent)?,
+            MemberEvent::Persist => {
+                if setting.corrupts {
+                    self.disk.remember_log();
+                }
+                self.finish_write(&mut sent)?;
+            }
             MemberEvent::Timeout | MemberEvent::Heartbeat => self.timer(Time(0), &mut sent)?,
             MemberEvent::TransferLate => self.timer(Time(1), &mut sent)?,
             MemberEvent::QuorumLost => self.timer(Time(3 * timeout), &mut sent)?,
@@ -253,11 +261,18 @@ impl MemberState {
                 let input = Input::ChangeMembership { request: RequestId(1), change };
                 self.step(Time(0), input, None, &mut sent)?;
             }
-            MemberEvent::Crash => {
+            MemberEvent::Crash(corruption) => {
                 let mut disk = self.disk.clone();
+                if let Some(corruption) = corruption {
+                    disk.corrupt_last_write(corruption);
+                }
+                // Startup records that the remaining log is durable. The log would refuse to open
+                // if one of those writes were corrupted later.
+                disk.before_last_write = None;
                 match self.fault {
                     Some(Fault::ForgetsVote) => disk.hard_state.voted_for = None,
                     Some(Fault::LosesTail) => drop(disk.log.pop()),
+                    Some(Fault::IgnoresCorruption) => disk.lost_through = None,
                     Some(Fault::ConfirmsEarly | Fault::SkipsWrites) | None => {}
                 }
                 *self = Self::start(self.id, disk, self.start + 1, setting);
@@ -465,6 +480,7 @@ impl MemberState {
             first,
             entries: self.log.get(first - 1..last).unwrap_or_default().to_vec(),
             commit_hint: self.commit().min(last),
+            is_log_complete: self.raft.lost_through().is_none(),
         });
     }
 

@@ -12,6 +12,10 @@
 //!   writes. The member then restarts immediately, because a long downtime has the same effect as
 //!   slow messages. Its peers see the connection break immediately. A peer that notices the crash
 //!   later is modeled by an additional reconnect.
+//! - **Corruption**, if `Bounds::corruptions` allows it, is a crash that also destroys the last
+//!   completed write, whose entries the member may have acknowledged. The member restarts with
+//!   [`raftwright_core::Raft::lost_through`] set. Its old acknowledgments no longer arrive. A
+//!   leader that counts one before it notices the crash is modeled by a later crash.
 //! - **Time** is not part of a state (see [`raftwright_core::Raft::normalize`] for what is kept).
 //!   For every vote request, the search tries both cases: the follower has recently heard from its
 //!   leader, or it has not. Election timeouts do not expire in the last term, which bounds the
@@ -60,6 +64,8 @@ pub(crate) struct Bounds {
     pub(crate) proposals: u8,
     /// Maximum number of crashes, each followed by a restart.
     pub(crate) crashes: u8,
+    /// Maximum number of further crashes that corrupt the member's last write.
+    pub(crate) corruptions: u8,
     /// Maximum number of times that the connections between two members break and are
     /// reestablished.
     pub(crate) reconnects: u8,
@@ -100,6 +106,8 @@ pub(crate) enum Fault {
     ForgetsVote,
     /// Loses its last entry in a crash.
     LosesTail,
+    /// Discards a corrupt last write as if it had never been acknowledged.
+    IgnoresCorruption,
 }
 
 /// Visits every state within the bounds, or stops at the first violation. Calls `progress` after

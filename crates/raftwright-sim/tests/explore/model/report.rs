@@ -54,6 +54,7 @@ impl fmt::Display for Bounds {
         let counts = [
             ("proposals", self.proposals),
             ("crashes", self.crashes),
+            ("corruptions", self.corruptions),
             ("reconnects", self.reconnects),
             ("removals", self.removals),
         ];

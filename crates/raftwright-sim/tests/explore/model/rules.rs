@@ -21,6 +21,7 @@ pub(super) struct Chronicle {
     pub(super) campaigns: u8,
     pub(super) proposals: u8,
     pub(super) crashes: u8,
+    pub(super) corruptions: u8,
     pub(super) reconnects: u8,
     pub(super) removals: u8,
 }

@@ -83,8 +83,11 @@ impl ScriptWriter<'_> {
             Some(EventKind::Remove) => {
                 self.lines.push(format!("remove {id} {peer} request=1"));
             }
-            Some(EventKind::Crash) => {
+            Some(EventKind::Crash | EventKind::CorruptEntries | EventKind::CorruptHeader) => {
                 self.lines.push(format!("crash {id}"));
+                if action.kind() != Some(EventKind::Crash) {
+                    self.write_corrupt_disk(action);
+                }
                 self.lines.push(format!("restart {id}"));
                 let catalog = &*self.catalog;
                 self.flight.retain(|(to, held)| {
@@ -104,6 +107,25 @@ impl ScriptWriter<'_> {
             }
         }
         self.record_sent(action);
+    }
+
+    /// Writes what remains on a member's disk after a crash has corrupted its last write.
+    fn write_corrupt_disk(&mut self, action: EventCode) {
+        let outcome = self.catalog.effect_of(self.stepper.world.members[action.at()], action);
+        let member = self.catalog.members.get(self.catalog.outcomes[outcome as usize].next);
+        let disk = &member.disk;
+        let mut line = format!("disk {} term={}", member.id, disk.hard_state.term);
+        if let Some(vote) = disk.hard_state.voted_for {
+            line += &format!(" vote={vote}");
+        }
+        if let Some(lost) = disk.lost_through {
+            line += &format!(" lost={lost}");
+        }
+        if !disk.log.is_empty() {
+            let terms = Vec::from_iter(disk.log.iter().map(|entry| entry.meta.term.to_string()));
+            line += &format!(" log=\"{}\" commit={}", terms.join(" "), disk.commit_hint);
+        }
+        self.lines.push(line);
     }
 
     /// Writes a campaign. In a script, members really request pre-votes, so this also injects a

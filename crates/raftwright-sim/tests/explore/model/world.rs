@@ -3,8 +3,8 @@
 
 use super::Bounds;
 use super::action::{EventCode, EventKind, list_events};
-use super::catalog::{MemberTerm, StateCatalog};
-use super::member::{Envelope, MemberState};
+use super::catalog::{MemberTerm, MessageSummary, StateCatalog};
+use super::member::{Envelope, MemberEvent, MemberState};
 use super::table::Pairs;
 
 /// A world state. It consists of catalog numbers: those of the member states, of the chronicle, and
@@ -140,9 +140,14 @@ impl Stepper {
         self.made.chronicle = self.world.chronicle;
         self.made_sums.clone_from(&self.sums);
         self.count_event(action, catalog);
-        if action.kind() == Some(EventKind::Crash) {
+        if let Some(MemberEvent::Crash(corruption)) = action.member_event() {
             self.drop_messages(catalog, |envelope| {
-                catalog.labels[envelope as usize].to == action.at()
+                let MessageSummary { from, to, .. } = catalog.labels[envelope as usize];
+                // The server never passes a response to the core after the connection of its
+                // request has been replaced (rule R13). After an ordinary crash the model allows
+                // that anyway, because the acknowledged entries are still on the disk.
+                let is_void = corruption.is_some() && catalog.is_append_response(envelope);
+                to == action.at() || from == action.at() && is_void
             });
         }
         let mut changed = self.run_event(action, catalog)?;
@@ -212,8 +217,8 @@ impl Stepper {
     /// Counts the event in the chronicle if the bounds limit its kind.
     fn count_event(&mut self, action: EventCode, catalog: &mut StateCatalog) {
         let Some(kind) = action.kind().filter(|kind| {
-            use EventKind::{Campaign, Crash, Propose, Reconnect, Remove, Timeout};
-            matches!(kind, Campaign | Timeout | Propose | Remove | Crash | Reconnect)
+            use EventKind::{Heartbeat, Persist, QuorumLost, Read, TransferLate};
+            !matches!(kind, Persist | Heartbeat | QuorumLost | TransferLate | Read)
         }) else {
             return;
         };
@@ -225,6 +230,7 @@ impl Stepper {
                 EventKind::Propose => chronicle.proposals += 1,
                 EventKind::Remove => chronicle.removals += 1,
                 EventKind::Crash => chronicle.crashes += 1,
+                EventKind::CorruptEntries | EventKind::CorruptHeader => chronicle.corruptions += 1,
                 _ => chronicle.reconnects += 1,
             }
             let after = catalog.intern_chronicle(chronicle);
