@@ -99,7 +99,7 @@ impl FileSet {
 
     /// Returns each value-log file together with the start of its span, the revision range that it
     /// covers.
-    fn spans(&self) -> impl Iterator<Item = (Revision, &ValueLogFile)> {
+    pub(super) fn spans(&self) -> impl Iterator<Item = (Revision, &ValueLogFile)> {
         let ends = self.log_files.iter().map(|log_file| log_file.end);
         iter::once(Revision::default()).chain(ends).zip(&self.log_files)
     }

@@ -81,8 +81,8 @@ impl LsmTree {
     /// Replaces both indexes with new ones that contain only the keys as of `revision`, and returns
     /// the new file set.
     ///
-    /// A key is dropped if `keeps` returns `false` for it. The value-log files are not changed. All
-    /// changes must have been flushed, and no background work may be running.
+    /// A key is dropped if `keeps` returns `false` for it. All changes must have been flushed, and
+    /// no background work may be running.
     pub(crate) fn rewind(
         &self,
         dir: &StateFiles,
@@ -103,6 +103,14 @@ impl LsmTree {
         let runs = runs.finish()?;
 
         Ok(self.publish(0, |set| {
+            // Cut the later records off the value log. An index that is rebuilt from the value log
+            // would otherwise bring them back.
+            let end = Revision::after(revision);
+            let kept = set.spans().take_while(|(start, _)| *start < end).count();
+            set.log_files.truncate(kept);
+            if let Some(last) = set.log_files.last_mut() {
+                last.end = last.end.min(end);
+            }
             for index in IndexKind::ALL {
                 set.runs_mut(index).clear();
             }

@@ -85,9 +85,6 @@ impl MvccMap {
 
     /// Rewinds a store that is on disk, by rebuilding its index. Returns the number of dropped
     /// keys.
-    ///
-    /// The records of later revisions are no longer referenced, so the next value-log GC can remove
-    /// them.
     fn rewind_files(&mut self, revision: u64) -> io::Result<u64> {
         let (Some(flusher), Some(dir)) = (&self.flusher, self.dir()) else {
             return Err(io::Error::other(
