@@ -88,6 +88,16 @@ impl SnapshotReader {
 
     /// Opens the state files that the snapshot lists, without reading them.
     pub fn state_files(&self) -> Result<Vec<ListedFile>, SnapshotError> {
+        self.open_state_files(false)
+    }
+
+    /// Like [`Self::state_files`], but a missing file is only recorded as corrupt, and reads of it
+    /// fail.
+    pub fn state_files_despite_gaps(&self) -> Result<Vec<ListedFile>, SnapshotError> {
+        self.open_state_files(true)
+    }
+
+    fn open_state_files(&self, allows_gaps: bool) -> Result<Vec<ListedFile>, SnapshotError> {
         let is_embedded = self.main.embedded_bytes > Some(0);
         let mut base = HEADER_BYTES as u64;
         let open = |FileRow { id, span, label }: &FileRow| {
@@ -97,7 +107,12 @@ impl SnapshotReader {
                 base += id.bytes;
                 file
             } else {
-                StateFile::open(&self.store, *id)?
+                match StateFile::open(&self.store, *id) {
+                    Err(SnapshotError::Damaged { .. }) if allows_gaps => {
+                        StateFile::missing(&self.store, *id)
+                    }
+                    opened => opened?,
+                }
             };
             Ok(ListedFile { file: Arc::new(file), span: *span, label: label.clone() })
         };

@@ -23,6 +23,8 @@ use crate::error::SnapshotError;
 /// File name extension of state files.
 pub(super) const STATE_FILE_SUFFIX: &str = ".data";
 
+const MISSING: &str = "the file is missing, although a snapshot lists it";
+
 /// Identifies the contents of a state file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StateFileId {
@@ -64,7 +66,8 @@ pub struct StateFileWriter {
 #[derive(Debug)]
 pub struct StateFile {
     pub(super) id: StateFileId,
-    file: Arc<dyn DiskFile>,
+    /// `None` if a snapshot lists the file, but the file is missing.
+    file: Option<Arc<dyn DiskFile>>,
     /// Offset of the contents in `file`. It is nonzero if the contents are embedded in a saved
     /// snapshot.
     base: u64,
@@ -130,25 +133,26 @@ impl StateFiles {
     pub fn create(&self, writing: Writing) -> io::Result<StateFileWriter> {
         let store = &self.store;
         let id = StateFileId { name: store.new_name(), ..StateFileId::default() };
-        let file = if self.is_scratch {
+        let (handle, file) = if self.is_scratch {
             let name = format!(".raft-{:016x}.tmp", id.name);
-            let file = store.disk.create(&name)?;
+            let handle = store.disk.create(&name)?;
             store.disk.remove(&name)?;
-            let mut file = StateFile::new(store, id, file, 0, store.disk.path(&name));
+            let mut file =
+                StateFile::new(store, id, Arc::clone(&handle), 0, store.disk.path(&name));
             file.is_scratch = true;
-            file
+            (handle, file)
         } else {
             let name = id.file_name();
             let mut hold = FileRemovalGuard::new(store);
             hold.add(name.clone());
             store.disk.create_dir(SNAPSHOT_DIR)?;
-            let file = store.disk.create(&name)?;
-            let file = StateFile::new(store, id, file, 0, store.disk.path(&name));
+            let handle = store.disk.create(&name)?;
+            let file = StateFile::new(store, id, Arc::clone(&handle), 0, store.disk.path(&name));
             *locked(&file.hold) = Some(hold);
             file.is_temporary.store(true, Ordering::Relaxed);
-            file
+            (handle, file)
         };
-        Ok(StateFileWriter { stream: StreamedFile::new(Arc::clone(&file.file), writing), file })
+        Ok(StateFileWriter { stream: StreamedFile::new(handle, writing), file })
     }
 
     /// Returns the free disk space as last measured by the server, without doing any I/O. The space
@@ -198,7 +202,7 @@ impl StateFileWriter {
         stream.finish()?;
         if *file.is_temporary.get_mut() {
             // Reopen the file read-only, because a writable file uses two file descriptors.
-            file.file = file.store.disk.open_for_reading(&file.id.file_name())?;
+            file.file = Some(file.store.disk.open_for_reading(&file.id.file_name())?);
         }
         Ok(Arc::new(file))
     }
@@ -209,6 +213,21 @@ impl StateFile {
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
         file: Arc<dyn DiskFile>,
+        base: u64,
+        path: PathBuf,
+    ) -> Self {
+        Self::with_handle(store, id, Some(file), base, path)
+    }
+
+    /// Returns a stand-in for a listed file that is missing. Every read of it fails.
+    pub(super) fn missing(store: &Arc<SnapshotDirectory>, id: StateFileId) -> Self {
+        Self::with_handle(store, id, None, 0, store.disk.path(&id.file_name()))
+    }
+
+    fn with_handle(
+        store: &Arc<SnapshotDirectory>,
+        id: StateFileId,
+        file: Option<Arc<dyn DiskFile>>,
         base: u64,
         path: PathBuf,
     ) -> Self {
@@ -237,7 +256,7 @@ impl StateFile {
         match store.disk.open_for_reading(&name) {
             Ok(file) => Ok(Self::new(store, id, file, 0, path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let what = "the file is missing, although a snapshot lists it".into();
+                let what = MISSING.into();
                 Err(store.note_damage(id, SnapshotError::Damaged { file: path, offset: 0, what }))
             }
             Err(source) => Err(store.error(&name, "open", source)),
@@ -276,7 +295,9 @@ impl StateFile {
     /// Hints to the operating system that this byte range will be read soon, so that several reads
     /// can overlap.
     pub fn prefetch(&self, offset: u64, length: u64) {
-        self.file.prefetch(self.base.saturating_add(offset), length);
+        if let Some(file) = &self.file {
+            file.prefetch(self.base.saturating_add(offset), length);
+        }
     }
 
     /// Returns `true` if a read or the [scrub](crate::Scrub) has found
@@ -302,8 +323,9 @@ impl StateFile {
         if offset.checked_add(length as u64).is_none_or(|end| end > self.id.bytes) {
             return Err(self.damaged(offset, "a read extends beyond the end of the file"));
         }
+        let Some(file) = &self.file else { return Err(self.damaged(offset, MISSING)) };
         let mut bytes = vec![0; length];
-        match self.file.read_at(&mut bytes, self.base + offset) {
+        match file.read_at(&mut bytes, self.base + offset) {
             Ok(read) if read == length => Ok(bytes),
             Ok(_) => Err(self.damaged(offset, "the file is truncated")),
             Err(source) => {
@@ -344,8 +366,10 @@ impl StateFile {
     /// Frees the space of a scratch file after a snapshot has copied it, so that a restore does not
     /// need twice the disk space.
     pub(super) fn discard_if_scratch(&self) {
-        if self.is_scratch {
-            self.file.discard();
+        if self.is_scratch
+            && let Some(file) = &self.file
+        {
+            file.discard();
         }
     }
 
