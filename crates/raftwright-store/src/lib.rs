@@ -90,8 +90,8 @@ pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, MapImport, MapView, RECORD_BYTES, ReadError,
-    ReadView, Record, RecordMeta, SizeOf,
+    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView, RECORD_BYTES,
+    ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress, SalvageSummary, SizeOf,
 };
 pub use permissions::permits_txn;
 pub use retention::Retention;

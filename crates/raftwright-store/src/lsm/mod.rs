@@ -54,6 +54,7 @@ mod compaction;
 mod file_set;
 mod flush;
 mod merge_iterator;
+mod salvage;
 mod sorted_run;
 mod spool;
 mod sstable;
@@ -65,8 +66,10 @@ mod value_log_gc;
 pub(crate) use file_set::{FileSet, IndexKind};
 pub(crate) use flush::{Change, FlushPoint};
 pub(crate) use merge_iterator::MergeIterator;
+pub(crate) use salvage::{Logged, Remains, is_spool};
 pub(crate) use sorted_run::{IndexEntry, checksum_of};
 pub(crate) use spool::Spool;
+pub(crate) use sstable::read_unverified;
 pub use storage::{ReadMode, Storage, StorageOptions};
 pub(crate) use tree::LsmTree;
 

@@ -27,6 +27,7 @@
 mod cursor;
 mod filter;
 mod page;
+mod salvage;
 mod writer;
 
 use std::io;
@@ -41,6 +42,8 @@ use super::{ReadMode, Revision, Storage};
 pub(super) use cursor::Cursor;
 pub(super) use filter::KeyHash;
 pub(super) use page::{Entry, Key, Page};
+pub(crate) use salvage::read_unverified;
+pub(super) use salvage::{CorruptTable, Found, Gap};
 pub(super) use writer::SsTableWriter;
 
 /// Maximum size of a page in bytes. The limit is this high because the last entry of a page can be
