@@ -33,13 +33,15 @@ pub enum Exit {
     Identity = 10,
     /// The data is in a format that is too new or too old for this version.
     TooNew = 11,
+    /// A salvage has created a usable data directory, but could not save all data.
+    DataLost = 12,
     /// The command was interrupted by a signal.
     Interrupted = 130,
 }
 
 impl Exit {
     /// All failure codes.
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Refused,
         Self::Usage,
         Self::NotFound,
@@ -51,6 +53,7 @@ impl Exit {
         Self::Locked,
         Self::Identity,
         Self::TooNew,
+        Self::DataLost,
         Self::Interrupted,
     ];
 
@@ -128,6 +131,7 @@ impl Exit {
             Self::Refused | Self::Denied | Self::NotFound => "not_applied",
             Self::NotSent | Self::Usage => "nothing_sent",
             Self::Unknown | Self::Interrupted => "unknown",
+            Self::DataLost => "applied",
             Self::Damaged | Self::Io | Self::Locked | Self::Identity | Self::TooNew => "failed",
         }
     }

@@ -51,6 +51,7 @@ mod recovery;
 mod result;
 mod retries;
 mod revisions;
+mod salvage;
 mod security;
 mod sizes;
 mod snapshots;

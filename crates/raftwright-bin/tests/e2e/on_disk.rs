@@ -17,9 +17,9 @@ use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
 
 use crate::etcd_files::save;
 
-type Pairs = Vec<(String, String)>;
+pub(crate) type Pairs = Vec<(String, String)>;
 
-fn on_disk(members: usize) -> Cluster {
+pub(crate) fn on_disk(members: usize) -> Cluster {
     let mut cluster = Cluster::new(members);
     for server in &mut cluster.servers {
         server.add_arguments(&["--cache", "64KiB", "--client-memory", "16MiB"]);
@@ -32,14 +32,14 @@ fn on_disk(members: usize) -> Cluster {
 
 /// Returns key-value pairs whose values consist of `letter`, and are a little longer than `bytes`.
 /// The lengths vary.
-fn pairs(numbers: Range<usize>, letter: &str, bytes: usize) -> Pairs {
+pub(crate) fn pairs(numbers: Range<usize>, letter: &str, bytes: usize) -> Pairs {
     let pair =
         |at| (format!("key/{at:05}"), format!("<{letter}{at}>") + &letter.repeat(bytes + at % 200));
     numbers.map(pair).collect()
 }
 
 /// Writes the pairs, attached to `lease` (0 for none). Returns the last revision.
-fn put_all(port: u16, pairs: &[(String, String)], lease: u64) -> String {
+pub(crate) fn put_all(port: u16, pairs: &[(String, String)], lease: u64) -> String {
     let mut revision = String::new();
     for some in pairs.chunks((500_000 / pairs[0].1.len()).min(128)) {
         let put = |(key, value): &(String, String)| json!({ "request_put": { "key": key, "value": value, "lease": lease } });
@@ -69,7 +69,7 @@ fn ask_range(port: u16, options: Value) -> Value {
     ask(port, "kv/range", &request.to_string())
 }
 
-fn list(port: u16, options: Value) -> Pairs {
+pub(crate) fn list(port: u16, options: Value) -> Pairs {
     let answer = ask_range(port, options);
     assert!(answer["error"].is_null(), "{answer}");
     answer["kvs"].as_array().into_iter().flatten().map(pair_of).collect()
@@ -113,13 +113,13 @@ fn all_keys() -> Vec<u8> {
 }
 
 /// Runs a command in the test directory.
-fn command(cluster: &Cluster, line: &str) -> Ended {
+pub(crate) fn command(cluster: &Cluster, line: &str) -> Ended {
     let mut command = raft(line.split(' '));
     command.current_dir(cluster.test_dir.path());
     run(&cluster.test_dir, command)
 }
 
-fn at_member(cluster: &Cluster, member: usize, line: &str) -> Ended {
+pub(crate) fn at_member(cluster: &Cluster, member: usize, line: &str) -> Ended {
     command(cluster, &format!("{line} --endpoints {}", cluster.servers[member].address()))
 }
 
@@ -142,7 +142,7 @@ fn damage(file: &Path, text: &str) -> bool {
     file.and_then(|file| file.write_all_at(b"?", at as u64)).is_ok()
 }
 
-fn damage_value(cluster: &Cluster, member: usize, text: &str) {
+pub(crate) fn damage_value(cluster: &Cluster, member: usize, text: &str) {
     let files = fs::read_dir(cluster.servers[member].dir().join("member/snap")).expect("a folder");
     let files: Vec<PathBuf> = files.map(|file| file.expect("a name").path()).collect();
     assert!(files.iter().filter(|file| damage(file, text)).count() > 0, "no file has {text}");

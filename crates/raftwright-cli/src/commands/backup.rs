@@ -10,6 +10,7 @@ mod export;
 mod inspect;
 pub(super) mod recover;
 mod restore;
+pub(crate) mod salvage;
 mod snapshot;
 mod verify;
 
@@ -82,6 +83,12 @@ pub(crate) enum BackupCommand {
     Restore(Box<restore::RestoreArgs>),
     /// Start a new single-member cluster from a surviving member after permanent quorum loss
     Recover(recover::RecoverArgs),
+    /// Create the data directory of a new cluster from whatever is readable in a corrupt one
+    ///
+    /// Use this only if no other member and no backup has the data. The command rebuilds the index,
+    /// replays the log, and lists every key that it could not save or is unsure about. Exits with
+    /// code 12 if it lists anything; the new directory is usable in that case too.
+    Salvage(salvage::SalvageArgs),
     /// Create an encryption key file for --backup-key
     Keygen {
         /// File to create
@@ -106,6 +113,7 @@ impl BackupCommand {
             Self::Verify(args) => verify::run(args, output),
             Self::Restore(args) => restore::run(&args, output),
             Self::Recover(args) => args.run(context),
+            Self::Salvage(args) => args.run(output),
             Self::Keygen { file } => create_key(&file, output),
         }
     }

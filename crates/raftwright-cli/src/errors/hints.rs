@@ -290,13 +290,15 @@ fn hint_cannot_listen(error: io::ErrorKind, port: u16, route: &Route) -> String 
 fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> String {
     if others.is_empty() {
         return "keep the data directory and do not restart the server: no other server has this \
-                data. Restore the file from its original disk"
+                data. Restore the file from its original disk, or restore a backup. Otherwise, \
+                save what is readable: raft backup salvage DIR --data-dir NEW_DIR"
             .into();
     }
     let own = address.to_string();
     format!(
-        "keep the data directory, but do not start a server on it again. If the other members \
-         have a quorum, start this server with an empty directory (--data-dir), then run: {}",
+        "keep the data directory, but do not start a server on it again. If no other member and no \
+         backup has the data, see `raft backup salvage`. If the other members have a quorum, \
+         start this server with an empty directory (--data-dir), then run: {}",
         replace_command(&own, &own, &join_addresses(others), route)
     )
 }

@@ -62,6 +62,7 @@ fn the_numbers_are_fixed() {
         (Exit::Locked, 9),
         (Exit::Identity, 10),
         (Exit::TooNew, 11),
+        (Exit::DataLost, 12),
         (Exit::Interrupted, 130),
     ];
     for (exit, number) in numbers {

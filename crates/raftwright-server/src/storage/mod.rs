@@ -5,4 +5,5 @@ pub mod database;
 pub mod group_commit;
 pub mod recovery;
 pub mod repair;
+pub mod salvage;
 pub mod snapshots;

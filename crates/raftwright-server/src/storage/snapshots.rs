@@ -462,7 +462,7 @@ pub(super) fn restore_without_state(
 
 /// Checks that a snapshot belongs to this type of state machine. Returns the server's part of the
 /// snapshot, and a reader for the state machine's data, which follows it.
-fn open_for(
+pub(super) fn open_for(
     reader: &SnapshotReader,
     machine: &mut Machine,
 ) -> Result<(Vec<u8>, StateReader), SnapshotError> {

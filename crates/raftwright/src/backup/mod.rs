@@ -7,6 +7,7 @@
 //! | Save a backup as a single file | [`Node::save_snapshot`](crate::Node::save_snapshot), or [`save_newest_snapshot`] if you have no `Node` |
 //! | Restore from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
 //! | Recover from quorum loss with one surviving member | [`Builder::restore`] with [`Source::survivor`] |
+//! | Rescue the data of a member with corrupt files | [`Builder::restore`] with [`Source::salvage`] |
 //! | Migrate from another system | [`FrontendBuilder::import`](crate::frontend::FrontendBuilder::import) |
 //!
 //! A restore always creates a new cluster with a new ID, so that members of the old cluster can
@@ -25,6 +26,7 @@ pub(crate) mod continuous;
 mod new_dir;
 mod owner;
 mod restore;
+mod salvage;
 mod save;
 mod source;
 mod survivor;
@@ -48,6 +50,7 @@ pub use owner::AsOwner;
 pub use raftwright_backup::{BackupSummary, HashComparison, Point, RestoreReport, Until};
 pub use raftwright_log::ReadProgress;
 pub use restore::{Restore, open_saved};
+pub use salvage::Salvaged;
 pub use save::{Saved, save_newest_snapshot};
 pub use source::{Progress, Source};
 pub use survivor::Survivor;

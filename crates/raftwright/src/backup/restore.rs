@@ -21,7 +21,7 @@ use super::new_dir::{NewDataDir, parent_of};
 use super::save::file_name;
 use super::source::SourceKind;
 use super::survivor::OldDir;
-use super::{AsOwner, NewCluster, Source, Survivor, random_token};
+use super::{AsOwner, NewCluster, Salvaged, Source, Survivor, random_token};
 use crate::join::file_failure;
 use crate::users::Users;
 use crate::{
@@ -42,6 +42,8 @@ pub struct Restore {
     pub report: Option<super::RestoreReport>,
     /// What a [survivor](Source::survivor) knows about its old cluster. `None` for other sources.
     pub survivor: Option<Survivor>,
+    /// What a [salvage](Source::salvage) found. `None` for other sources.
+    pub salvaged: Option<Salvaged>,
     initial_members: InitialMembers,
     machine: Machine,
     /// The snapshot file to copy the state from, if the state was not loaded into `machine`.
@@ -78,7 +80,7 @@ impl Builder {
     ///   members and no token is set.
     /// - [`FailureClass::Identity`]: the directory is not empty, or the survivor was removed from
     ///   its cluster.
-    /// - [`FailureClass::Locked`]: the survivor is still running.
+    /// - [`FailureClass::Locked`]: the survivor or the salvaged member is still running.
     /// - [`FailureClass::Refused`]: the continuous backup does not contain the requested point.
     /// - [`FailureClass::OtherSecret`]: the continuous backup requires a different key.
     pub fn restore<M: StateMachine>(
@@ -92,6 +94,7 @@ impl Builder {
             #[cfg(feature = "backup")]
             SourceKind::Backup(backup, until) => self.read_backup(backup, until, source, state),
             SourceKind::Survivor => self.read_survivor(state, source.progress),
+            SourceKind::Salvage(dir) => self.read_salvage(dir, source, state),
         }
     }
 
@@ -122,6 +125,10 @@ impl Builder {
                 self.read_backup(backup, until, source, Hosted::on_disk(machine))
             }
             SourceKind::Survivor => self.read_survivor(Hosted::on_disk(machine), source.progress),
+            SourceKind::Salvage(_) => Err(Failure::usage(
+                "a state machine with its own database cannot be salvaged; repair the database \
+                 with its own tools, or restore a backup",
+            )),
         }
     }
 
@@ -213,6 +220,7 @@ impl Restore {
             #[cfg(feature = "backup")]
             report: None,
             survivor: None,
+            salvaged: None,
             initial_members,
             machine,
             unloaded: None,

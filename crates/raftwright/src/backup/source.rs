@@ -1,5 +1,5 @@
-//! The sources that a restore can read from: a snapshot file, a continuous backup, or a surviving
-//! member.
+//! The sources that a restore can read from: a snapshot file, a continuous backup, a surviving
+//! member, or a corrupt data directory.
 
 use std::path::Path;
 
@@ -23,16 +23,17 @@ pub(super) enum SourceKind<'a> {
     #[cfg(feature = "backup")]
     Backup(&'a Backup, Until),
     Survivor,
+    Salvage(&'a Path),
 }
 
 /// The progress of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The restore is reading the checkpoint of a continuous backup, or the log of a survivor. The
+    /// The restore is reading the checkpoint of a continuous backup, or the log of a member. The
     /// counts are in bytes.
     Reading(ReadProgress),
-    /// The restore is applying the log entries of a continuous backup. The counts are in entries.
-    /// The restore may finish before it reaches the total.
+    /// The restore is applying the log entries of a continuous backup or a salvage. The counts are
+    /// in entries. The restore may finish before it reaches the total.
     Applying(ReadProgress),
 }
 
@@ -84,6 +85,20 @@ impl<'a> Source<'a> {
         Self::new(SourceKind::Survivor)
     }
 
+    /// Salvages the data directory `dir` of a stopped member, which is only read. The builder's
+    /// data directory must not contain a member's files.
+    ///
+    /// The restore loads the newest readable snapshot and applies the log up to the first corrupt
+    /// entry. [`Restore::salvaged`](super::Restore::salvaged) says whether entries are missing. A
+    /// state machine with [file storage](crate::state_machine::FileStorage) receives the snapshot's
+    /// files even if they are corrupt or missing, and decides what to make of them.
+    ///
+    /// A [`DiskStateMachine`](crate::DiskStateMachine) cannot be salvaged, because its state is not
+    /// in the data directory.
+    pub fn salvage(dir: &'a (impl AsRef<Path> + ?Sized)) -> Self {
+        Self::new(SourceKind::Salvage(dir.as_ref()))
+    }
+
     /// Sets the restore token, which is required if the new cluster has several members.
     ///
     /// Use the same token on all members. It can be any word that no other restore has used, such
@@ -92,7 +107,7 @@ impl<'a> Source<'a> {
         Self { token, ..self }
     }
 
-    /// Sets a callback that receives progress updates while a continuous backup or a survivor's log
+    /// Sets a callback that receives progress updates while a continuous backup or a member's log
     /// is read.
     pub const fn progress(self, progress: &'a dyn Fn(Progress)) -> Self {
         Self { progress, ..self }

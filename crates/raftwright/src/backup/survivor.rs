@@ -74,7 +74,14 @@ impl Builder {
         let old = &inspection.identity;
         let at = inspection.last();
         let machine = self.offline_machine(state, initial_membership(old));
-        let (machine, notices) = apply_whole_log(&inspection, &snapshots, machine)?;
+        let applied = apply_whole_log(&inspection, &snapshots, machine);
+        let (machine, notices) = applied.map_err(|error| {
+            // A command that fails because it reads a corrupt file is not a bug in the command.
+            if snapshots.state_files().damage().is_some() {
+                return Failure::from_error(FailureClass::Damaged, error);
+            }
+            error.into()
+        })?;
 
         let revisions = machine.revisions_of_new_cluster(self.revisions);
         let origin = Origin { cluster: old.cluster, at, mark: old.incarnation, revisions };

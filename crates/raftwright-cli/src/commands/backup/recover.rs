@@ -12,6 +12,7 @@ use raftwright_service::recovery::describe_recovery;
 use raftwright_store::COMMANDS_VERSION;
 use serde_json::json;
 
+use super::salvage::salvage_command_line;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
@@ -69,7 +70,9 @@ impl RecoverArgs {
         confirm_recovery(&self, output)?;
 
         let old_id = format!("{old_id:032x}");
-        let new = recovery.confirm(&old_id)?.create()?;
+        // Copying the store's files verifies them, so corruption may show only now.
+        let created = recovery.confirm(&old_id)?.create();
+        let new = created.map_err(|failure| survivor_problem(failure, &self.dir))?;
         let kept = new.old_files.clone().expect("a survivor's files are kept");
         let object = json!({
             "directory": new.dir.display().to_string(),
@@ -119,9 +122,9 @@ pub(crate) fn survivor_problem(failure: Failure, dir: &Path) -> Problem {
         ),
         FailureClass::Identity => problem.hint("recover from another member"),
         FailureClass::Damaged => problem.hint(format!(
-            "recover from another member, or restore this member's last snapshot: raft backup \
-             save '{}' FILE, then raft backup restore FILE",
-            dir.display()
+            "recover from another member or restore a backup. If neither is possible, save what \
+             is readable: {}",
+            salvage_command_line(dir)
         )),
         _ => with_data_dirs(problem, dir),
     }

@@ -7,6 +7,7 @@ use raftwright::FailureClass;
 use raftwright::backup::{Saved, save_newest_snapshot};
 use serde_json::{Value, json};
 
+use super::salvage::salvage_command_line;
 use crate::client::ClientConfig;
 use crate::errors::{Problem, READ};
 use crate::exit::Exit;
@@ -52,6 +53,11 @@ pub(super) fn save(dir: &Path, file: &Path, force: bool, output: &Printer) -> Re
         FailureClass::Refused => {
             Problem::from(failure).hint("use another file name, or overwrite it with --force")
         }
+        FailureClass::Damaged => Problem::from(failure).hint(format!(
+            "save the snapshot of another member. If no other copy of the data exists, stop the \
+             server and save what is readable: {}",
+            salvage_command_line(dir)
+        )),
         _ => with_data_dirs(failure.into(), dir),
     });
     let Saved { at: id, skipped, .. } = saved?.ok_or_else(|| no_snapshot_problem(dir))?;

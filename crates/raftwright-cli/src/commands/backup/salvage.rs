@@ -1,0 +1,298 @@
+//! `raft backup salvage`: creates the data directory of a new cluster from whatever is readable in
+//! a corrupt one, and lists what could not be saved.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use raftwright::backup::{NewCluster, Progress, Restore, Source};
+use raftwright::budget::available_memory;
+use raftwright::{Failure, FailureClass};
+use raftwright_log::{StateFileWriter, Writing};
+use raftwright_protocol::Address;
+use raftwright_service::recovery::{ItemCounts, describe_revisions};
+use raftwright_store::{COMMANDS_VERSION, Keys, Loss, Salvage, SalvageSummary, StorageOptions};
+use serde_json::{Value, json};
+
+use crate::errors::Problem;
+use crate::exit::Exit;
+use crate::offline::open::{member_address, open_snapshots};
+use crate::offline::storage::scratch_files;
+use crate::output::progress_line::ProgressLine;
+use crate::output::text::{escape_for_terminal, format_count};
+use crate::output::{Format, Printer, insert_text_and_base64, json_line};
+use crate::values::address;
+
+/// If reading has taken this long, the user is told when the writing begins.
+const LONG: Duration = Duration::from_secs(2);
+
+/// Returns the shell command that salvages the data directory `dir`, for use in hints.
+pub(crate) fn salvage_command_line(dir: &Path) -> String {
+    let dir = dir.display().to_string().replace('\'', r"'\''");
+    format!("raft backup salvage '{dir}' --data-dir NEW_DIR")
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub(crate) struct SalvageArgs {
+    /// Corrupt data directory; its server must be stopped, and it is not modified
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Data directory to create; it must not contain a member/ subdirectory
+    #[arg(long, value_name = "NEW_DIR")]
+    data_dir: PathBuf,
+    /// Address of the server that will use the new directory [default: the old member's address]
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    listen: Option<Address>,
+}
+
+/// The list of losses. It is printed only once the new directory exists, and it may be longer than
+/// fits into memory, so it is collected in a scratch file.
+struct LossList {
+    format: Format,
+    file: StateFileWriter,
+    /// The number of losses of each kind, and the explanation of that kind.
+    counts: BTreeMap<&'static str, (u64, &'static str)>,
+}
+
+/// The progress line of the current step.
+struct Meter(Mutex<(&'static str, ProgressLine)>);
+
+impl SalvageArgs {
+    pub(super) fn run(self, output: &Printer) -> Result<(), Problem> {
+        let begun = Instant::now();
+        let meter = Arc::new(Meter(Mutex::new(("", ProgressLine::new("")))));
+        let read = self.read(&meter);
+        meter.clear();
+        let mut restore = read?;
+        let salvaged = restore.salvaged.take().expect("the source is a salvage");
+
+        let file = scratch_files(&self.data_dir)?.create(Writing::Cached).map_err(write_problem)?;
+        let mut list = LossList { format: output.format, file, counts: BTreeMap::new() };
+        let finish = |salvage: &mut Salvage| salvage.finish(&mut |loss| list.add(&loss));
+        let finished = restore.edit(finish).expect("the state is a salvage");
+        meter.clear();
+        let summary = finished.map_err(write_problem)?;
+        if let Some(why) = salvaged.missing_entries {
+            let why = format!("writes after index {} may be missing: {why}", restore.new.at.index);
+            list.add(&Loss::AnyKey(why)).map_err(write_problem)?;
+        }
+
+        let counts = ItemCounts::of(|query| restore.query(query));
+        if begun.elapsed() > LONG {
+            output.write_note(&format!("writing {counts} to {}", self.data_dir.display()));
+        }
+        let new = restore.create()?;
+        let losses = list.counts.clone();
+        let object = json!({
+            "directory": new.dir.display().to_string(),
+            "cluster": format!("{:032x}", new.id),
+            "old_cluster": format!("{:032x}", salvaged.old_id),
+            "id": new.member_id,
+            "address": new.address,
+            "index": new.at.index.0,
+            "term": new.at.term.0,
+            "keys": counts.keys,
+            "messages": counts.messages,
+            "skipped_entries": summary.skipped_entries,
+            "renumbered_after": summary.renumbered_after,
+            "is_complete": losses.is_empty(),
+        });
+        let text = format!("salvaged {} into {}: {counts}, {new}", new.at, new.dir.display());
+        list.print(&text, object, output)?;
+
+        for (kind, (count, meaning)) in &losses {
+            output.write_note(&format!("{kind} ({count}): {meaning}"));
+        }
+        for warning in &salvaged.warnings {
+            output.write_note(&format!("warning: {warning}"));
+        }
+        write_next_steps(&new, counts, summary, output);
+        if losses.is_empty() {
+            return Ok(());
+        }
+        let what = "the new directory is usable, but not all data could be saved";
+        Err(Problem::failed_check(Exit::DataLost, what).hint(
+            "start the server, then check or rewrite the listed keys. Keep the old directory \
+             until you are done",
+        ))
+    }
+
+    /// Reads the old directory, and shows the progress.
+    fn read(&self, meter: &Arc<Meter>) -> Result<Restore, Problem> {
+        open_snapshots(&self.dir)?;
+        let Some(own) = self.listen.clone().or_else(|| member_address(&self.dir)) else {
+            return Err(Problem::usage("the old member's address is invalid")
+                .hint("pass the address of the new server: --listen ADDRESS"));
+        };
+        let builder =
+            raftwright::node(&self.data_dir).listen(own).commands_version(COMMANDS_VERSION);
+
+        let progress = |step| match step {
+            Progress::Reading(bytes) => meter.show("reading the log", bytes.done, bytes.total),
+            Progress::Applying(all) => meter.show("replaying the log", all.done, all.total),
+        };
+        let shared = Arc::clone(meter);
+        let show = Arc::new(move |step, done, total| shared.show(step, done, total));
+        let options = StorageOptions::for_memory(available_memory());
+        let source = Source::salvage(&self.dir).progress(&progress);
+        let read = builder.restore(source, move || Salvage::new(options, show.clone()));
+        read.map_err(read_problem)
+    }
+}
+
+fn read_problem(failure: Failure) -> Problem {
+    let hint = match failure.class {
+        FailureClass::Locked => "stop its server first",
+        FailureClass::Identity => "salvage into an empty directory: --data-dir NEW_DIR",
+        FailureClass::Damaged => {
+            "nothing was changed. A salvage needs the snapshot's main file, which contains the \
+             users, the leases and the list of files; use another member, or restore a backup"
+        }
+        FailureClass::StateMachine => "nothing was changed; check the free space for NEW_DIR",
+        _ => return failure.into(),
+    };
+    Problem::from(failure).hint(hint)
+}
+
+fn write_problem(error: io::Error) -> Problem {
+    Problem::new(Exit::Io, format!("cannot build the new directory: {error}"))
+        .hint("nothing was changed; check the disk, its free space and the permissions")
+}
+
+fn write_next_steps(
+    new: &NewCluster,
+    counts: ItemCounts,
+    summary: SalvageSummary,
+    output: &Printer,
+) {
+    if summary.skipped_entries > 0 {
+        let skipped = format_count(summary.skipped_entries, "transaction");
+        output.write_note(&format!("skipped {skipped} whose outcome depends on lost data"));
+    }
+    if let Some(revision) = summary.renumbered_after {
+        output.write_note(&format!(
+            "keys that changed after revision {revision} may have other revisions than before"
+        ));
+    }
+    if summary.is_promoted {
+        output.write_note(
+            "the data came from a standby, but it no longer equals its source, so the new cluster \
+             is not a standby and accepts writes. Its former source is not fenced by this command",
+        );
+    }
+    output.write_note(&describe_revisions(new, counts));
+    let (own, dir) = (&new.address, new.dir.display());
+    output.write_note(&format!(
+        "next: raft server --listen '{own}' --data-dir '{dir}'; or start the server with its usual \
+         flags and the new directory"
+    ));
+}
+
+impl Meter {
+    fn clear(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clear();
+    }
+
+    fn show(&self, step: &'static str, done: u64, total: u64) {
+        let (shown, line) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if *shown != step {
+            line.clear();
+            (*shown, *line) = (step, ProgressLine::new("salvaging,"));
+        }
+        line.show_count(done, total, step);
+    }
+}
+
+impl LossList {
+    fn add(&mut self, loss: &Loss) -> io::Result<()> {
+        let (kind, meaning) = kind_of(loss);
+        let (text, mut object) = subject_of(loss);
+        object["kind"] = kind.into();
+        let line = match self.format {
+            Format::Table => format!("{kind:<16} {text}\n"),
+            Format::Plain => format!("{kind}\t{text}\n"),
+            Format::Jsonl => json_line(object),
+            Format::Json if self.counts.is_empty() => object.to_string(),
+            Format::Json => format!(",{object}"),
+        };
+        self.counts.entry(kind).or_insert((0, meaning)).0 += 1;
+        self.file.append(line.as_bytes())
+    }
+
+    /// Prints the losses and then the result. With `-o json`, they form a single object.
+    fn print(self, text: &str, result: Value, output: &Printer) -> Result<(), Problem> {
+        let (before, after) = match self.format {
+            Format::Table | Format::Plain => ("", format!("{text}\n")),
+            Format::Jsonl => ("", json_line(result)),
+            Format::Json => (r#"{"losses":["#, json_line(result).replacen('{', "],", 1)),
+        };
+        output.write_stream(|to: &mut dyn Write| {
+            to.write_all(before.as_bytes())?;
+            io::copy(&mut BufReader::new(self.file.finish()?.reader()), to)?;
+            to.write_all(after.as_bytes())
+        })
+    }
+}
+
+/// Returns the name of a loss's kind, and its explanation.
+const fn kind_of(loss: &Loss) -> (&'static str, &'static str) {
+    match loss {
+        Loss::Lost(_) => ("lost", "the value is unreadable, so the key was left out"),
+        Loss::MayBeDeleted(_) => {
+            ("may-be-deleted", "the key was kept, but its deletion may have been lost")
+        }
+        Loss::MayBeOutdated(_) => (
+            "may-be-outdated",
+            "the key was kept, but it may have gone back to an older value, or its deletion may \
+             have been lost",
+        ),
+        Loss::MayBeMissing(_) => {
+            ("may-be-missing", "a transaction that had to be skipped may have written the key")
+        }
+        Loss::Unnamed(_) => (
+            "unnamed",
+            "keys in this range may be missing, and their names are unknown, because both the \
+             index and the values are corrupt",
+        ),
+        Loss::AnyKey(_) => {
+            ("any-key", "any key may be missing, may have an older value, or may have been deleted")
+        }
+        Loss::Messages(_) => (
+            "messages",
+            "some of these messages are corrupt, and it is unknown which; unreadable ones are empty",
+        ),
+    }
+}
+
+/// Describes what a loss concerns, as text and as a JSON object.
+fn subject_of(loss: &Loss) -> (String, Value) {
+    let mut object = json!({});
+    let mut add = |name, bytes: &[u8]| {
+        insert_text_and_base64(name, bytes, &mut object);
+        escape_for_terminal(bytes, usize::MAX)
+    };
+    let text = match loss {
+        Loss::Lost(key)
+        | Loss::MayBeDeleted(key)
+        | Loss::MayBeOutdated(key)
+        | Loss::MayBeMissing(key)
+        | Loss::Unnamed(Keys::One(key)) => add("key", key),
+        Loss::Unnamed(Keys::Between(from, until)) => {
+            format!("from '{}' until '{}'", add("from", from), add("until", until))
+        }
+        Loss::Unnamed(Keys::From(from)) => format!("from '{}' to the last key", add("from", from)),
+        Loss::AnyKey(why) => {
+            object["reason"] = why.as_str().into();
+            escape_for_terminal(why.as_bytes(), usize::MAX)
+        }
+        Loss::Messages(positions) => {
+            let (first, last) = (positions.start + 1, positions.end);
+            object = json!({ "first": first, "last": last });
+            format!("{first} to {last}")
+        }
+    };
+    (text, object)
+}
