@@ -124,7 +124,7 @@ fn large_corrupt_last_write_and_a_command() {
 /// Both copies of a committed entry can be lost, or one member can lose entries twice.
 #[test]
 fn large_two_corrupt_writes() {
-    close("two corrupt writes", &Bounds { corruptions: 2, ..TWO_TERMS }, 1);
+    close("two corrupt writes", &Bounds { corruptions: 2, ..TWO_TERMS }, 7_000_000);
 }
 
 /// A member must remember its loss if it crashes again before it has caught up.
