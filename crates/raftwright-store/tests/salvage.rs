@@ -299,6 +299,22 @@ fn the_whole_index_is_rebuilt_from_the_records() {
 }
 
 #[test]
+fn a_key_whose_tombstone_was_collected_does_not_return_silently() {
+    let mut original = Original::numbered();
+    // The first value-log file stays full of live records, so value-log GC rewrites only the
+    // second, which has the tombstone.
+    original.apply(Command::from(Txn::delete(Keys::One("key7".into()))).encode());
+    for _ in 0..20 {
+        original.apply(put("busy", &"x".repeat(300)));
+    }
+    original.apply(Command::Compact(original.member.store.revision()).encode());
+    original.member.settle();
+    original.checkpoint();
+    let losses = original.salvage(&original.files(&[Kind::Index]), Vec::clear).losses;
+    assert!(losses.contains(&Loss::MayBeDeleted("key7".into())), "{losses:?}");
+}
+
+#[test]
 fn changes_that_a_rewind_has_undone_do_not_return() {
     let mut original = Original::numbered();
     let revision = original.member.store.revision();
