@@ -33,6 +33,11 @@ impl Link<'_> {
     const fn is_broken(&self) -> bool {
         self.contact.silent_ms > self.patience_ms
     }
+
+    /// Returns how far the peer is behind, in milliseconds, if that is too far.
+    fn excessive_lag(&self) -> Option<u64> {
+        self.contact.behind_ms.filter(|ms| *ms > self.patience_ms)
+    }
 }
 
 impl Diagnosis {
@@ -40,11 +45,16 @@ impl Diagnosis {
     pub(super) fn find_replication_problems(&self) -> Vec<(usize, Finding)> {
         let links = self.links();
         let broken: Vec<Link<'_>> = links.iter().copied().filter(Link::is_broken).collect();
+        let suspects: Vec<usize> = broken.iter().map(|link| self.suspect(link, &links)).collect();
         let mut findings = Vec::new();
         for (at, server) in self.servers.iter().enumerate() {
             let inbound = || links.iter().filter(|link| link.to == at);
-            let blamed: Vec<&Link<'_>> =
-                broken.iter().filter(|link| self.suspect(link, &broken) == at).collect();
+            let blamed: Vec<&Link<'_>> = broken
+                .iter()
+                .zip(&suspects)
+                .filter(|(_, it)| **it == at)
+                .map(|(link, _)| link)
+                .collect();
             let found = [
                 inbound().find_map(|link| self.find_rejection(link)),
                 self.describe_broken_links(at, &blamed),
@@ -93,16 +103,18 @@ impl Diagnosis {
 
     /// Returns the end of a broken link that is more likely at fault. The criteria are in order of
     /// their weight.
-    fn suspect(&self, link: &Link<'_>, broken: &[Link<'_>]) -> usize {
+    fn suspect(&self, link: &Link<'_>, links: &[Link<'_>]) -> usize {
+        let broken = || links.iter().filter(|it| it.is_broken());
         let suspicion = |at: usize| {
             let server = &self.servers[at];
             let is_outside = server.status().is_none_or(|status| status.leader.is_none());
-            let own = broken.iter().filter(|it| it.from == at || it.to == at);
+            let own = broken().filter(|it| it.from == at || it.to == at);
             let peers: BTreeSet<usize> =
                 own.map(|it| if it.from == at { it.to } else { it.from }).collect();
-            let is_missed = broken.iter().any(|it| it.to == at);
+            let is_missed = broken().any(|it| it.to == at);
+            let is_behind = links.iter().any(|it| it.to == at && it.excessive_lag().is_some());
             let is_out = self.is_known_to_be_out(server);
-            (is_out, is_outside, peers.len(), !self.is_leader(server), is_missed, at)
+            (is_out, is_outside, peers.len(), is_behind, !self.is_leader(server), is_missed, at)
         };
         if suspicion(link.from) > suspicion(link.to) { link.from } else { link.to }
     }
@@ -146,7 +158,7 @@ impl Diagnosis {
     /// thousands of entries in transit, and in an idle cluster a single one can be overdue.
     fn find_lag(&self, link: &Link<'_>) -> Option<Finding> {
         let server = &self.servers[link.to];
-        let behind_ms = link.contact.behind_ms.filter(|ms| *ms > link.patience_ms)?;
+        let behind_ms = link.excessive_lag()?;
         let is_explained = link.is_broken() || self.is_known_to_be_out(server);
         if is_explained || !self.is_leader(&self.servers[link.from]) {
             return None;
