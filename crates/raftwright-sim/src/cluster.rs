@@ -243,6 +243,7 @@ impl Cluster {
             ScheduledEvent::Watch => self.check_leadership(),
             ScheduledEvent::Inspect => {
                 self.inspect_disks();
+                self.check_corruption_is_reported();
                 self.accept_harmless_losses();
                 // Check again later in the run.
                 let pause = 5 * self.world.settings.t;

@@ -471,6 +471,7 @@ probes! {
     WriteWithoutEnd "write without end" "a disk write hung until the machine was switched off",
     StaysDead "stays dead" "a server stayed down after the faults had ended",
     LastPowerCut "last power cut" "all machines lost power at the end of the run",
+    LastingFault "lasting fault" "a run ended with a fault whose victim the diagnosis had to name",
     AllMoved "all members moved" "all members had new addresses after the last power cut",
     OneMoved "one member moved"
         "a member restarted at a new address and waited until a client confirmed that address",

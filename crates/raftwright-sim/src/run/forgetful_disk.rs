@@ -23,10 +23,8 @@ use crate::world::random::random_stream;
 const CHECKER: &str = "contradiction";
 
 impl Cluster {
-    /// Runs the test if this run is suitable for it. Gives up silently if the scenario cannot be
-    /// set up.
-    pub(super) fn test_forgetful_disk(&mut self) {
-        let Some([witness, forgetful, absent]) = self.choose_roles() else { return };
+    /// Runs the test. Gives up silently if the scenario cannot be set up.
+    pub(super) fn test_forgetful_disk(&mut self, [witness, forgetful, absent]: [usize; 3]) {
         self.switch_off(absent);
         let old_files = self.hosts[forgetful].sim_disk.durable_files(|_| true);
         // Write twice, because the second write records on disk that the first one is committed.
@@ -78,7 +76,7 @@ impl Cluster {
     ///
     /// Runs with snapshots skip the test, because the new leader's snapshot could replace the
     /// witness's entries without revealing a contradiction.
-    fn choose_roles(&self) -> Option<[usize; 3]> {
+    pub(super) fn choose_forgetful_roles(&self) -> Option<[usize; 3]> {
         let settings = &self.world.settings;
         let keeps_logs = settings.snapshots.is_none() && settings.commit_interval.is_none();
         let random = &mut random_stream(self.world.plan.seed, "forgetful disk", 0);

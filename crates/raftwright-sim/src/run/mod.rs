@@ -2,6 +2,7 @@
 //! must become fully available again, and by the final checks.
 
 mod forgetful_disk;
+mod health;
 pub(crate) mod recovery;
 pub(crate) mod shrink;
 mod slow_not_down;
@@ -190,7 +191,11 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     cluster.check_backup();
     cluster.check_no_file_leaks();
     cluster.inspect_disks();
-    cluster.test_forgetful_disk();
+    // Each of these tests needs an intact cluster, and the first does not leave one behind.
+    match cluster.choose_forgetful_roles() {
+        Some(roles) => cluster.test_forgetful_disk(roles),
+        None => cluster.test_health(),
+    }
     recovered_after
 }
 

@@ -53,6 +53,7 @@ impl Cluster {
             let serving = self.hosts.iter().filter(|host| host.member().is_some());
             let contents: Vec<StoreContents> = serving.filter_map(Host::store_contents).collect();
             if contents.iter().flat_map(|it| &it.map).any(|map| !map.is_whole()) {
+                self.check_corruption_is_reported();
                 self.wait_for_agreement(self.recovery_timeout());
             }
         }

@@ -57,6 +57,8 @@ pub(crate) struct World {
     pub events: u64,
     /// `true` once the fault phase is over and the cluster is expected to recover.
     pub faults_ended: bool,
+    /// The host whose disk hangs although the other faults have ended.
+    pub hung_disk: Option<usize>,
     /// Size and history limits for the servers' stores.
     pub(crate) store_limits: StoreLimits,
     /// Operations of in-process clients that have not been passed to their server yet.
@@ -130,6 +132,7 @@ impl World {
             injected_faults: InjectedFaults::default(),
             events: 0,
             faults_ended: false,
+            hung_disk: None,
             store_limits,
             local_calls: Vec::new(),
             local_results: Vec::new(),
@@ -255,6 +258,9 @@ impl World {
     /// Returns the time at which the current hang of a host's disk ends, or `None` if the disk is
     /// not hanging.
     pub(crate) fn disk_hangs_until(&self, host: usize) -> Option<Time> {
+        if self.hung_disk == Some(host) {
+            return Some(FOREVER);
+        }
         let until = self.disks.get(&host)?.hangs_until;
         (until > self.time() && !self.faults_ended).then_some(until)
     }

@@ -10,6 +10,7 @@ mod consensus;
 mod damage;
 mod database;
 mod disk;
+mod health;
 mod idempotency;
 mod membership;
 mod server;
@@ -62,6 +63,7 @@ pub(crate) fn all() -> Vec<Mutant> {
         users::ALL,
         idempotency::ALL,
         verification::ALL,
+        health::ALL,
         standby::ALL,
         backup::ALL,
     ]
