@@ -98,8 +98,7 @@ impl Exit {
             | FailureClass::OtherStateMachine
             | FailureClass::OtherDatabase
             | FailureClass::OtherAddress
-            | FailureClass::OtherSecret
-            | FailureClass::InitialMembers => Self::Identity,
+            | FailureClass::OtherSecret => Self::Identity,
             FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,
             _ => Self::Io,

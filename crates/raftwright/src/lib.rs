@@ -276,9 +276,6 @@ pub enum FailureClass {
     /// The data directory belongs to the only voter of a cluster, and the node was started with a
     /// different address than that voter's. See [`Builder::bind`].
     OtherAddress,
-    /// The initial members were started with different member lists, or two of them have the same
-    /// address.
-    InitialMembers,
     /// The data was written by version 0.4.0 or earlier, in a format that this version cannot read.
     /// Nothing was changed.
     TooOld,

@@ -4,8 +4,7 @@
 use std::fs;
 
 use raftwright_testkit::e2e::{
-    Cluster, Server, TIMEOUT, address_list, append, free_ports, messages_at_the_end, raft, run,
-    shell,
+    Cluster, Server, address_list, append, free_ports, messages_at_the_end, raft, run, shell,
 };
 
 #[test]
@@ -51,38 +50,26 @@ fn a_member_without_data_cannot_vote_and_prints_the_remedy() {
 }
 
 #[test]
-fn members_with_different_lists_do_not_form_a_cluster() {
-    let mut cluster = Cluster::new(2);
+fn initial_members_wait_until_a_wrong_list_is_corrected() {
+    let mut cluster = Cluster::new(3);
     let [absent] = free_ports();
-    let [first, second] = [cluster.port(0), cluster.port(1)];
-    let lists = [address_list(&[first, second]), address_list(&[first, second, absent])];
-    for (at, list) in lists.iter().enumerate() {
-        let dir = cluster.servers[at].dir().to_owned();
-        cluster.servers[at] = Server::with_dir(list, cluster.port(at), &dir);
-    }
+    let mistyped = address_list(&[cluster.port(0), absent, cluster.port(2)]);
+    let dir = cluster.servers[2].dir().to_owned();
+    cluster.servers[2] = Server::with_dir(&mistyped, cluster.port(2), &dir);
     cluster.start_all();
-    let named = |text: &str| lists.iter().all(|list| list.split(',').all(|at| text.contains(at)));
-    let mut stopped = 0;
     for server in &cluster.servers {
-        // One server may exit before the other has received its list. In that case, the other
-        // server keeps waiting.
-        let process = server.process();
-        let both = process.wait("both lists, or that it waits", |seen| {
-            let all = seen.err.join("\n");
-            (named(&all) || (seen.exit.is_none() && stopped > 0)).then_some(named(&all))
-        });
-        if both {
-            let seen = process.ends_within(TIMEOUT).expect("the server ends");
-            assert_eq!(seen.code(), Some(10), "{}", seen.story());
-            stopped += 1;
-        }
+        let line = server.process().wait_err("the lists of initial members differ");
+        let mut addresses = mistyped.split(',').chain(cluster.list.split(','));
+        assert!(addresses.all(|address| line.contains(address)), "{line}");
     }
-    assert!(stopped > 0, "no server noticed the difference");
-    for server in cluster.servers.iter().filter(|server| server.process().seen().exit.is_none()) {
-        let args =
-            ["-C", "clientcommand", "-m", "lost", "-S", &server.address(), "--timeout", "1s"];
-        run(&cluster.test_dir, raft(args)).exits(4);
-    }
+    let first = cluster.servers[0].address();
+    let args = ["-C", "clientcommand", "-m", "lost", "-S", &first, "--timeout", "1s"];
+    run(&cluster.test_dir, raft(args)).exits(4);
+
+    cluster.servers[2].kill();
+    cluster.servers[2] = Server::with_dir(&cluster.list, cluster.port(2), &dir);
+    cluster.start_all();
+    append(&cluster.test_dir, "formed", cluster.port(0));
 }
 
 #[test]

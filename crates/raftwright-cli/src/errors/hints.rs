@@ -226,10 +226,6 @@ pub(super) fn hint_after_server_failure(
              move the member, start it with --listen OLD --bind NEW, run `raft member update OLD \
              NEW --endpoints NEW`, and restart it with --listen NEW"
         }
-        FailureClass::InitialMembers => {
-            "start all initial members with the same list (-c, --cluster or --initial-cluster), \
-             and give each member its own address"
-        }
         FailureClass::TooOld => TOO_OLD_HINT,
         FailureClass::TooNew => "nothing was changed; use a newer binary",
         FailureClass::StateMachine => {

@@ -143,7 +143,6 @@ fn failures() -> Vec<Failure> {
         FailureClass::Identity,
         FailureClass::OtherStateMachine,
         FailureClass::OtherAddress,
-        FailureClass::InitialMembers,
         FailureClass::TooNew,
         FailureClass::StateMachine,
         FailureClass::SecretFile,

@@ -24,6 +24,12 @@
 //! B -> A           {A: 7, B: 9}, revision 2, seen 2   A forms the cluster
 //! ```
 //!
+//! # Misconfigured servers
+//!
+//! If two servers have different lists or the same address, neither can tell which of them is
+//! wrong. Both log the conflict and keep waiting, so the cluster forms as soon as the operator has
+//! restarted the wrong one.
+//!
 //! # Late and unlisted servers
 //!
 //! A server that has formed the cluster notifies the other initial members. If a server learns of a
@@ -380,7 +386,15 @@ impl Obstacle {
     #[must_use]
     pub fn operator_notice(&self) -> Notice {
         let Some(remedy) = self.suggested_membership_change() else {
-            return Notice::Warning(self.to_string());
+            let advice = match self {
+                Self::DifferentLists { .. } => {
+                    "; restart the server that has the wrong list (-c, --cluster or \
+                     --initial-cluster); the others keep waiting"
+                }
+                Self::AddressClash { .. } => "; give each server its own address",
+                _ => "",
+            };
+            return Notice::Warning(format!("{self}{advice}"));
         };
         let text = if matches!(self, Self::Replaced { .. }) {
             format!(

@@ -82,9 +82,6 @@ pub struct Joining {
     /// The result of the last such check, so that only changes are logged.
     reported: Option<Notice>,
     end: Option<End>,
-    /// Time at which this server exits after a configuration mismatch. The delay lets its bootstrap
-    /// report reach the other initial members.
-    exit_at: Option<Time>,
 }
 
 /// An inbound connection, or an outbound connection to another initial member.
@@ -162,10 +159,9 @@ impl Joining {
             report_at: now + REPORT_DELAY,
             reported: None,
             end: None,
-            exit_at: None,
         };
         joining.dial_others(now);
-        joining.execute_bootstrap_outputs(now, outputs);
+        joining.execute_bootstrap_outputs(outputs);
         joining
     }
 
@@ -211,7 +207,7 @@ impl Joining {
                 if let Some(cluster) = welcome.from.cluster {
                     self.clusters.insert(number, cluster);
                 }
-                self.handle_member_connection(now, connection, &welcome.from);
+                self.handle_member_connection(connection, &welcome.from);
             }
             Some(DialOutcome::Rejected { refused, .. }) => {
                 self.actions.push(Action::LogRefusal(refused));
@@ -258,9 +254,7 @@ impl Joining {
                 }
             }
             (RemoteRole::InitialMember(_), Frame::Bootstrap(report)) => {
-                self.update_bootstrap(now, |bootstrap, out| {
-                    bootstrap.handle_report(id, report, out)
-                });
+                self.update_bootstrap(|bootstrap, out| bootstrap.handle_report(id, report, out));
             }
             (RemoteRole::Admission | RemoteRole::InitialMember(Some(_)), Frame::Admit(admit)) => {
                 self.handle_admission(admit)
@@ -307,15 +301,15 @@ impl Joining {
             connection.party = party;
         }
         if party == RemoteRole::InitialMember(None) {
-            self.handle_member_connection(now, id, &hello.from);
+            self.handle_member_connection(id, &hello.from);
         }
     }
 
     /// Handles a connection to another initial member, or to a member of an existing cluster.
-    fn handle_member_connection(&mut self, now: Time, id: ConnectionId, party: &PeerIdentity) {
+    fn handle_member_connection(&mut self, id: ConnectionId, party: &PeerIdentity) {
         let initial_member =
             InitialMember { address: party.address.clone(), incarnation: party.incarnation };
-        self.update_bootstrap(now, |bootstrap, out| {
+        self.update_bootstrap(|bootstrap, out| {
             bootstrap.handle_connection(id, initial_member, out)
         });
     }
@@ -462,26 +456,20 @@ impl Joining {
     }
 
     /// Passes an event to the bootstrap and executes the resulting outputs.
-    fn update_bootstrap(&mut self, now: Time, act: impl FnOnce(&mut Bootstrap, &mut Vec<Output>)) {
+    fn update_bootstrap(&mut self, act: impl FnOnce(&mut Bootstrap, &mut Vec<Output>)) {
         let mut outputs = Vec::new();
         if let Some(bootstrap) = &mut self.bootstrap {
             act(bootstrap, &mut outputs);
         }
-        self.execute_bootstrap_outputs(now, outputs);
+        self.execute_bootstrap_outputs(outputs);
     }
 
     /// Executes the outputs of the bootstrap.
-    fn execute_bootstrap_outputs(&mut self, now: Time, outputs: Vec<Output>) {
+    fn execute_bootstrap_outputs(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
                 Output::Formed(formed) => self.join_formed_cluster(formed),
                 Output::Send(id, report) => self.push(id, &Frame::Bootstrap(report)),
-                Output::Obstacle(
-                    mismatch @ (Obstacle::DifferentLists { .. } | Obstacle::AddressClash { .. }),
-                ) => {
-                    self.end.get_or_insert(End::Mismatch(mismatch.to_string()));
-                    self.exit_at = Some(now + self.settings.election_timeout / 2);
-                }
                 // `report_waiting` logs these two obstacles, once for the whole cluster instead of
                 // once per peer.
                 Output::Obstacle(Obstacle::NotMember { .. } | Obstacle::Replaced { .. }) => {}
@@ -561,14 +549,12 @@ impl Joining {
         // next startup.
         if self.end != Some(End::Stopped) {
             self.end = Some(End::Member);
-            self.exit_at = None;
         }
     }
 
     /// Stops this server immediately.
     pub fn stop(&mut self) {
         self.end = Some(End::Stopped);
-        self.exit_at = None;
     }
 
     /// Performs all work that is due at `now`, such as redialing and creating a cluster.
@@ -594,19 +580,18 @@ impl Joining {
             self.report_at = now + REPORT_DELAY;
             self.close_temporary_connections(now);
         }
-        self.exit_at.take_if(|at| *at <= now);
     }
 
     /// Returns the time at which [`Self::step`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        self.exit_at.into_iter().chain(self.dials.next_deadline()).chain([self.report_at]).min()
+        self.dials.next_deadline().into_iter().chain([self.report_at]).min()
     }
 
     /// Returns the reason why this run finished. Returns `None` while the run continues, or while
     /// it has actions that were not taken yet.
     pub fn take_end(&mut self) -> Option<End> {
-        if self.exit_at.is_some() || !self.actions.is_empty() {
+        if !self.actions.is_empty() {
             return None;
         }
         self.end.take()

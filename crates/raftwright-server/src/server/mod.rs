@@ -102,9 +102,6 @@ pub enum End {
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),
-    /// The server's settings conflict with those of another initial member. The string describes
-    /// the conflict.
-    Mismatch(String),
     /// The member's files are corrupt. The string describes the corruption.
     Damaged(String),
     /// The member cannot continue: the state machine failed, or a newer version wrote an entry.
@@ -116,8 +113,6 @@ pub enum End {
 pub enum Next {
     /// Exit normally. If the member was removed, first store the given state in the data directory.
     Stop(Option<Box<NodeState>>),
-    /// Exit, because the settings conflict with those of another initial member.
-    Mismatch(String),
     /// Exit, because the state machine failed or a newer version wrote an entry.
     Halted(Halt),
     /// Exit, because the member's files are corrupt and it has no peer that could repair it.
@@ -428,7 +423,6 @@ impl Server {
     pub fn into_next(self, end: End) -> Next {
         match (end, self) {
             (End::Stopped, _) => Next::Stop(None),
-            (End::Mismatch(what), _) => Next::Mismatch(what),
             (End::Halted(why), _) => Next::Halted(why),
             (End::Damaged(_), Self::Member(member)) if member.is_stopping() => Next::Stop(None),
             (End::Damaged(what), Self::Member(member)) => {

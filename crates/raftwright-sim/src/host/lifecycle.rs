@@ -425,7 +425,6 @@ impl Process {
             Next::Halted(why) if is_disk_fault(&why) => {
                 self.ends.get_or_insert(why.to_string());
             }
-            Next::Mismatch(why) => world.checkers.fail("starts", why),
             Next::Halted(why) => world.checkers.fail("starts", why.to_string()),
         }
 

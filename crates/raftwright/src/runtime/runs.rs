@@ -158,7 +158,6 @@ fn end_run(
             carry_over.damage = Some(what);
             Ok(ControlFlow::Continue(()))
         }
-        Next::Mismatch(what) => Err(Failure::new(FailureClass::InitialMembers, what)),
         Next::Halted(Halt::TooNew(what)) => Err(Failure::new(FailureClass::TooNew, what)),
         Next::Halted(Halt::StateMachine(what, source)) => {
             Err(Failure { class: FailureClass::StateMachine, what, source })

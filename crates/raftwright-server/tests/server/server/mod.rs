@@ -182,7 +182,7 @@ fn a_cluster_of_one_member_is_stored_before_it_starts() {
 }
 
 #[test]
-fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
+fn a_server_that_meets_another_list_warns_and_keeps_waiting() {
     let (mut server, dial) = initial_member();
     server.handle_dial_result(Time(0), dial, Ok((GUEST, NO_KEY)));
     server.handle_frames(Time(0), GUEST, vec![welcome(2)], 0);
@@ -199,12 +199,10 @@ fn a_server_with_a_wrong_list_informs_the_others_before_it_ends() {
             server.handle_frames(Time(1), GUEST, vec![Frame::Bootstrap(report)], 0);
         }
     }
-    server.step(Time(T / 2), &mut NoHooks);
+    server.step(Time(10 * T), &mut NoHooks);
+    let actions = format!("{:?}", take(&mut server));
+    assert!(actions.contains("the lists of initial members differ"), "{actions}");
     assert_eq!(server.take_end(), None);
-    server.step(Time(T / 2 + 1), &mut NoHooks);
-    take(&mut server);
-    let Some(End::Mismatch(why)) = server.take_end() else { panic!("the server does not end") };
-    assert!(why.contains("the lists of initial members differ"), "{why}");
 }
 
 /// Returns the identity of member 1 in a cluster with the given addresses.
