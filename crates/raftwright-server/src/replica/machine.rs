@@ -23,6 +23,7 @@ use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload, time_of};
+use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, Reason, Refusal, RequestName, UserId};
@@ -110,6 +111,8 @@ pub struct Machine {
     pub(super) next_wake: Option<u64>,
     /// Whether the state machine was full after its last job, or when it last rejected a command.
     pub(super) was_full: bool,
+    /// Usage of the state machine's limited parts as of the last job.
+    last_usage: Arc<[Usage]>,
     /// Whether [`Maintenance::reclaim`](crate::Maintenance::reclaim) has work left. If so, another
     /// job is due.
     pub(super) has_maintenance_work: bool,
@@ -157,6 +160,7 @@ impl Machine {
             revision: 0,
             next_wake: None,
             was_full: false,
+            last_usage: Arc::default(),
             has_maintenance_work: false,
             files: None,
             file_needs: FileNeeds::default(),
@@ -265,6 +269,18 @@ impl Machine {
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
         self.file_needs = self.apply.file_needs();
+        self.measure_usage();
+    }
+
+    /// Updates [`Self::last_usage`].
+    pub(super) fn measure_usage(&mut self) {
+        self.last_usage = self.apply.usage().into();
+    }
+
+    /// Returns the usage of the state machine's limited parts as of the last job. Unlike the state
+    /// itself, it is also available while the next job runs.
+    pub(super) fn last_usage(&self) -> Vec<Usage> {
+        self.last_usage.to_vec()
     }
 
     pub(super) fn has_changes(&self, query: &Bytes, since: u64) -> bool {
@@ -359,6 +375,7 @@ impl Machine {
         self.users = Arc::clone(&other.users);
         self.member_data = Arc::clone(&other.member_data);
         self.was_full = other.was_full;
+        self.last_usage = Arc::clone(&other.last_usage);
         self.awaits_bump = other.awaits_bump;
         self.backup_nonce = other.backup_nonce;
         self.outvoted_at = other.outvoted_at;

@@ -251,6 +251,7 @@ impl Replica {
             diverged_at: None,
         };
 
+        replica.machine.measure_usage();
         match replica.machine.divergence.take() {
             Some(divergence) => replica.stop_serving(divergence),
             None => replica.machine.make_current(),

@@ -48,8 +48,11 @@ impl Replica {
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let status = self.raft.status();
-        // During a job, `self.machine` is an empty placeholder, so the usage is unknown.
-        let usage = if self.is_machine_busy() { Vec::new() } else { self.machine.apply.usage() };
+        // A job may be modifying the state, so its size cannot be read now.
+        let usage = match self.idle_machine() {
+            Some(machine) => machine.apply.usage(),
+            None => self.machine.last_usage(),
+        };
         let named = |id| (id, self.address_of(id).unwrap_or_default().to_owned());
         // The core of a diverged member still campaigns, or briefly remains the leader, but its
         // messages are dropped. Report a follower without a leader instead.
