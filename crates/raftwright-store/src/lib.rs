@@ -537,6 +537,10 @@ impl StateMachine for Store {
 }
 
 impl FileStorage for Store {
+    // A restore loads a small store into memory, which would double the configured cache size.
+    // The simulator restores checkpoints at every restart instead.
+    const CHECKS_CHECKPOINTS: bool = false;
+
     fn use_files(&mut self, files: StateFiles) {
         self.map.use_files(files, &self.storage);
     }

@@ -234,6 +234,7 @@ pub struct Extensions<M: StateMachine> {
     /// [`StateMachine::snapshot`], which does not need the write lock.
     pub(super) checkpoint: Option<Checkpoint<M>>,
     pub(super) restore: Restore<M>,
+    pub(super) checks_checkpoints: bool,
     pub(super) file_needs: fn(&M) -> FileNeeds,
     pub(super) adds_data: fn(&M::Command) -> bool,
 }
@@ -273,6 +274,7 @@ impl<M: StateMachine> Extensions<M> {
         },
         file_needs: |_| FileNeeds::default(),
         adds_data: |_| true,
+        checks_checkpoints: false,
     };
 
     /// Calls [`Maintenance::reclaim`] if that trait is enabled, and otherwise returns `false`.
@@ -355,6 +357,7 @@ impl<M: StateMachine> Extensions<M> {
             restore: M::restore_checkpoint,
             file_needs: M::file_needs,
             adds_data: M::adds_data,
+            checks_checkpoints: M::CHECKS_CHECKPOINTS,
             ..self
         }
     }

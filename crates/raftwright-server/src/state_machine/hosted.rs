@@ -16,6 +16,7 @@
 
 use std::any::Any;
 use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -105,8 +106,7 @@ pub trait DynStateMachine: Send {
     fn checkpoint(&self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Returns the check that a snapshot must pass before it is stored. Returns `None` for a state
-    /// in a database or in files, because the check needs a second copy of the state and there is
-    /// no room for one.
+    /// in a database, because there is no second database to restore the snapshot into.
     fn snapshot_check(&self) -> Option<SnapshotCheck>;
 
     /// Gives the state machine the directory in which to create its files.
@@ -221,6 +221,8 @@ enum Backend<M> {
     Database {
         committed: fn(&M) -> io::Result<Option<Bytes>>,
         commit: fn(&mut M, &[u8]) -> io::Result<()>,
+        /// Whether this process has read a commit record back after writing it.
+        is_checked: AtomicBool,
     },
 }
 
@@ -264,7 +266,11 @@ impl<M: StateMachine> Hosted<M> {
     {
         Self::with_backend(
             machine,
-            Backend::Database { committed: M::committed, commit: M::commit },
+            Backend::Database {
+                committed: M::committed,
+                commit: M::commit,
+                is_checked: AtomicBool::new(false),
+            },
         )
     }
 
@@ -433,7 +439,13 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         match &*self.backend {
             Backend::Snapshot(create) => {
                 let create = Arc::clone(create);
-                Some(Box::new(move |snapshot| snapshot_check::check(snapshot, &*create)))
+                Some(Box::new(move |snapshot, _, _| snapshot_check::check(snapshot, &*create)))
+            }
+            Backend::Files(create) if M::EXTENSIONS.checks_checkpoints => {
+                let create = Arc::clone(create);
+                Some(Box::new(move |checkpoint, dir, files| {
+                    snapshot_check::check_checkpoint(checkpoint, dir, files, &*create)
+                }))
             }
             Backend::Files(_) | Backend::Database { .. } => None,
         }
@@ -542,8 +554,20 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     }
 
     fn commit(&self, record: &[u8]) -> io::Result<()> {
-        let Backend::Database { commit, .. } = &*self.backend else { return Ok(()) };
-        self.state.change(|state| commit(state, record))
+        let Backend::Database { commit, is_checked, .. } = &*self.backend else {
+            return Ok(());
+        };
+        self.state.change(|state| commit(state, record))?;
+
+        // The log is compacted up to this commit, and a restart finds its place by the record.
+        if !is_checked.swap(true, Ordering::Relaxed) && self.committed()?.as_deref() != Some(record)
+        {
+            return Err(io::Error::other(
+                "`committed` does not return the record that was passed to `commit`, so the member \
+                 could not restart from its database; the log was not compacted",
+            ));
+        }
+        Ok(())
     }
 
     fn share(&self) -> Box<dyn DynStateMachine> {

@@ -126,10 +126,22 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Where possible, share data with the snapshot instead of copying it, for example through an
     /// `Arc`.
     ///
-    /// If the state is in memory, the node verifies each snapshot before storing it. It restores
-    /// the snapshot into a new state machine and compares the bytes that [`Snapshot::hash`] writes
-    /// for both states, ignoring their order. If the restore or the comparison fails, the snapshot
-    /// fails.
+    /// The node deletes log entries only after it has checked what replaces them. The check depends
+    /// on where the state is stored:
+    ///
+    /// - In memory: the node restores each snapshot into a new state machine, and compares the
+    ///   bytes that [`Snapshot::hash`] writes for both states, ignoring their order. If the restore
+    ///   or the comparison fails, the snapshot fails. One check runs at a time, and needs memory for
+    ///   the encoded snapshot and for one more copy of the state. It cannot need less than that
+    ///   copy, because only [`Self::restore`] understands the bytes, and it builds the whole state.
+    /// - In [files](FileStorage): the node [restores each
+    ///   checkpoint](FileStorage::CHECKS_CHECKPOINTS) into a new state machine that shares the
+    ///   files. It does not compare the states, because that would read all files twice.
+    /// - In a [database](DiskStateMachine): the database replaces the log entries, so the node
+    ///   reads back the first commit record of each process, and stops if it differs. A snapshot
+    ///   cannot be checked, because the node has only one database and `restore` would overwrite
+    ///   it. Snapshots are used only by other members and by backups, so test them with
+    ///   `testing::check_on_disk`.
     ///
     /// # Errors
     /// Return an error if the state cannot be encoded. What happens next depends on where the state

@@ -7,15 +7,20 @@
 //!
 //! To catch such bugs, each snapshot is restored into a new state machine, and the two states are
 //! compared. Every snapshot is checked because the bug may only appear with certain data.
+//!
+//! [`StateMachine::snapshot`] describes what can be checked for each kind of persistence.
 
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use raftwright_log::{ListedFile, StateFiles};
+
 use super::{CodecError, Snapshot, StateMachine};
 
-/// A function that restores a snapshot into a new state machine and fails unless the result is the
-/// same state.
-pub type SnapshotCheck = Box<dyn Fn(&dyn Snapshot) -> Result<(), CodecError> + Send>;
+/// A function that restores a snapshot into a new state machine, and fails if that does not work.
+/// It also receives the directory for state files, and the files that the snapshot lists.
+pub type SnapshotCheck =
+    Box<dyn Fn(&dyn Snapshot, &StateFiles, &[ListedFile]) -> Result<(), CodecError> + Send>;
 
 /// A placeholder for a snapshot that the state machine failed to capture. It returns the error when
 /// it is written or hashed. The server therefore needs only one error path, whether a state machine
@@ -33,8 +38,31 @@ pub(super) fn check<M: StateMachine>(
     snapshot: &dyn Snapshot,
     create: &dyn Fn() -> M,
 ) -> Result<(), CodecError> {
+    without_panic(|| restore_and_compare(snapshot, create()))
+}
+
+/// Checks a checkpoint by restoring it into an empty state machine returned by `create`. The states
+/// are not compared, because that would read all files twice.
+pub(super) fn check_checkpoint<M: StateMachine>(
+    checkpoint: &dyn Snapshot,
+    dir: &StateFiles,
+    files: &[ListedFile],
+    create: &dyn Fn() -> M,
+) -> Result<(), CodecError> {
+    without_panic(|| {
+        let mut bytes = Vec::new();
+        checkpoint.write(&mut bytes).map_err(as_codec_error)?;
+        let mut machine = create();
+        (M::EXTENSIONS.use_files)(&mut machine, dir.clone());
+        (M::EXTENSIONS.restore)(&mut machine, &mut &bytes[..], files.to_vec())
+            .map_err(|error| CodecError::with_source("the checkpoint could not be restored", error))
+    })
+}
+
+/// Runs a check, and turns a panic into an error.
+fn without_panic(check: impl FnOnce() -> Result<(), CodecError>) -> Result<(), CodecError> {
     // It is safe to continue after a panic, because only the temporary state machine is modified.
-    match catch_unwind(AssertUnwindSafe(|| restore_and_compare(snapshot, create()))) {
+    match catch_unwind(AssertUnwindSafe(check)) {
         Ok(result) => result,
         Err(_panic) => Err(CodecError::new(
             "the state machine panicked while its snapshot was written or restored",

@@ -380,13 +380,15 @@ fn file_error(snapshots: &Snapshots, source: io::Error) -> SnapshotError {
 /// Returns [`SnapshotError::Unencodable`] if the state cannot be encoded, or cannot be restored
 /// from its encoding. Also fails if the disk is full or a write fails.
 pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo, SnapshotError> {
+    let state = frozen.state();
+    let dir = snapshots.state_files();
+    let files = state.files(&dir).map_err(|error| file_error(snapshots, error))?;
+
     // Check before writing, because startup, peers and backups will use any snapshot file that
     // exists.
-    frozen.check().map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
+    let checked = frozen.check(&dir, &files);
+    checked.map_err(|error| SnapshotError::Unencodable { source: error.into() })?;
 
-    let state = frozen.state();
-    let files =
-        state.files(&snapshots.state_files()).map_err(|error| file_error(snapshots, error))?;
     let written = snapshots.write(frozen.at(), &frozen.own(), files, |to| state.write(to));
     written.map_err(|error| match error {
         // A database state has no snapshot check, so this is the first time that it is encoded. An

@@ -25,6 +25,7 @@ struct Jobs {
     by_priority: BTreeMap<(u8, u64), Value>,
     plain: Vec<Value>,
     cost: f64,
+    commit_record: Option<Vec<u8>>,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -87,13 +88,14 @@ impl Queries for Jobs {
     }
 }
 
-/// A database that stores nothing. This is sufficient because the node is never restarted.
+/// A database that is only in memory. This is sufficient because the node is never restarted.
 impl DiskStateMachine for Jobs {
     fn committed(&self) -> io::Result<Option<Bytes>> {
-        Ok(None)
+        Ok(self.commit_record.clone().map(Bytes::from))
     }
 
-    fn commit(&mut self, _checkpoint: &[u8]) -> io::Result<()> {
+    fn commit(&mut self, record: &[u8]) -> io::Result<()> {
+        self.commit_record = Some(record.to_vec());
         Ok(())
     }
 }

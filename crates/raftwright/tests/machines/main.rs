@@ -13,6 +13,7 @@ mod leases;
 mod metrics;
 mod on_disk;
 mod reads;
+mod restorable;
 mod verification;
 
 use std::time::Duration;
