@@ -290,7 +290,7 @@ impl From<ClientError> for Status {
             Some(Reason::TooLarge { .. }) => Self::too_large(&error),
             Some(Reason::Invalid(_)) => Self::refusal(Code::FailedPrecondition, &error),
             Some(Reason::Denied { what }) => Self::permission_denied(what),
-            Some(Reason::ShuttingDown | Reason::Removed { .. }) => {
+            Some(Reason::ShuttingDown | Reason::Removed { .. } | Reason::FilesLost) => {
                 Self::stopped().because(format_args!("{error}; use another member"))
             }
             // Nothing was applied, but etcd reports a timeout in these situations, so clients

@@ -663,7 +663,7 @@ pub struct Refusal {
     pub outcome: u32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 50, 51, 52")]
+    #[prost(oneof = "refusal::Reason", tags = "10, 11, 12, 13, 14, 15, 16, 17, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 50, 51, 52")]
     pub reason: ::core::option::Option<refusal::Reason>,
 }
 /// Nested message and enum types in `Refusal`.
@@ -732,6 +732,8 @@ pub mod refusal {
         IdempotencyKeyReused(u64),
         #[prost(uint64, tag = "47")]
         IdempotencyKeysFull(u64),
+        #[prost(message, tag = "48")]
+        FilesLost(super::Empty),
         #[prost(message, tag = "50")]
         HasCluster(super::Empty),
         #[prost(message, tag = "51")]

@@ -434,6 +434,7 @@ impl Builder {
         let files = layout::member_dir(&self.dir);
         let disk = RealDisk::open(&files)
             .and_then(RealDisk::keeping_owner)
+            .and_then(RealDisk::expecting_present_files)
             .map_err(|error| Failure::of_directory("use", &self.dir, error))?;
         let (dir, key) = open_data_dir(Arc::new(disk), holder, state_machine)?;
         if files != self.dir {

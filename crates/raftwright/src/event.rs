@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raftwright_core::Index;
-use raftwright_log::{Space, SpareSegmentError};
+use raftwright_log::{SnapshotInfo, Space, SpareSegmentError};
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
 use raftwright_server::replica::{Chunk, MachineResult, Origin};
@@ -54,6 +54,10 @@ pub(crate) enum ReactorEvent {
     LogRead { request: u64, chunk: Option<Chunk> },
     /// Entries could not be read back because the log is corrupt. The string gives the location.
     LogDamaged(String),
+    /// Files of the data directory were deleted or replaced. The string describes the loss.
+    FilesLost(String),
+    /// The result of saving the state of a member that has lost files.
+    Rescued(Result<SnapshotInfo, Failure>),
     /// A worker thread failed, for example while reading entries or writing a snapshot.
     WorkFailed { failure: Failure },
     /// The result of preallocating a spare WAL segment, if the log needed one.

@@ -37,6 +37,7 @@ mod http;
 mod input;
 mod listening;
 mod logs;
+mod lost_files;
 mod map;
 mod member;
 mod membership;

@@ -43,6 +43,7 @@ fn reasons() -> Vec<Reason> {
         Reason::IdempotencyKeysFull { limit: 67_108_864 },
         Reason::OtherClient { session: 7 },
         Reason::Diverged { at: Index(7) },
+        Reason::FilesLost,
         Reason::OtherStateMachine { name: "counter".into() },
         Reason::ChangeInProgress,
         Reason::LeaderNotReady,
@@ -85,6 +86,7 @@ const fn has_example(reason: &Reason) {
         | Reason::IdempotencyKeysFull { .. }
         | Reason::OtherClient { .. }
         | Reason::Diverged { .. }
+        | Reason::FilesLost
         | Reason::OtherStateMachine { .. }
         | Reason::ChangeInProgress
         | Reason::LeaderNotReady

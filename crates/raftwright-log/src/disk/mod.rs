@@ -3,6 +3,7 @@
 //! drop, tear and corrupt writes.
 
 pub mod budget;
+mod inventory;
 mod system;
 mod trash;
 
@@ -21,6 +22,7 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use budget::{Space, Volume};
+use inventory::Inventory;
 use trash::{RemovedFile, Trash};
 
 /// Access to the files below one directory. A simulator can provide its own implementation.
@@ -61,6 +63,11 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn path(&self, name: &str) -> PathBuf;
     /// Revokes other users' access to the directory, as far as this process is permitted to.
     fn make_private(&self) {}
+    /// Checks that a restart would find the directory and its files. Returns a description if
+    /// another process has deleted, renamed, replaced or mounted over one of them.
+    fn find_loss(&self) -> Option<String> {
+        None
+    }
 }
 
 /// An open file that is read and written at explicit offsets. A simulator can replace it.
@@ -124,6 +131,8 @@ pub type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<ControlFlow<()>
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
+    /// `root` as it was resolved at first, because the working directory can change.
+    absolute_root: PathBuf,
     directory: OwnedFd,
     read_only: bool,
     /// The user and group that own new files, if this process runs as root in another user's
@@ -131,6 +140,7 @@ pub struct RealDisk {
     owner: Option<(Uid, Gid)>,
     staging: Arc<Mutex<AlignedBuffer>>,
     trash: OnceLock<Trash>,
+    inventory: Inventory,
 }
 
 #[derive(Debug)]
@@ -213,8 +223,63 @@ impl RealDisk {
     fn open_existing(root: PathBuf, read_only: bool) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(&root, flags, Mode::empty())?;
-        let (staging, trash) = (Arc::default(), OnceLock::new());
-        Ok(Self { root, directory, read_only, owner: None, staging, trash })
+        Ok(Self {
+            absolute_root: std::path::absolute(&root)?,
+            root,
+            directory,
+            read_only,
+            owner: None,
+            staging: Arc::default(),
+            trash: OnceLock::new(),
+            inventory: Inventory::default(),
+        })
+    }
+
+    /// Makes [`Disk::find_loss`] also check the files that already exist, and not only those that
+    /// this process creates.
+    pub fn expecting_present_files(self) -> io::Result<Self> {
+        if self.list(".")?.iter().any(|name| name == inventory::IDENTITY) {
+            self.inventory.add(inventory::IDENTITY, Vec::new());
+        }
+        for dir in inventory::DIRECTORIES {
+            // Recovery lists the directory too, and reports an error with more context.
+            for name in self.list(dir).unwrap_or_default() {
+                self.inventory.add(&format!("{dir}/{name}"), Vec::new());
+            }
+        }
+        Ok(self)
+    }
+
+    /// Opens an existing file, and records the handle in the inventory.
+    fn open_existing_file(&self, name: &str, read_only: bool) -> io::Result<Arc<RealFile>> {
+        let number = self.inventory.entry_number(name);
+        let file = Arc::new(self.open_file(name, OFlags::empty(), read_only)?);
+        self.inventory.add_handle(name, number, &file);
+        Ok(file)
+    }
+
+    /// Runs `change`, which removes or renames `name`, and keeps the inventory up to date.
+    fn unlink(
+        &self,
+        name: &str,
+        new_name: Option<&str>,
+        change: impl FnOnce() -> rustix::io::Result<()>,
+    ) -> io::Result<()> {
+        self.check_writable()?;
+        let handles = self.inventory.remove(name);
+        if let Some(new_name) = new_name {
+            self.inventory.remove(new_name);
+        }
+        let result = change();
+        match (result, new_name, handles) {
+            (Ok(()), Some(new_name), handles) => {
+                self.inventory.add(new_name, handles.unwrap_or_default());
+            }
+            // If a rename fails because the file is missing, the next check must report that.
+            (Err(_), Some(_), Some(handles)) => self.inventory.add(name, handles),
+            _ => {}
+        }
+        Ok(result?)
     }
 
     /// If this process runs as root, makes the directory's owner the owner of all new files.
@@ -386,11 +451,11 @@ impl Volume {
 
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(self.open_file(name, OFlags::empty(), self.read_only)?))
+        Ok(self.open_existing_file(name, self.read_only)?)
     }
 
     fn open_for_reading(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let opened = self.open_file(name, OFlags::empty(), true)?;
+        let opened = self.open_existing_file(name, true)?;
         // The `Trash` thread truncates removed files, unless a reader holds a shared lock. If the
         // thread got to this file first, the file has just been removed. On a file system without
         // locks, the thread truncates nothing.
@@ -402,13 +467,15 @@ impl Disk for RealDisk {
         if is_being_truncated || was_truncated {
             Err(io::ErrorKind::NotFound.into())
         } else {
-            Ok(Arc::new(opened))
+            Ok(opened)
         }
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.check_writable()?;
-        Ok(Arc::new(self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)?))
+        let file = Arc::new(self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)?);
+        self.inventory.add(name, vec![Arc::downgrade(&file)]);
+        Ok(file)
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
@@ -421,13 +488,12 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.check_writable()?;
-        Ok(rustix::fs::renameat(&self.directory, from, &self.directory, to)?)
+        let directory = &self.directory;
+        self.unlink(from, Some(to), || rustix::fs::renameat(directory, from, directory, to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.check_writable()?;
-        Ok(rustix::fs::unlinkat(&self.directory, name, AtFlags::empty())?)
+        self.unlink(name, None, || rustix::fs::unlinkat(&self.directory, name, AtFlags::empty()))
     }
 
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
@@ -483,6 +549,10 @@ impl Disk for RealDisk {
         if !self.read_only {
             make_private(&self.directory);
         }
+    }
+
+    fn find_loss(&self) -> Option<String> {
+        self.inventory.find_loss(&self.absolute_root, &self.directory)
     }
 }
 

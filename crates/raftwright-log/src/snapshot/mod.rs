@@ -104,7 +104,10 @@ struct FileRemovalGuard {
 }
 
 impl Snapshots {
-    pub(crate) fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
+    /// Returns the snapshots of `cluster` on `disk`. Only one such value may write to a directory,
+    /// so use [`DataDir::snapshots`](crate::DataDir::snapshots) for a data directory.
+    #[must_use]
+    pub fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
         Self { store: Arc::new(SnapshotDirectory::new(disk, cluster)) }
     }
 

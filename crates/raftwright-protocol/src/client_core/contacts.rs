@@ -133,7 +133,7 @@ const NO_LEADER: u8 = 2;
 const fn refusal_rank(reason: &Reason) -> u8 {
     match reason {
         // These reasons apply only to the contacted server.
-        Reason::NotReady | Reason::Removed { .. } | Reason::ShuttingDown => 0,
+        Reason::NotReady | Reason::Removed { .. } | Reason::ShuttingDown | Reason::FilesLost => 0,
         Reason::NotLeader { leader: Some(_) } => 1,
         Reason::NoLeader | Reason::NotLeader { leader: None } | Reason::LeaderLost => NO_LEADER,
         // The remaining reasons come from the leader itself.

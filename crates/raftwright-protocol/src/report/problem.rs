@@ -14,6 +14,12 @@ use crate::status::{AddressClaim, NodeStatus};
 /// A problem is reported if a certificate expires in less than this many seconds (30 days).
 const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
 
+/// What an operator should do about [`ProblemKind::FilesLost`].
+pub const LOST_FILES_ADVICE: &str = "the process may hold the only copy of its data, so before you \
+    stop it, save its state with etcdctl snapshot save, or with raft backup snapshot, which writes \
+    rescued.snap into its data directory. Then put the original files back and restart the server, \
+    or replace the member";
+
 /// A problem that a member has detected.
 ///
 /// Code should match on `kind` rather than on the text. The server generates the text, so that a
@@ -46,6 +52,8 @@ pub enum ProblemKind {
     StateDiffers,
     /// The member is not serving, because its log or its snapshots are corrupt.
     Damaged,
+    /// The member is not serving, because files of its data directory were deleted or replaced.
+    FilesLost,
     /// The member's last log write is corrupt, and may have contained entries that the member
     /// acknowledged.
     LostEntries,
@@ -221,8 +229,12 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     problems
 }
 
-/// Returns the kind, summary and details of the problem if the member's files are corrupt.
+/// Returns the kind, summary and details of the problem if the member's files are corrupt or lost.
 fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+    if let Some(lost) = &status.lost_files {
+        let details = format!("{lost}; the member has stopped serving and voting");
+        return Some((ProblemKind::FilesLost, "files lost", details));
+    }
     if let Some(damage) = &status.damage {
         let details = format!(
             "{damage}; the member will not serve requests or vote until a leader repairs it"

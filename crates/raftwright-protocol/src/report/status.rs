@@ -15,6 +15,10 @@ use crate::stats::Stats;
 /// clients.
 const HUNG_DISK_MS: u64 = 5000;
 
+/// Name of the file in the data directory to which a member that has [lost
+/// files](NodeStatus::lost_files) writes its snapshots.
+pub const RESCUE_FILE: &str = "rescued.snap";
+
 /// The cluster's members, its leader and any membership change in progress, as seen by one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -125,6 +129,10 @@ pub struct NodeStatus {
     /// serving and is waiting for a leader to repair it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// Describes what was deleted or replaced in the data directory while the server was running. If
+    /// this is set, the member neither serves nor votes, but its state can still be saved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_files: Option<String>,
     /// Entries that this member may have acknowledged, but has lost because its last log write is
     /// corrupt. Until a leader has resent them, the member does not campaign, and only votes for
     /// candidates whose log contains them.
@@ -195,10 +203,10 @@ impl NodeStatus {
     }
 
     /// Returns `true` if the member neither serves requests nor votes, because it has diverged or
-    /// its data is corrupt.
+    /// its data is corrupt or lost.
     #[must_use]
     pub const fn is_out_of_service(&self) -> bool {
-        self.diverged_at.is_some() || self.damage.is_some()
+        self.diverged_at.is_some() || self.damage.is_some() || self.lost_files.is_some()
     }
 
     /// Returns the reason why this server cannot serve clients, if there is a reason that does not
@@ -211,13 +219,13 @@ impl NodeStatus {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
             MembershipState::Member => {
-                use crate::ProblemKind::{Damaged, DiskHangs, Diverged};
+                use crate::ProblemKind::{Damaged, DiskHangs, Diverged, FilesLost};
                 // A slow disk makes the member unavailable only after a long stall, because the
                 // other members' disks may be no faster.
                 let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
-                    &[Damaged, Diverged, DiskHangs]
+                    &[FilesLost, Damaged, Diverged, DiskHangs]
                 } else {
-                    &[Damaged, Diverged]
+                    &[FilesLost, Damaged, Diverged]
                 };
                 kinds.iter().find_map(|kind| self.stats.problem(*kind)).map(ToString::to_string)
             }

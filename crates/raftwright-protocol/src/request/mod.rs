@@ -505,6 +505,9 @@ pub enum Reason {
         /// The committed index at which the difference was detected.
         at: Index,
     },
+    /// Files of the contacted server's data directory were deleted or replaced while it was running.
+    #[error("this server has lost files of its data directory and has stopped serving")]
+    FilesLost,
     /// The contacted server runs a different state machine than the client expects.
     #[error("the server runs the state machine {name:?}, but this client expects a different one")]
     OtherStateMachine {
@@ -683,6 +686,7 @@ impl Reason {
                 | Self::ChangeInProgress
                 | Self::NotReady
                 | Self::Diverged { .. }
+                | Self::FilesLost
                 | Self::ShuttingDown
         )
     }

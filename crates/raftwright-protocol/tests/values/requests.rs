@@ -4,7 +4,7 @@ use raftwright_protocol::{Index, InitObstacle, Reason, Refusal, RequestName, Req
 
 /// Returns a sample of each rejection reason, with its code. The codes must never change, because
 /// programs read them from the JSON output.
-fn reasons() -> [(Reason, &'static str); 33] {
+fn reasons() -> [(Reason, &'static str); 34] {
     let text = || String::from(":9990");
     [
         (Reason::NoLeader, "no_leader"),
@@ -40,6 +40,7 @@ fn reasons() -> [(Reason, &'static str); 33] {
         (Reason::CannotInit(InitObstacle::Claimed { by: text() }), "cannot_init"),
         (Reason::Invalid("no sequence".into()), "invalid"),
         (Reason::ShuttingDown, "shutting_down"),
+        (Reason::FilesLost, "files_lost"),
     ]
 }
 

@@ -409,6 +409,7 @@ fn reasons() -> Vec<Reason> {
         Reason::Invalid("why".into()),
         Reason::ShuttingDown,
         Reason::Full { what: text() },
+        Reason::FilesLost,
     ]
 }
 

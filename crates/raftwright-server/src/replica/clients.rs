@@ -103,8 +103,11 @@ impl Replica {
             let reason = Reason::CannotInit(InitObstacle::HasCluster);
             return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
-        if let Some(at) = self.diverged_at {
-            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
+        if request == Request::Snapshot && self.has_lost_files() {
+            return self.rescue_state(origin);
+        }
+        if let Some(reason) = self.stop_reason() {
+            return self.ready.refuse(origin, Outcome::NotApplied, reason);
         }
         if request == Request::Snapshot {
             return self.queue_snapshot_request(origin);

@@ -100,15 +100,19 @@ impl Replica {
         };
         // Also hide the state from the application's direct reads.
         self.machine.apply.make_current(&self.machine.users, true);
-        // Fail all requests in progress, because this member will never learn their outcome.
+        self.fail_all_requests(&Reason::Diverged { at });
+        self.ready.divergence = Some(divergence);
+    }
+
+    /// Fails all requests in progress, because this member will never learn their outcome.
+    pub(super) fn fail_all_requests(&mut self, reason: &Reason) {
         self.fail_pending_requests();
         self.forwards.handle_leader_change(None, &mut self.ready);
-        self.queries.refuse_all(&Reason::Diverged { at }, &mut self.ready);
-        self.refuse_snapshot_requests(&Reason::Diverged { at });
+        self.queries.refuse_all(reason, &mut self.ready);
+        self.refuse_snapshot_requests(reason);
         if let Some((_, origin)) = self.verifier.hash_request.take() {
-            self.ready.refuse(origin, Outcome::NotApplied, Reason::Diverged { at });
+            self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
-        self.ready.divergence = Some(divergence);
     }
 
     /// Undoes [`Self::stop_serving`]. The state must not have changed in the meantime. To the other

@@ -237,6 +237,11 @@ impl Halt {
 }
 
 impl Jobs {
+    /// Returns `true` if a committed entry could not be applied.
+    pub(super) const fn has_halted(&self) -> bool {
+        self.halted
+    }
+
     /// Records that a snapshot has replaced the state machine.
     ///
     /// If a job is still running on the old state machine, the new one has to wait for it. Running
@@ -447,10 +452,10 @@ impl Replica {
         if self.machine.applied() > before {
             self.step_core(now, Input::Applied(self.machine.applied()));
         }
-        self.queries.finish_reads(reads, self.diverged_at, &mut self.ready);
+        self.queries.finish_reads(reads, self.stop_reason().as_ref(), &mut self.ready);
         self.note_refusals(now, Asked::Read);
 
-        if let Some(frozen) = frozen {
+        if let Some(frozen) = frozen.filter(|_| !self.has_lost_files()) {
             self.use_frozen_state(frozen);
         }
         self.follow_database_commits(now);

@@ -75,6 +75,7 @@ mod idempotency;
 mod jobs;
 mod limits;
 mod log;
+mod lost_files;
 mod machine;
 mod member_data;
 mod members;
@@ -187,6 +188,9 @@ pub struct Replica {
     leader_digest: Option<LogDigest>,
     /// Index at which this member stopped serving, if it has. See [`Self::stop_serving`].
     diverged_at: Option<Index>,
+    /// Set if this member has stopped serving because it has lost files. `diverged_at` is then set
+    /// too.
+    lost_files: Option<lost_files::LostFiles>,
 }
 
 impl Replica {
@@ -249,6 +253,7 @@ impl Replica {
             needs_step: false,
             leader_digest: None,
             diverged_at: None,
+            lost_files: None,
         };
 
         replica.machine.measure_usage();

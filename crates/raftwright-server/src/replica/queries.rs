@@ -323,7 +323,7 @@ impl Queries {
     pub(super) fn finish_reads(
         &mut self,
         reads: Vec<(ReadNumber, PendingRead, ReadResult)>,
-        diverged_at: Option<Index>,
+        stop_reason: Option<&Reason>,
         ready: &mut Ready,
     ) {
         let closed_connections = std::mem::take(&mut self.closed_connections);
@@ -332,8 +332,7 @@ impl Queries {
                 self.subtract_read_bytes(&read);
                 continue;
             }
-            let diverged = diverged_at.map(|at| Reason::Diverged { at });
-            let answer = match (diverged, result) {
+            let answer = match (stop_reason.cloned(), result) {
                 (Some(reason), _) | (None, ReadResult::Refused(reason)) => {
                     Answer::Refused(Refusal::not_applied(reason))
                 }

@@ -233,6 +233,11 @@ impl ReplicaSnapshots {
         self.is_file_needed.then_some(self.not_before)
     }
 
+    /// Returns `true` while a snapshot is being written.
+    pub(super) const fn is_writing(&self) -> bool {
+        self.writing.is_some()
+    }
+
     /// Returns `true` while a snapshot is being written or sent.
     pub(super) fn uses_files(&self) -> bool {
         self.writing.is_some() || !self.sent.is_empty()
@@ -264,6 +269,13 @@ impl Replica {
         for origin in self.snapshots.requesters.drain(..) {
             self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
+    }
+
+    /// Forgets the snapshot that is being written, and rejects the requests that wait for it.
+    pub(super) fn abandon_snapshot(&mut self, reason: &Reason) {
+        self.snapshots.writing = None;
+        let waiting = std::mem::take(&mut self.snapshots.waiting);
+        self.ready.reply_all(waiting, &Refusal::not_applied(reason.clone()).into());
     }
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.

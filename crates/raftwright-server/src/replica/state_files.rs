@@ -152,6 +152,9 @@ impl Replica {
     /// Starts the background work and the scrub step that are due, and advances a resync.
     pub(super) fn schedule_file_work(&mut self, now: Time) {
         self.file_scheduler.last_step = now;
+        if self.has_lost_files() {
+            return;
+        }
         self.continue_resync_wait(now);
         if self.has_stopped_applying() {
             return;

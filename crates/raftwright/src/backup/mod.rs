@@ -51,6 +51,7 @@ pub use raftwright_backup::{BackupSummary, HashComparison, Point, RestoreReport,
 pub use raftwright_log::ReadProgress;
 pub use restore::{Restore, open_saved};
 pub use salvage::Salvaged;
+pub(crate) use save::rescue;
 pub use save::{Saved, save_newest_snapshot};
 pub use source::{Progress, Source};
 pub use survivor::Survivor;

@@ -7,7 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::{fs, thread};
 
 use raftwright_core::LogId;
-use raftwright_log::{Disk, InspectError, MemberIdentity, RealDisk, Snapshots, snapshots_of};
+use raftwright_log::{
+    Disk, InspectError, MemberIdentity, RealDisk, SnapshotInfo, Snapshots, snapshots_of,
+};
+use raftwright_protocol::status::RESCUE_FILE;
+use raftwright_server::replica::FrozenState;
+use raftwright_server::storage::snapshots::write;
 use tokio::sync::oneshot;
 
 use super::ReadProgress;
@@ -118,6 +123,26 @@ fn remove_outdated(file: &Path, why: String) -> String {
             file.display()
         ),
     }
+}
+
+/// Saves the state of a member that has lost files as [`RESCUE_FILE`] in its data directory `dir`,
+/// which is created again if necessary.
+pub(crate) fn rescue(
+    frozen: &FrozenState,
+    cluster: u128,
+    dir: &Path,
+) -> Result<SnapshotInfo, Failure> {
+    // A backup file is made from a stored snapshot, so store the snapshot in a temporary directory.
+    let temporary = dir.join(format!("{RESCUE_FILE}.making-{}", rand::random::<u32>()));
+    let failed = |error| Failure::of_directory("write", dir, error);
+    let snapshots = Snapshots::new(Arc::new(RealDisk::open(&temporary).map_err(failed)?), cluster);
+    let saved = write(&snapshots, frozen).map_err(Failure::from).and_then(|info| {
+        save(&snapshots, &dir.join(RESCUE_FILE), true, &mut |_| {})?;
+        Ok(info)
+    });
+    let removed = fs::remove_dir_all(&temporary).map_err(failed);
+    let info = saved?;
+    removed.map(|()| info)
 }
 
 /// Opens the data directory of a current or former member in read-only mode.

@@ -24,17 +24,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raftwright_core::Time;
-use raftwright_log::{DataDir, Space, SpareMaker};
+use raftwright_log::{DataDir, SnapshotInfo, Space, SpareMaker};
 use raftwright_protocol::stats::complete_status;
+use raftwright_protocol::status::RESCUE_FILE;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{MachineResult, Origin};
+use raftwright_server::replica::{FrozenState, MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
+use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
+use crate::backup::rescue;
 use crate::batch::{Call, Caller, Inbox, Submission, deliver};
 use crate::budget::ConnectionPermit;
 use crate::event::{NodeRequest, ReactorEvent};
@@ -59,6 +62,9 @@ use crate::{Failure, Leadership, Membership};
 /// Maximum number of times that one cycle yields to the reader tasks to collect more events.
 const READ_ROUNDS_MAX: u32 = 32;
 
+/// Interval at which a member checks that its files still exist.
+const HOST_CHECK_INTERVAL_MS: u64 = 1000;
+
 /// The worker threads of a member, which write the log, handle snapshots and do other disk I/O.
 #[derive(Debug)]
 pub(crate) struct Workers {
@@ -66,6 +72,7 @@ pub(crate) struct Workers {
     pub(crate) backup: Option<crate::workers::backup::BackupThread>,
     pub(crate) wal: Wal,
     pub(crate) helper: Worker<HelperJob>,
+    pub(crate) host: Worker<()>,
     pub(crate) snapshots: SnapshotThreads,
     pub(crate) spares: SpareMaker,
 }
@@ -93,6 +100,8 @@ pub(crate) struct Reactor<'a> {
     scans: WaitingScans,
     /// When the most recent state machine job started.
     job_began: Instant,
+    /// When the next check of the host is due.
+    host_check_at: Time,
     /// A fatal error. Once it is set, the remaining actions are dropped and the run stops.
     failure: Option<Failure>,
 }
@@ -119,6 +128,7 @@ impl<'a> Reactor<'a> {
             calls: CallTracker::default(),
             scans: WaitingScans::default(),
             job_began: Instant::now(),
+            host_check_at: Time(0),
             failure: None,
         }
     }
@@ -155,6 +165,7 @@ impl<'a> Reactor<'a> {
             self.server.next_deadline(),
             self.context.clients.next_deadline(),
             self.scans.next_deadline(),
+            self.workers.as_ref().map(|_| self.host_check_at),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -201,6 +212,10 @@ impl<'a> Reactor<'a> {
         count(&self.context.observed.counters.wakeups);
         self.handle_wal_report();
         let now = self.context.now();
+        if self.host_check_at <= now {
+            self.host_check_at = now + HOST_CHECK_INTERVAL_MS;
+            self.with_workers(|workers| workers.host.submit(()));
+        }
         let since_us = self.context.observed.now_us();
         self.context.clients.send_requests(now, since_us, &mut self.server);
         if let Some(member) = self.server.member_mut() {
@@ -215,15 +230,15 @@ impl<'a> Reactor<'a> {
 
     /// Passes the results of log writes and compactions to the member.
     fn handle_wal_report(&mut self) {
+        if self.has_lost_files() {
+            return;
+        }
         let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) else {
             return;
         };
         let report = match workers.wal.take_report() {
             Ok(report) => report,
-            Err(failure) => {
-                self.failure = Some(failure);
-                return;
-            }
+            Err(failure) => return self.fail(failure),
         };
 
         if let Some(durable) = report.durable {
@@ -370,7 +385,11 @@ impl<'a> Reactor<'a> {
                     member.handle_log_read(now, request, chunk);
                 }
             }
-            ReactorEvent::WorkFailed { failure } => self.failure = Some(failure),
+            ReactorEvent::WorkFailed { failure } => self.fail(failure),
+            ReactorEvent::FilesLost(what) => self.handle_lost_files(what),
+            ReactorEvent::Rescued(result) => self.finish_rescue(result),
+            // The job began before the loss, so its result says nothing about the files.
+            ReactorEvent::Snapshot(_) if self.has_lost_files() => {}
             ReactorEvent::LogDamaged(what) => self.handle_log_damage(what),
             ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
             ReactorEvent::Spare { result } => {
@@ -407,8 +426,66 @@ impl<'a> Reactor<'a> {
     }
 
     fn handle_log_damage(&mut self, what: String) {
+        self.check_files();
         if let Some(member) = self.server.member_mut() {
             member.handle_log_damaged(what);
+        }
+    }
+
+    /// Stops the node, unless the failure is a consequence of lost files. In that case, the process
+    /// keeps running so that its state can be saved.
+    fn fail(&mut self, failure: Failure) {
+        self.check_files();
+        if self.has_lost_files() {
+            notice::emit(&Notice::Warning(format!("after the loss of files: {failure}")));
+        } else {
+            self.failure = Some(failure);
+        }
+    }
+
+    /// Checks for lost files immediately, because an I/O error can precede the periodic check.
+    fn check_files(&mut self) {
+        if let Some(what) = self.dir.disk().find_loss() {
+            self.handle_lost_files(what);
+        }
+    }
+
+    fn has_lost_files(&self) -> bool {
+        self.server.member().is_some_and(|member| member.replica().has_lost_files())
+    }
+
+    fn handle_lost_files(&mut self, what: String) {
+        if !self.has_lost_files()
+            && let Some(member) = self.server.member_mut()
+        {
+            member.handle_lost_files(self.context.now(), what);
+        }
+    }
+
+    /// Starts saving the state of a member that has lost files.
+    fn begin_rescue(&mut self, frozen: Box<FrozenState>) {
+        let Some(member) = self.server.member() else { return };
+        let cluster = member.identity().cluster;
+        let (dir, events) = (self.context.observed.dir.clone(), self.context.sender.clone());
+        let save =
+            move || events.send(ReactorEvent::Rescued(rescue(&frozen, cluster, &dir))).is_ok();
+        if let Err(error) = notice::spawn("raft-save", save) {
+            self.finish_rescue(Err(Failure::cannot("start a thread")(error)));
+        }
+    }
+
+    fn finish_rescue(&mut self, result: Result<SnapshotInfo, Failure>) {
+        let done = match result {
+            Ok(info) => {
+                let file = self.context.observed.dir.join(RESCUE_FILE);
+                let text = format!("saved the state at {} as {}", info.id, file.display());
+                notice::emit(&Notice::Fact(text));
+                SnapshotDone::Written(Ok(info))
+            }
+            Err(failure) => SnapshotDone::Unencodable(failure.what),
+        };
+        if let Some(member) = self.server.member_mut() {
+            member.handle_snapshot_done(self.context.now(), done);
         }
     }
 
@@ -559,6 +636,9 @@ impl<'a> Reactor<'a> {
             Action::Compact(compaction) => {
                 self.with_workers(|workers| workers.wal.compact(compaction))
             }
+            Action::Snapshot(SnapshotJob::Write(frozen)) if self.has_lost_files() => {
+                self.begin_rescue(frozen);
+            }
             Action::Snapshot(job) => self.with_workers(|workers| workers.snapshots.submit(job)),
             Action::MakeSegment => {
                 self.with_workers(|workers| workers.helper.submit(HelperJob::Spare))
@@ -614,17 +694,23 @@ impl<'a> Reactor<'a> {
 
     /// Calls `act` with the worker threads. They exist only while the server is a member, and only
     /// a member emits actions that need them.
+    ///
+    /// Does nothing after a loss of files, because the operator may be putting files back.
     fn with_workers(&self, act: impl FnOnce(&Workers)) {
-        if let Some(workers) = &self.workers {
+        if let Some(workers) = &self.workers
+            && !self.has_lost_files()
+        {
             act(workers);
         }
     }
 
     /// Updates this server's identity in the data directory. A failure stops the node.
     fn store_identity(&mut self, write: impl FnOnce(&mut DataDir) -> io::Result<()>) {
-        if let Err(error) = write(self.dir) {
+        if !self.has_lost_files()
+            && let Err(error) = write(self.dir)
+        {
             let doing = "write this server's identity to the data directory";
-            self.failure = Some(Failure::cannot(doing)(error));
+            self.fail(Failure::cannot(doing)(error));
         }
     }
 

@@ -35,10 +35,10 @@ use crate::notice;
 use crate::runtime::context::NodeContext;
 use crate::runtime::listen::ListenAddress;
 use crate::runtime::reactor::{Reactor, Workers};
-use crate::workers::helper;
 use crate::workers::output::{Lines, OutputThread};
 use crate::workers::snapshots::SnapshotThreads;
 use crate::workers::wal::Wal;
+use crate::workers::{helper, host};
 use crate::{Failure, FailureClass};
 
 /// Delay between attempts to open the log while the disk is full.
@@ -331,11 +331,14 @@ fn create_member(
         .map_err(Failure::cannot("start a thread"))?;
     let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;
+    let host = host::start(Arc::clone(dir.disk()), context.sender.clone())
+        .map_err(Failure::cannot("start a thread"))?;
     let workers = Workers {
         #[cfg(feature = "backup")]
         backup,
         wal,
         helper,
+        host,
         snapshots,
         spares,
     };

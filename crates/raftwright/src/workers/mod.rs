@@ -4,6 +4,7 @@
 #[cfg(feature = "backup")]
 pub(crate) mod backup;
 pub(crate) mod helper;
+pub(crate) mod host;
 pub(crate) mod output;
 pub(crate) mod readers;
 pub(crate) mod snapshots;

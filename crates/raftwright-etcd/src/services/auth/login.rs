@@ -214,7 +214,9 @@ impl Etcd {
         // the users.
         let is_voter = status.members.iter().any(|member| member.voter && member.id == status.id);
         let has_replayed = status.commit_index.0 > 0 && status.applied_index >= status.commit_index;
-        is_voter && has_replayed && !status.is_out_of_service() && self.state_has_users().await
+        // A member that has lost its files has a correct state, which an operator needs to save.
+        let is_usable = status.lost_files.is_some() || has_replayed && !status.is_out_of_service();
+        is_voter && is_usable && self.state_has_users().await
     }
 
     /// Returns `false` if this member is a standby that has not yet imported the users of its

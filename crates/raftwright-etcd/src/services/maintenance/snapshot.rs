@@ -63,7 +63,9 @@ impl MaintenanceService<'_> {
         let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
         let read =
             |store: &Store| (store.map_view(), compacted_revision(store), store.awaits_import());
-        let read = self.etcd.node.read(consistency, read).await;
+        // A member that has lost its files rejects every client's read, but not its own.
+        let node = if is_local { &self.etcd.own } else { &self.etcd.node };
+        let read = node.read(consistency, read).await;
         // Check again, because the user may have lost the permission since the call started.
         self.etcd.check_administrator(self.etcd.node.user())?;
         let (map, compacted, awaits_import) = read?;

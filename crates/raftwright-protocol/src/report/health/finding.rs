@@ -145,6 +145,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::Diverged
         | Kind::StateDiffers
         | Kind::Damaged
+        | Kind::FilesLost
         | Kind::CorruptFile
         | Kind::LostEntries
         | Kind::DiskNearlyFull
@@ -174,6 +175,7 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Damaged | Kind::CorruptFile | Kind::LostEntries => {
             "keep the other members running so that they can repair this one, and check its disk"
         }
+        Kind::FilesLost => crate::LOST_FILES_ADVICE,
         Kind::Diverged | Kind::StateDiffers => {
             "keep the data directories, and compare the members with raft verify"
         }

@@ -154,6 +154,9 @@ impl Diagnosis {
             unavailable.into_iter().partition(|server| server.is_member(self.cluster));
         let (diverged, damaged): (Vec<_>, Vec<_>) =
             out_of_service.into_iter().partition(has_diverged);
+        let has_lost_files = |it: &&Server| it.status().is_some_and(|it| it.lost_files.is_some());
+        let (without_files, damaged): (Vec<_>, Vec<_>) =
+            damaged.into_iter().partition(has_lost_files);
         let (emptied, silent): (Vec<_>, Vec<_>) =
             absent.into_iter().partition(|server| server.is_emptied());
         let describe = |servers: Vec<&Server>, singular: &str, plural: &str| {
@@ -163,6 +166,7 @@ impl Diagnosis {
         let causes = [
             describe(silent, "does not respond", "do not respond"),
             describe(emptied, "has lost all data", "have lost all data"),
+            describe(without_files, "has lost files", "have lost files"),
             describe(damaged, "has corrupt data", "have corrupt data"),
             describe(diverged, "has diverged", "have diverged"),
         ];
@@ -185,7 +189,9 @@ impl Diagnosis {
     fn plan_recovery(&self) -> Option<Remedy> {
         let survivors = self.available_voters().filter_map(|it| Some((it, it.status()?)));
         let (survivor, status) = survivors.max_by_key(|(_, status)| status.last_log_id)?;
-        let is_damaged = |server: &Server| server.status().is_some_and(|it| it.damage.is_some());
+        let is_damaged = |server: &Server| {
+            server.status().is_some_and(|it| it.damage.is_some() || it.lost_files.is_some())
+        };
         let without_data = self.voters().filter(|it| it.is_emptied() || is_damaged(it)).count();
         let can_regain_quorum =
             self.has_majority(|it| it.is_available(self.cluster) || it.answer.is_err());

@@ -35,7 +35,7 @@ use raftwright_log::{MemberIdentity, RecoveredLog, Space, SpareSegmentError};
 use raftwright_protocol::earlier_starts::NAMED_MAX;
 use raftwright_protocol::hello::{Boot, Protocols};
 use raftwright_protocol::stats::Counters;
-use raftwright_protocol::{Request, hello};
+use raftwright_protocol::{LOST_FILES_ADVICE, Request, hello};
 
 use super::action::Action;
 use super::claims::Claims;
@@ -411,6 +411,15 @@ impl Member {
         }
     }
 
+    /// Handles the loss of files of the data directory. See [`Replica::lose_files`].
+    pub fn handle_lost_files(&mut self, now: Time, what: String) {
+        let text =
+            format!("files lost: {what}; this member has stopped serving; {LOST_FILES_ADVICE}");
+        self.actions.push(Action::RecordEvent("damage", text.clone()));
+        self.actions.push(Action::Log(Notice::Warning(text)));
+        self.replica.lose_files(now, what);
+    }
+
     /// Records that the log on disk now begins after the entry `start`.
     pub fn handle_compacted(&mut self, now: Time, start: LogId) {
         self.replica.handle_compacted(now, start);
@@ -504,7 +513,12 @@ impl Member {
     /// - [`End::Halted`] is never replaced, because the server cannot continue in any role.
     /// - [`End::Removed`] does not replace [`End::Damaged`], because a removed member must first
     ///   apply the rest of its log, which is corrupt.
+    ///
+    /// A member that has lost files stops only on request, because its state would be lost with it.
     fn end_with(&mut self, end: End) {
+        if self.replica.has_lost_files() {
+            return;
+        }
         if !matches!(
             (&self.end, &end),
             (Some(End::Halted(_)), _) | (Some(End::Damaged(_)), End::Removed(_))

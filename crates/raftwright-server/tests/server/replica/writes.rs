@@ -158,3 +158,19 @@ fn a_stopping_replica_refuses_new_requests() {
     let origin = fixture.ask(Request::Register { one_shot: true });
     assert_eq!(fixture.refusal(origin), Refusal::not_applied(Reason::ShuttingDown));
 }
+
+#[test]
+fn a_member_that_has_lost_files_acknowledges_nothing() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let pending = fixture.ask(write(session, 1, b"a"));
+    fixture.step(vec![call(|replica, now| replica.lose_files(now, "wal was deleted".into()))]);
+    assert_eq!(fixture.refusal(pending).outcome, Outcome::Unknown);
+
+    let late = fixture.ask(write(session, 2, b"b"));
+    assert_eq!(fixture.refusal(late), Refusal::not_applied(Reason::FilesLost));
+    fixture.hear_next_leader();
+    assert_eq!(fixture.messages_to(N2).count(), 0);
+    let status = fixture.replica.status();
+    assert!(status.is_out_of_service() && status.diverged_at.is_none(), "{status:?}");
+}

@@ -1,0 +1,185 @@
+//! Detects that someone else has deleted or replaced the files of a data directory.
+//!
+//! Writes and fsyncs to an open file succeed even after the file was deleted, and so do those to a
+//! directory that was renamed or is hidden under a mount. The data is then missing at the next
+//! startup. The inventory therefore lists the files that this process expects, and compares them
+//! with what their paths lead to.
+//!
+//! The check runs concurrently with the process's own changes, and neither waits for the other's
+//! I/O. The process removes a file from the inventory *before* it removes or renames the file, and
+//! a file that fails the check counts only if the same entry is still listed afterwards:
+//!
+//! ```text
+//! check                            snapshot thread
+//! copies entry 7, snap/5-2
+//!                                  removes entry 7, and then deletes snap/5-2
+//! finds that snap/5-2 is missing
+//! finds that entry 7 is gone, so nothing was lost
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::RealFile;
+
+/// The directories whose files a restart needs.
+pub(super) const DIRECTORIES: [&str; 2] = ["wal", "snap"];
+
+/// The only file outside of [`DIRECTORIES`] that a restart needs.
+pub(super) const IDENTITY: &str = "NODE";
+
+/// The files that this process expects in its data directory.
+#[derive(Debug, Default)]
+pub(super) struct Inventory(Mutex<Files>);
+
+#[derive(Debug, Default)]
+struct Files {
+    by_name: BTreeMap<String, Expected>,
+    last_number: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Expected {
+    /// Distinguishes this entry from earlier and later entries of the same name.
+    number: u64,
+    /// The handles that this process has opened. Only open files are compared by inode number,
+    /// because some file systems renumber files that nobody has open.
+    handles: Vec<Weak<RealFile>>,
+}
+
+impl Inventory {
+    /// Adds a file, if a restart needs it.
+    pub(super) fn add(&self, name: &str, handles: Vec<Weak<RealFile>>) {
+        let is_needed = match name.split_once('/') {
+            // `snap/db` only keeps etcd out, and every startup creates it.
+            Some((dir, _)) => DIRECTORIES.contains(&dir) && name != "snap/db",
+            None => name == IDENTITY,
+        };
+        if is_needed {
+            let mut files = self.files();
+            files.last_number += 1;
+            let number = files.last_number;
+            files.by_name.insert(name.into(), Expected { number, handles });
+        }
+    }
+
+    /// Removes a file, or a directory with all its files. Returns the handles of the file if it was
+    /// listed.
+    pub(super) fn remove(&self, name: &str) -> Option<Vec<Weak<RealFile>>> {
+        let mut files = self.files();
+        if DIRECTORIES.contains(&name) {
+            files.by_name.retain(|file, _| !Path::new(file).starts_with(name));
+        }
+        files.by_name.remove(name).map(|expected| expected.handles)
+    }
+
+    /// Returns the number of the file's current entry.
+    pub(super) fn entry_number(&self, name: &str) -> Option<u64> {
+        self.files().by_name.get(name).map(|expected| expected.number)
+    }
+
+    /// Records a new handle. `number` is the file's entry number from before the handle was opened.
+    /// If it has changed, the handle may belong to a file that this process has replaced since.
+    pub(super) fn add_handle(&self, name: &str, number: Option<u64>, handle: &Arc<RealFile>) {
+        if let Some(expected) = self.files().by_name.get_mut(name)
+            && Some(expected.number) == number
+        {
+            expected.handles.retain(|handle| handle.strong_count() > 0);
+            expected.handles.push(Arc::downgrade(handle));
+        }
+    }
+
+    /// Describes the first loss that it finds. `directory` is the open directory, and `root` is the
+    /// absolute path at which a restart would look for it.
+    pub(super) fn find_loss(&self, root: &Path, directory: impl AsFd) -> Option<String> {
+        if let Some(loss) = compare(root, [directory]) {
+            return Some(loss);
+        }
+        let expected = self.files().by_name.clone();
+        expected.into_iter().find_map(|(name, Expected { number, handles })| {
+            let open: Vec<_> = handles.iter().filter_map(Weak::upgrade).collect();
+            let loss = compare(&root.join(&name), open.iter().map(|open| &open.file))?;
+            (self.entry_number(&name) == Some(number)).then_some(loss)
+        })
+    }
+
+    fn files(&self) -> MutexGuard<'_, Files> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Describes the loss if `path` does not exist, or is not the file that `handles` have open.
+fn compare(path: &Path, handles: impl IntoIterator<Item = impl AsFd>) -> Option<String> {
+    let found = match path.metadata().map_err(|error| error.kind()) {
+        Ok(found) => (found.dev(), found.ino()),
+        Err(ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle) => {
+            return Some(format!("{} was deleted, renamed or mounted over", path.display()));
+        }
+        // Other errors do not show that the file is gone. If the disk fails, so will the next write.
+        Err(_) => return None,
+    };
+    #[allow(clippy::unnecessary_cast, reason = "the types depend on the platform")]
+    let is_other = |open: rustix::fs::Stat| (open.st_dev as u64, open.st_ino as u64) != found;
+    // As above, an error does not show that the file was replaced.
+    let is_replaced = handles.into_iter().any(|open| rustix::fs::fstat(open).is_ok_and(is_other));
+    is_replaced.then(|| format!("{} was replaced or mounted over", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use crate::{Disk, DiskFile, RealDisk};
+
+    /// Returns a directory with a snapshot from an earlier process, and with an open segment.
+    fn directory(root: &Path) -> (RealDisk, Arc<dyn DiskFile>) {
+        fs::create_dir_all(root.join("snap")).unwrap();
+        fs::write(root.join("snap/1-1"), "").unwrap();
+        let disk = RealDisk::open(root).unwrap().expecting_present_files().unwrap();
+        disk.create_dir("wal").unwrap();
+        let segment = disk.create("wal/00.tmp").unwrap();
+        disk.rename("wal/00.tmp", "wal/00.seg").unwrap();
+        assert_eq!(disk.find_loss(), None);
+        (disk, segment)
+    }
+
+    #[test]
+    fn changes_by_other_processes_are_losses() {
+        let loss_after = |change: fn(&Path) -> std::io::Result<()>| {
+            let temp = tempfile::tempdir().unwrap();
+            let root = temp.path().join("member");
+            let (disk, _segment) = directory(&root);
+            change(&root).unwrap();
+            disk.find_loss().expect("a loss")
+        };
+        assert!(loss_after(|root| fs::remove_dir_all(root)).contains("member was deleted"));
+        let renamed = loss_after(|root| fs::rename(root, root.with_extension("old")));
+        assert!(renamed.contains("member was deleted, renamed"));
+        assert!(loss_after(|root| fs::remove_file(root.join("snap/1-1"))).contains("snap/1-1"));
+        assert!(loss_after(|root| fs::rename(root.join("wal"), root.join("old"))).contains("wal"));
+        let copied = loss_after(|root| {
+            fs::copy(root.join("wal/00.seg"), root.join("copy"))?;
+            fs::rename(root.join("copy"), root.join("wal/00.seg"))
+        });
+        assert!(copied.contains("wal/00.seg was replaced"), "{copied}");
+    }
+
+    #[test]
+    fn changes_by_this_process_are_not_losses() {
+        let temp = tempfile::tempdir().unwrap();
+        let (disk, _segment) = directory(temp.path());
+        let _reader = disk.open_for_reading("snap/1-1").unwrap();
+        disk.create("snap/1-1.tmp").unwrap();
+        disk.rename("snap/1-1.tmp", "snap/1-1").unwrap();
+        assert_eq!(disk.find_loss(), None);
+        disk.remove_gradually("snap/1-1").unwrap();
+        disk.rename("wal", "old").unwrap();
+        assert_eq!(disk.find_loss(), None);
+    }
+}
