@@ -17,6 +17,8 @@ pub struct InitialMember {
 pub struct Ping {
     #[prost(fixed64, tag = "1")]
     pub nonce: u64,
+    #[prost(fixed64, tag = "2")]
+    pub date_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Empty {

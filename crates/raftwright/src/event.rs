@@ -104,8 +104,6 @@ pub(crate) enum NodeRequest {
     /// Reply when the database has committed the entry at `index`. Give up after `timeout`
     /// milliseconds.
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
-    /// Send a probe to each other member.
-    Probe,
     /// Reply with the snapshots in the data directory.
     Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
     /// Transfer leadership, if this node is the leader.

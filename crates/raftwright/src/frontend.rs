@@ -156,10 +156,6 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// your own handles no longer stops the node, and you have to call [`Node::stop`].
     fn set_monitor(&self, monitor: Arc<dyn Monitor>);
 
-    /// Sends a probe to every other member to measure the round-trip time. The results appear in
-    /// `stats.probes` in this node's status.
-    fn probe_members(&self);
-
     /// Partitions this node from the other members or slows it down, until the next call to this
     /// method.
     ///
@@ -252,10 +248,6 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 
     fn set_monitor(&self, monitor: Arc<dyn Monitor>) {
         self.shared.send(NodeRequest::SetMonitor(monitor));
-    }
-
-    fn probe_members(&self) {
-        self.shared.send(NodeRequest::Probe);
     }
 
     fn set_faults(&self, faults: Faults) {

@@ -81,14 +81,10 @@ impl<M: StateMachine> Node<M> {
     /// Returns this node's metrics in the Prometheus text format. Serve them with the content type
     /// [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE).
     ///
-    /// Each call also sends a probe to the other members. The results appear in the next call's
-    /// metrics.
-    ///
     /// # Errors
     /// Returns the same errors as [`Node::liveness`].
     pub async fn metrics(&self) -> Result<String, String> {
         let status = self.checked_status().await?;
-        self.probe_members();
         Ok(MetricsPage::default().with_node(&status, self.budget()).into())
     }
 

@@ -14,6 +14,7 @@ use raftwright_core::{NodeId, Term};
 use raftwright_log::Space;
 use raftwright_protocol::fill;
 use raftwright_protocol::report::RecentEvent;
+use raftwright_protocol::report::host::{Host, Resource};
 use raftwright_protocol::stats::{Counters, Durations, Stats};
 
 use crate::threads::lock;
@@ -57,6 +58,8 @@ pub(crate) struct Observed {
     pub(crate) dir: PathBuf,
     /// Gauges that the application has set, by name.
     gauges: Mutex<BTreeMap<String, u64>>,
+    /// The last measurement of the process's memory and file descriptors.
+    host: Mutex<Host>,
 }
 
 /// Counters that accumulate from the node's startup.
@@ -172,6 +175,7 @@ impl Observed {
             events: Mutex::default(),
             dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),
+            host: Mutex::default(),
         })
     }
 
@@ -240,6 +244,10 @@ impl Observed {
         answer
     }
 
+    pub(crate) fn set_resources(&self, memory: Option<Resource>, descriptors: Option<Resource>) {
+        *lock(&self.host) = fill!(Host { memory, descriptors });
+    }
+
     pub(crate) fn set_gauge(&self, name: &str, value: u64) {
         lock(&self.gauges).insert(name.into(), value);
     }
@@ -270,6 +278,7 @@ impl Observed {
             disk_used: read(&self.disk_used),
             disk_free: Space::from_limit(read(&self.disk_free)).known(),
             log_write_ms,
+            host: lock(&self.host).clone(),
             data_dir: self.dir.display().to_string(),
             gauges: lock(&self.gauges).clone()
         })

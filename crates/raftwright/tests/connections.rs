@@ -30,7 +30,7 @@ fn two_processes_with_one_identity_are_both_refused() {
         Frame::Ping { nonce } => Some(*nonce),
         _ => None,
     });
-    old.say(&Frame::Pong { nonce });
+    old.say(&Frame::Pong { nonce, date_ms: 0 });
     for reference_model in [&mut new, &mut old] {
         let refused = reference_model.hear_until(|frame| match frame {
             Frame::Refused(refused) => Some(refused.clone()),
@@ -81,7 +81,7 @@ fn connections_without_a_handshake_are_closed() {
     let mut unknown_peer = place.dial();
     unknown_peer.hear_the_end();
     client.say(&Frame::Ping { nonce: 3 });
-    assert_eq!(client.hear(), Some(Frame::Pong { nonce: 3 }));
+    assert_eq!(client.hear(), Some(Frame::Pong { nonce: 3, date_ms: 0 }));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_removed_server_ignores_an_admission_from_before_its_removal() {
     let mut stale = dial();
     stale.say(&place.admit(40, ":1"));
     stale.say(&Frame::Ping { nonce: 1 });
-    assert_eq!(stale.hear(), Some(Frame::Pong { nonce: 1 }));
+    assert_eq!(stale.hear(), Some(Frame::Pong { nonce: 1, date_ms: 0 }));
     let status = running.node.status().wait().expect("a status");
     assert_eq!(status.membership_state, MembershipState::Removed { at: Index(50) });
     // The server is added again, under another address of the same machine.

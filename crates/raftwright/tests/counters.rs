@@ -84,21 +84,30 @@ impl Cluster {
         self.write(in_flight, writes);
         let allocated = region.change();
         let after = self.look();
-        let each = |counter: fn(&Stats) -> u64| {
-            let mut counts = after
-                .iter()
-                .zip(&before)
-                .map(|(after, before)| (counter(after) - counter(before)) as f64 / writes as f64);
+
+        // Probes are sent on a timer, so a slow machine has more of them per write. Subtract their
+        // costs. For each probe that a member sends, it also answers one.
+        let probes = |stats: &Stats| -> u64 {
+            stats.probes.values().flat_map(|probes| probes.round_trips.buckets).sum()
+        };
+        let members = || after.iter().zip(&before);
+        let each = |counter: fn(&Stats) -> u64, per_probe: u64| {
+            let mut counts = members().map(|(after, before)| {
+                let of_probes = per_probe * (probes(after) - probes(before));
+                (counter(after) - counter(before)).saturating_sub(of_probes) as f64 / writes as f64
+            });
             let leader = counts.next().unwrap_or_default();
             [leader, counts.fold(0.0, f64::max)]
         };
+        let all_probes: u64 = members().map(|(after, before)| probes(after) - probes(before)).sum();
+        let allocations = (allocated.allocations + allocated.reallocations) as u64;
         Costs {
-            syncs: each(|stats| stats.syncs),
-            log_writes: each(|stats| stats.counters.log_writes),
-            socket_reads: each(|stats| stats.counters.socket_reads),
-            socket_writes: each(|stats| stats.counters.socket_writes),
-            wakeups: each(|stats| stats.counters.wakeups),
-            allocations: (allocated.allocations + allocated.reallocations) as f64 / writes as f64,
+            syncs: each(|stats| stats.syncs, 0),
+            log_writes: each(|stats| stats.counters.log_writes, 0),
+            socket_reads: each(|stats| stats.counters.socket_reads, 2),
+            socket_writes: each(|stats| stats.counters.socket_writes, 2),
+            wakeups: each(|stats| stats.counters.wakeups, 2),
+            allocations: allocations.saturating_sub(20 * all_probes) as f64 / writes as f64,
         }
     }
 }

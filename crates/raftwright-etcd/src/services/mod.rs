@@ -445,7 +445,6 @@ impl Etcd {
         let mut announced = 0;
         let mut was_standby = false;
         while !self.node.has_ended() {
-            self.node.probe_members();
             if let Some(counts) = self.counts().await {
                 // A gauge cannot be removed, so the standby gauges are set to zero after a
                 // promotion.

@@ -7,6 +7,7 @@
 pub mod backup;
 pub mod diagnosis;
 pub mod health;
+pub mod host;
 mod json;
 pub mod problem;
 pub mod signals;

@@ -109,6 +109,18 @@ pub enum ProblemKind {
     StaleLeader,
     /// Two members are leaders of the same term.
     TwoLeaders,
+    /// The member's wall clock differs from that of most members.
+    WrongClock,
+    /// The process has nearly reached a limit on its memory.
+    LowMemory,
+    /// The process has nearly reached its limit on open files.
+    LowDescriptors,
+    /// The link to another member is slow or loses packets.
+    BadLink,
+    /// The event loop pauses repeatedly, for example because the process gets too little CPU time.
+    Starved,
+    /// The state machine takes a long time for its commands or queries.
+    SlowStateMachine,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -212,7 +224,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         _ => {}
     }
 
-    if status.signals.apply_wait_ms > status.signals.patience_ms() && status.diverged_at.is_none() {
+    if status.signals.apply_wait_ms > status.signals.patience_ms() && !status.is_out_of_service() {
         let details = format!(
             "it has not applied entry {}, which was committed at least {} ago",
             status.applied_index.next(),
@@ -226,6 +238,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
         add(ProblemKind::Backup, &summary, &details);
     }
+    problems.extend(super::host::find_problems(&stats.host));
     problems
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
+use super::host::Host;
 use super::problem::{MemberProblem, ProblemKind, find_problems};
 use crate::status::{MemberData, MembershipState, NodeStatus};
 
@@ -174,6 +175,8 @@ pub struct Stats {
     /// Why the last snapshot failed, if the state machine caused the failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_error: Option<String>,
+    /// Measurements of the host and of the links to the other members.
+    pub host: Host,
     /// Named values that the application reports, such as the number of keys.
     pub gauges: BTreeMap<String, u64>,
 }

@@ -174,7 +174,10 @@ impl RawFrame {
                 from: fields.node_id(fields.decode::<pb::DialledBack>(body)?.from)?,
             },
             Kind::Ping => Frame::Ping { nonce: fields.decode::<pb::Ping>(body)?.nonce },
-            Kind::Pong => Frame::Pong { nonce: fields.decode::<pb::Ping>(body)?.nonce },
+            Kind::Pong => {
+                let pb::Ping { nonce, date_ms } = fields.decode(body)?;
+                Frame::Pong { nonce, date_ms }
+            }
             Kind::SnapshotOffer => snapshot::decode_offer(fields, body)?,
             Kind::SnapshotWant => {
                 Frame::SnapshotWant { offset: fields.decode::<pb::SnapshotWant>(body)?.offset }
@@ -255,7 +258,10 @@ impl Frame {
             }
             Self::DialBack => seal(kind, &pb::DialBack {}),
             Self::DialledBack { from } => seal(kind, &pb::DialledBack { from: from.0 }),
-            Self::Ping { nonce } | Self::Pong { nonce } => seal(kind, &pb::Ping { nonce: *nonce }),
+            Self::Ping { nonce } => seal(kind, &pb::Ping { nonce: *nonce, date_ms: 0 }),
+            Self::Pong { nonce, date_ms } => {
+                seal(kind, &pb::Ping { nonce: *nonce, date_ms: *date_ms })
+            }
             Self::SnapshotOffer { term, info } => seal(kind, &pb::SnapshotOffer::of(*term, info)),
             Self::SnapshotWant { offset } => seal(kind, &pb::SnapshotWant { offset: *offset }),
             Self::SnapshotChunk { offset, bytes } => snapshot::encode_chunk(*offset, bytes),

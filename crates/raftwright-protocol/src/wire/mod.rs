@@ -192,6 +192,9 @@ pub enum Frame {
     Pong {
         /// The value from the ping.
         nonce: u64,
+        /// In the response to a member's probe, the sender's wall-clock time in milliseconds since
+        /// the Unix epoch. Otherwise zero.
+        date_ms: u64,
     },
 }
 

@@ -215,7 +215,7 @@ fn messages() -> Vec<(&'static str, Frame)> {
         ("read response", read_response(Err(ReadRefused::NotLeader { leader: Some(NodeId(2)) }))),
         ("read response", read_response(Err(ReadRefused::HandingOver { to: NodeId(3) }))),
         ("ping", Frame::Ping { nonce: 5 }),
-        ("pong", Frame::Pong { nonce: 5 }),
+        ("pong", Frame::Pong { nonce: 5, date_ms: 0 }),
     ]
 }
 

@@ -259,7 +259,7 @@ impl Joining {
             (RemoteRole::Admission | RemoteRole::InitialMember(Some(_)), Frame::Admit(admit)) => {
                 self.handle_admission(admit)
             }
-            (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce }),
+            (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce, date_ms: 0 }),
             _ => self.close(now, id),
         }
     }

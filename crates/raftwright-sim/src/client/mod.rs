@@ -284,7 +284,7 @@ impl VirtualClient {
                 self.run_core(world, |core, now, outputs| core.reply(now, id, reply, outputs));
             }
             Frame::Pong { .. } => self.run_core(world, ClientCore::heard),
-            Frame::Ping { nonce } => self.send(world, &Frame::Pong { nonce }),
+            Frame::Ping { nonce } => self.send(world, &Frame::Pong { nonce, date_ms: 0 }),
             frame => {
                 let what = format!("client {} received an unexpected frame: {frame:?}", self.index);
                 world.checkers.fail("conversation", what);

@@ -224,7 +224,7 @@ impl Driver {
         match frame {
             Frame::Reply { id, reply } => self.core.reply(now, id, reply, &mut self.outputs),
             Frame::Pong { .. } => self.core.heard(now, &mut self.outputs),
-            Frame::Ping { nonce } => self.push(Frame::Pong { nonce }),
+            Frame::Ping { nonce } => self.push(Frame::Pong { nonce, date_ms: 0 }),
             // A frame that this version does not support, or that is not for clients.
             _ => {}
         }
@@ -373,7 +373,7 @@ async fn exchange(
     frame: Frame,
 ) -> Result<Frame, DialError> {
     let Frame::Request { id, .. } = frame else {
-        return connection.ping().await.map(|()| Frame::Pong { nonce: 0 });
+        return connection.ping().await.map(|()| Frame::Pong { nonce: 0, date_ms: 0 });
     };
     let answer = connection.send(secret, frame.to_bytes()).await;
     let reply = match answer.map(|bytes| Frame::from_bytes(&bytes)) {

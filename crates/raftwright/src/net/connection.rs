@@ -322,6 +322,16 @@ impl Connection {
         let _set = crate::system::set_user_timeout(&*self.transport.socket(), time_limit);
     }
 
+    /// Returns how many packets with data this connection has sent, and how many of them were lost.
+    /// Returns `None` if the operating system does not say.
+    pub(crate) fn packet_counts(&self) -> Option<(u64, u64)> {
+        let socket = self.transport.socket();
+        // This fails only for a broken socket, which its reader reports.
+        let local = socket.local_addr().ok()?.as_socket()?;
+        let remote = socket.peer_addr().ok()?.as_socket()?;
+        crate::system::packet_counts(local, remote)
+    }
+
     /// Raises the size limit for received frames. Called once the remote end has been identified.
     pub(crate) fn allow_large_frames(&self) {
         self.trusted.set(true);

@@ -46,7 +46,8 @@ impl FaultState {
         }
     }
 
-    const fn slowdown(&self) -> u32 {
+    /// Returns how many times slower than real time the node's clock runs.
+    pub(crate) const fn slowdown(&self) -> u32 {
         if self.faults.is_slow { SLOWDOWN } else { 1 }
     }
 

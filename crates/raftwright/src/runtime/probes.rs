@@ -1,14 +1,17 @@
-//! Measures the round-trip time to the other members, for metrics.
+//! Measures the links to the other members, and how smoothly this member runs.
 //!
 //! Followers exchange no other messages with each other, so the measurement needs its own pings,
-//! called probes. No decision depends on a probe, so the local server does not track them. The
-//! remote member responds to a probe as it does to any other ping.
+//! called probes. No decision of the server depends on a probe, so the runtime sends and answers
+//! them itself. The timer that sends the probes also reveals pauses of the event loop, because it
+//! then fires late.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use raftwright_core::{NodeId, Time};
 use raftwright_protocol::fill;
+use raftwright_protocol::report::host::{Host, Link, PAUSE_MS_MAX, WINDOW_MS, slow_ms};
 use raftwright_protocol::stats::{Durations, Probes};
 use raftwright_protocol::wire::Frame;
 use raftwright_server::server::Member;
@@ -16,49 +19,142 @@ use raftwright_server::server::binding::ConnectionId;
 
 use crate::runtime::sockets::Sockets;
 
+/// Interval between two probes to each member, in milliseconds.
+const INTERVAL_MS: u64 = 250;
+
 /// A probe's nonce is this value plus the time at which the probe was sent. The server numbers its
 /// own pings from zero, so the two ranges do not overlap.
 const FIRST_NONCE: u64 = 1 << 63;
 
-/// The probe results for each member, by member ID. Times are in microseconds since the node
-/// started.
+/// A link has no round-trip time until this many probes of the window have returned.
+const RESPONSES_MIN: usize = 10;
+
+/// The measurements of one member. Times of the type [`Time`] are on the node's clock, and the others
+/// are microseconds of real time since the node started.
+#[derive(Debug)]
+pub(crate) struct Prober {
+    due: Time,
+    slow_ms: u64,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Lengths of the event loop's slow pauses, in milliseconds.
+    pauses: Window<u64>,
+    /// The intervals at whose end a slow job of the state machine was running.
+    slow_jobs: Window<()>,
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct Prober(BTreeMap<u64, Probes<AtomicU64>>);
+struct Peer {
+    totals: Probes<AtomicU64>,
+    /// The round-trip time of each response, in milliseconds.
+    round_trips: Window<u64>,
+    /// [`Link::clock_ahead_ms`] according to the last response.
+    clock_ahead_ms: i64,
+    /// The connection's totals of sent and lost packets at each probe.
+    packets: Window<(ConnectionId, u64, u64)>,
+}
+
+/// The samples of the last [`WINDOW_MS`], oldest first.
+#[derive(Debug)]
+struct Window<T>(VecDeque<(Time, T)>);
+
+impl<T> Default for Window<T> {
+    fn default() -> Self {
+        Self(VecDeque::new())
+    }
+}
+
+impl<T> Window<T> {
+    fn add(&mut self, now: Time, sample: T) {
+        while self.0.pop_front_if(|(at, _)| *at + WINDOW_MS <= now).is_some() {}
+        self.0.push_back((now, sample));
+    }
+
+    fn samples(&self, now: Time) -> impl Iterator<Item = &T> {
+        self.0.iter().filter(move |(at, _)| *at + WINDOW_MS > now).map(|(_, sample)| sample)
+    }
+}
 
 impl Prober {
-    /// Sends a probe to every other member, and drops the results of former members. A member
-    /// without a connection counts as a failed probe.
-    pub(crate) fn send(&mut self, now_us: u64, member: &Member, sockets: &mut Sockets) {
-        let mut before = std::mem::take(&mut self.0);
-        for (peer, connection) in member.links() {
-            let probes = self.0.entry(peer.0).or_insert(before.remove(&peer.0).unwrap_or_default());
-            match connection {
-                Some(id) => {
-                    sockets.push(id, Frame::Ping { nonce: FIRST_NONCE + now_us }.encode(), None)
-                }
-                None => probes.failures += 1,
-            }
+    pub(crate) fn new(now: Time, election_timeout: u64) -> Self {
+        Self {
+            due: now + INTERVAL_MS,
+            slow_ms: slow_ms(election_timeout),
+            peers: BTreeMap::new(),
+            pauses: Window::default(),
+            slow_jobs: Window::default(),
         }
     }
 
-    /// Records the round-trip time of each probe response in `frames`.
+    /// Returns the time at which [`Self::probe`] must be called.
+    pub(crate) const fn due(&self) -> Time {
+        self.due
+    }
+
+    /// Takes one sample of everything. `job_began` is when the state machine's last job started.
+    ///
+    /// Drops the results of former members. A member without a connection counts as a failed probe.
+    pub(crate) fn probe(
+        &mut self,
+        (now, now_us): (Time, u64),
+        job_began: Time,
+        member: &Member,
+        sockets: &mut Sockets,
+    ) {
+        let late = now - self.due;
+        self.due = now + INTERVAL_MS;
+        if late >= self.slow_ms {
+            self.pauses.add(now, late.min(PAUSE_MS_MAX));
+        } else if member.replica().is_machine_busy() && now - job_began >= self.slow_ms {
+            self.slow_jobs.add(now, ());
+        }
+
+        let mut before = std::mem::take(&mut self.peers);
+        for (id, connection) in member.links() {
+            let peer = self.peers.entry(id).or_insert(before.remove(&id).unwrap_or_default());
+            let Some(connection) = connection else {
+                peer.totals.failures += 1;
+                continue;
+            };
+            sockets.push(connection, Frame::Ping { nonce: FIRST_NONCE + now_us }.encode(), None);
+            sockets.with(connection, |open| {
+                if let Some((sent, lost)) = open.packet_counts() {
+                    peer.packets.add(now, (connection, sent, lost));
+                }
+            });
+        }
+    }
+
+    /// Answers the probes in `frames` and records the responses to this member's probes. Removes
+    /// both from `frames`.
     pub(crate) fn receive(
-        &self,
-        now_us: u64,
+        &mut self,
+        (now, now_us): (Time, u64),
         member: &Member,
         from: ConnectionId,
-        frames: &[Frame],
+        frames: &mut Vec<Frame>,
+        sockets: &mut Sockets,
     ) {
-        for frame in frames {
-            if let Frame::Pong { nonce: nonce @ FIRST_NONCE.. } = frame
-                && let Some(probes) = member.peer_at(from).and_then(|peer| self.0.get(&peer.0))
-            {
-                let took = now_us.saturating_sub(nonce - FIRST_NONCE);
-                probes.round_trips.record(Duration::from_micros(took));
+        let Some(id) = member.peer_at(from) else { return };
+        frames.retain(|frame| match *frame {
+            Frame::Ping { nonce: nonce @ FIRST_NONCE.. } => {
+                sockets.push(from, Frame::Pong { nonce, date_ms: date_ms() }.encode(), None);
+                false
             }
-        }
+            Frame::Pong { nonce: nonce @ FIRST_NONCE.., date_ms: theirs } => {
+                if let Some(peer) = self.peers.get_mut(&id) {
+                    let took = Duration::from_micros(now_us.saturating_sub(nonce - FIRST_NONCE));
+                    let took_ms = took.as_millis() as u64;
+                    peer.totals.round_trips.record(took);
+                    peer.round_trips.add(now, took_ms);
+                    peer.clock_ahead_ms = clock_ahead_ms(theirs, date_ms(), took_ms);
+                }
+                false
+            }
+            _ => true,
+        });
     }
 
+    /// Returns the results since startup, by member ID.
     pub(crate) fn results(&self) -> BTreeMap<u64, Probes> {
         let read = |probes: &Probes<AtomicU64>| {
             fill!(Probes {
@@ -66,6 +162,78 @@ impl Prober {
                 round_trips: Durations::sum([&probes.round_trips]),
             })
         };
-        self.0.iter().map(|(peer, probes)| (*peer, read(probes))).collect()
+        self.peers.iter().map(|(id, peer)| (id.0, read(&peer.totals))).collect()
+    }
+
+    /// Adds the results of the last [`WINDOW_MS`] to `host`.
+    pub(crate) fn describe(&self, now: Time, host: &mut Host) {
+        host.paused_ms = self.pauses.samples(now).sum();
+        host.slow_apply_ms = self.slow_jobs.samples(now).count() as u64 * INTERVAL_MS;
+        host.links = self.peers.iter().filter_map(|(id, peer)| peer.link(*id, now)).collect();
+    }
+}
+
+impl Peer {
+    /// Returns `None` if the peer has not responded in the window.
+    fn link(&self, id: NodeId, now: Time) -> Option<Link> {
+        let fastest = *self.round_trips.samples(now).min()?;
+        // After a pause of either member, a backlog of old probes returns all at once. That says
+        // nothing about the link, so count only the responses that arrived separately.
+        let arrivals = self.round_trips.0.iter().map(|(at, _)| *at);
+        let mut intervals: Vec<_> =
+            arrivals.filter(|at| *at + WINDOW_MS > now).map(|at| at.0 / INTERVAL_MS).collect();
+        intervals.dedup();
+
+        let mut link = fill!(Link {
+            peer: id,
+            round_trip_ms: (intervals.len() >= RESPONSES_MIN).then_some(fastest),
+            clock_ahead_ms: self.clock_ahead_ms,
+        });
+        // A packet counts as lost until the peer reports it as a duplicate, so the total of lost
+        // packets can also decrease.
+        let mut lost_packets = 0_i64;
+        let later = self.packets.samples(now).skip(1);
+        for (before, after) in self.packets.samples(now).zip(later).filter(|(a, b)| a.0 == b.0) {
+            link.packets += after.1.saturating_sub(before.1);
+            lost_packets += after.2.cast_signed() - before.2.cast_signed();
+        }
+        link.lost_packets = lost_packets.max(0).cast_unsigned();
+        Some(link)
+    }
+}
+
+/// Returns the wall-clock time in milliseconds since the Unix epoch, or zero before 1970.
+pub(crate) fn date_ms() -> u64 {
+    // A clock before 1970 is reported as wrong by the comparison with the peers.
+    let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    u64::try_from(date.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns how far a peer's clock is at least ahead. The peer read `theirs` at an unknown moment of
+/// the round trip, and this member read `own` at its end, so a delay never looks like skew.
+fn clock_ahead_ms(theirs: u64, own: u64, round_trip_ms: u64) -> i64 {
+    let least = theirs.cast_signed().saturating_sub(own.cast_signed());
+    0.clamp(least, least.saturating_add_unsigned(round_trip_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_is_not_clock_skew() {
+        assert_eq!(clock_ahead_ms(50_000, 59_000, 9_500), 0);
+        assert_eq!(clock_ahead_ms(50_000, 59_000, 1_000), -8_000);
+        assert_eq!(clock_ahead_ms(59_000, 50_000, 1_000), 9_000);
+    }
+
+    #[test]
+    fn a_backlog_of_responses_is_not_a_slow_link() {
+        let round_trip = |spacing| {
+            let mut peer = Peer::default();
+            (0..20).for_each(|probe| peer.round_trips.add(Time(probe * spacing), 900));
+            peer.link(NodeId(1), Time(6_000)).and_then(|link| link.round_trip_ms)
+        };
+        assert_eq!((round_trip(1), round_trip(INTERVAL_MS)), (None, Some(900)));
     }
 }

@@ -21,10 +21,11 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use raftwright_core::Time;
 use raftwright_log::{DataDir, SnapshotInfo, Space, SpareMaker};
+use raftwright_protocol::report::host::slow_ms;
 use raftwright_protocol::stats::complete_status;
 use raftwright_protocol::status::RESCUE_FILE;
 use raftwright_protocol::wire::Frame;
@@ -48,7 +49,7 @@ use crate::notice;
 use crate::observe::count;
 use crate::runtime::calls::CallTracker;
 use crate::runtime::context::NodeContext;
-use crate::runtime::probes::Prober;
+use crate::runtime::probes::{Prober, date_ms};
 use crate::runtime::scans::{WaitingScan, WaitingScans};
 use crate::runtime::sockets::Sockets;
 use crate::security::policy::DeniedMember;
@@ -62,8 +63,8 @@ use crate::{Failure, Leadership, Membership};
 /// Maximum number of times that one cycle yields to the reader tasks to collect more events.
 const READ_ROUNDS_MAX: u32 = 32;
 
-/// Interval at which a member checks that its files still exist.
-const HOST_CHECK_INTERVAL_MS: u64 = 1000;
+/// Interval at which a member checks its files and its resource limits.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The worker threads of a member, which write the log, handle snapshots and do other disk I/O.
 #[derive(Debug)]
@@ -92,7 +93,7 @@ pub(crate) struct Reactor<'a> {
     sockets: Sockets,
     /// Buffer for the server's actions, reused between cycles.
     actions: Vec<Action>,
-    /// Measures round-trip times to the other members, for metrics.
+    /// Measures the links to the other members, and the pauses of this loop.
     prober: Prober,
     /// Requests in progress, for the monitor.
     calls: CallTracker,
@@ -100,8 +101,10 @@ pub(crate) struct Reactor<'a> {
     scans: WaitingScans,
     /// When the most recent state machine job started.
     job_began: Instant,
-    /// When the next check of the host is due.
-    host_check_at: Time,
+    /// The same moment on the node's clock.
+    job_began_at: Time,
+    /// When the last check of the host was started.
+    host_checked: Instant,
     /// A fatal error. Once it is set, the remaining actions are dropped and the run stops.
     failure: Option<Failure>,
 }
@@ -115,6 +118,7 @@ impl<'a> Reactor<'a> {
         workers: Option<Workers>,
         wal_wake: Arc<Notify>,
     ) -> Self {
+        let prober = Prober::new(context.now(), context.settings.election_timeout);
         Self {
             context,
             dir,
@@ -124,11 +128,12 @@ impl<'a> Reactor<'a> {
             wal_wake,
             sockets: Sockets::default(),
             actions: Vec::new(),
-            prober: Prober::default(),
+            prober,
             calls: CallTracker::default(),
             scans: WaitingScans::default(),
             job_began: Instant::now(),
-            host_check_at: Time(0),
+            job_began_at: Time(0),
+            host_checked: Instant::now(),
             failure: None,
         }
     }
@@ -165,7 +170,7 @@ impl<'a> Reactor<'a> {
             self.server.next_deadline(),
             self.context.clients.next_deadline(),
             self.scans.next_deadline(),
-            self.workers.as_ref().map(|_| self.host_check_at),
+            self.server.member().map(|_| self.prober.due()),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -212,20 +217,27 @@ impl<'a> Reactor<'a> {
         count(&self.context.observed.counters.wakeups);
         self.handle_wal_report();
         let now = self.context.now();
-        if self.host_check_at <= now {
-            self.host_check_at = now + HOST_CHECK_INTERVAL_MS;
-            self.with_workers(|workers| workers.host.submit(()));
-        }
         let since_us = self.context.observed.now_us();
+        if self.prober.due() <= now {
+            self.probe(now, since_us);
+        }
         self.context.clients.send_requests(now, since_us, &mut self.server);
         if let Some(member) = self.server.member_mut() {
-            // If the system clock is set before 1970, use zero.
-            let date = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            member.set_date(u64::try_from(date.as_millis()).unwrap_or(u64::MAX));
+            member.set_date(date_ms());
         }
         self.server.step(now, &mut NoHooks);
         self.execute_actions();
         self.record_measurements();
+    }
+
+    /// Probes the other members, and starts a check of the host if one is due.
+    fn probe(&mut self, now: Time, now_us: u64) {
+        let Some(member) = self.server.member() else { return };
+        self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
+        if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
+            self.host_checked = Instant::now();
+            self.with_workers(|workers| workers.host.submit(()));
+        }
     }
 
     /// Passes the results of log writes and compactions to the member.
@@ -259,6 +271,7 @@ impl<'a> Reactor<'a> {
     async fn run_job(&mut self) {
         let Some(job) = self.server.member_mut().and_then(Member::take_job) else { return };
         self.job_began = Instant::now();
+        self.job_began_at = self.context.now();
         if let Some(result) = self.context.jobs.run(job, &self.context.sender).await {
             self.finish_job(*result);
             self.execute_actions();
@@ -489,10 +502,10 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    fn handle_frames(&mut self, now: Time, connection: ConnectionId, frames: Vec<Frame>) {
+    fn handle_frames(&mut self, now: Time, connection: ConnectionId, mut frames: Vec<Frame>) {
         let now_us = self.context.observed.now_us();
         if let Some(member) = self.server.member_mut() {
-            self.prober.receive(now_us, member, connection, &frames);
+            self.prober.receive((now, now_us), member, connection, &mut frames, &mut self.sockets);
         }
 
         let lacks_user = match self.context.monitor.as_deref() {
@@ -551,11 +564,6 @@ impl<'a> Reactor<'a> {
                 self.scans.add(WaitingScan { index, deadline: now + timeout, committed });
                 if let Some(member) = self.server.member_mut() {
                     member.hurry_database_commit(now);
-                }
-            }
-            NodeRequest::Probe => {
-                if let Some(member) = self.server.member_mut() {
-                    self.prober.send(context.observed.now_us(), member, &mut self.sockets);
                 }
             }
             NodeRequest::Snapshots(answer) => {
@@ -757,6 +765,7 @@ impl<'a> Reactor<'a> {
         stats.member_data.clone_from(&self.context.settings.member_data);
         stats.state_machine = self.context.settings.state_machine.into();
         stats.probes = self.prober.results();
+        self.prober.describe(self.context.now(), &mut stats.host);
         stats.insecure = self.context.handshakes.security.trusts_everybody();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
         #[cfg(feature = "backup")]
@@ -766,7 +775,10 @@ impl<'a> Reactor<'a> {
         if let Some(workers) = &self.workers {
             stats.free_log_bytes = workers.spares.free_bytes();
         }
-        complete_status(&mut report.status, stats, self.context.settings.election_timeout);
+        // Round trips are measured in real time, in which slow motion stretches the election timeout.
+        let timeout = self.context.settings.election_timeout;
+        stats.host.slow_ms = slow_ms(timeout * u64::from(self.context.faults.slowdown()));
+        complete_status(&mut report.status, stats, timeout);
         reply
     }
 }

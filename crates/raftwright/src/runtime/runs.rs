@@ -331,8 +331,9 @@ fn create_member(
         .map_err(Failure::cannot("start a thread"))?;
     let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;
-    let host = host::start(Arc::clone(dir.disk()), context.sender.clone())
-        .map_err(Failure::cannot("start a thread"))?;
+    let host =
+        host::start(Arc::clone(dir.disk()), Arc::clone(&context.observed), context.sender.clone())
+            .map_err(Failure::cannot("start a thread"))?;
     let workers = Workers {
         #[cfg(feature = "backup")]
         backup,

@@ -56,12 +56,44 @@ pub(crate) fn is_in_group(user: &User, group: Gid) -> bool {
 /// Returns `None` if the connection is no longer established. The kernel reports root as the owner
 /// of such a socket, regardless of who opened it.
 pub(crate) fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
+    let Some(answer) = describe_socket(local, remote)? else { return Ok(None) };
+    // These are the fields `idiag_state`, `idiag_uid` and `idiag_inode` of `struct inet_diag_msg`.
+    let state = answer[HEADER_BYTES + 1];
+    let user = number_at(&answer, HEADER_BYTES + 64);
+    let inode = number_at(&answer, HEADER_BYTES + 68);
+    Ok(user.filter(|_| state == ESTABLISHED && inode != Some(0)))
+}
+
+/// Returns how many packets with data the TCP socket with these addresses has sent, and how many of
+/// them were lost. Returns `None` if the kernel does not say.
+pub(crate) fn packet_counts(local: SocketAddr, remote: SocketAddr) -> Option<(u64, u64)> {
+    // A sandbox may forbid the query. The status then has no packet counts.
+    let answer = describe_socket(local, remote).ok()??;
+    // Attributes follow the message. Each starts with its length and its type.
+    let mut attributes = &answer[ANSWER_BYTES..];
+    let info = loop {
+        let [a, b, c, d] = *attributes.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b])).max(4);
+        if u16::from_ne_bytes([c, d]) == INET_DIAG_INFO {
+            break attributes.get(4..length)?;
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    };
+
+    // These are the fields `tcpi_data_segs_out`, `tcpi_total_retrans` and `tcpi_dsack_dups` of
+    // `struct tcp_info`. A busy peer causes needless retransmissions, and reports them as duplicates.
+    let sent = number_at(info, 156)?;
+    let lost = number_at(info, 100)?.saturating_sub(number_at(info, 216)?);
+    Some((sent.into(), lost.into()))
+}
+
+/// Returns the kernel's description of a TCP socket, or `None` if the socket does not exist.
+fn describe_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Vec<u8>>> {
     use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
     use rustix::net::{
         AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
     };
 
-    const ANSWER_BYTES: usize = HEADER_BYTES + 72;
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(SOCK_DIAG))?;
     let request = diag_request(local, remote);
@@ -69,21 +101,26 @@ pub(crate) fn owner_of_socket(local: SocketAddr, remote: SocketAddr) -> io::Resu
 
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
-    let number = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[at + byte]));
     let kind = u16::from_ne_bytes([answer[4], answer[5]]);
     if kind != SOCK_DIAG_BY_FAMILY || length < ANSWER_BYTES {
         // An error response holds a negated errno after the header.
-        let code = 0_u32.wrapping_sub(number(HEADER_BYTES));
-        let error = io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(0));
+        let code = number_at(&answer, HEADER_BYTES).map_or(0, u32::wrapping_neg);
+        let error = io::Error::from_raw_os_error(code.cast_signed());
         return if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
-
-    // These are the fields `idiag_state`, `idiag_uid` and `idiag_inode` of `struct inet_diag_msg`.
-    let state = answer[HEADER_BYTES + 1];
-    let user = number(HEADER_BYTES + 64);
-    let inode = number(HEADER_BYTES + 68);
-    Ok((state == ESTABLISHED && inode != 0).then_some(user))
+    Ok(Some(answer[..length].to_vec()))
 }
+
+/// Reads a number from a kernel structure. Returns `None` if the structure is too short.
+fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+/// Size of a response without its attributes, in bytes.
+const ANSWER_BYTES: usize = HEADER_BYTES + 72;
+
+/// The type of the attribute that contains `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
 
 /// Size of a netlink message header (`struct nlmsghdr`) in bytes.
 const HEADER_BYTES: usize = 16;
@@ -117,7 +154,7 @@ fn diag_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     message.extend_from_slice(&REQUEST.to_ne_bytes());
     message.extend_from_slice(&[0; 8]);
     // The request: address family, protocol, extensions and padding.
-    message.extend_from_slice(&[family, TCP, 0, 0]);
+    message.extend_from_slice(&[family, TCP, 1 << (INET_DIAG_INFO - 1), 0]);
     // Match sockets in any state.
     message.extend_from_slice(&[0xff; 4]);
     // The socket's ports and addresses.

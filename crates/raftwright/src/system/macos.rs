@@ -61,3 +61,8 @@ pub(crate) fn is_in_group(user: &User, group: Gid) -> bool {
 pub(crate) fn owner_of_socket(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<u32>> {
     Err(io::ErrorKind::Unsupported.into())
 }
+
+/// Always returns `None`, because reading the counts needs `unsafe` code on macOS.
+pub(crate) const fn packet_counts(_local: SocketAddr, _remote: SocketAddr) -> Option<(u64, u64)> {
+    None
+}

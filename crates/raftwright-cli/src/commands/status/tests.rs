@@ -441,7 +441,7 @@ fn the_json_document_has_all_fields() {
     assert_eq!(
         keys(&members[0]["stats"]).join(" "),
         "appends_received appends_sent apply_durations backup certificate_seconds cluster_time_ms data_dir delayed disk_free disk_used entries_sent \
-         free_log_bytes gauges insecure leader_changes log_bytes log_write_ms log_writes member_data \
+         free_log_bytes gauges host insecure leader_changes log_bytes log_write_ms log_writes member_data \
          peer_bytes_received peer_bytes_sent probes problems processor_us refused repairs request_p50_us \
          request_p99_us requests socket_reads socket_writes state_machine sync_durations sync_max_us sync_p50_us \
          sync_p99_us syncs uptime_ms usage wakeups"

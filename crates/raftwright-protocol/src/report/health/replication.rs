@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 
 use super::servers::join_names;
 use super::{Absence, Diagnosis, Finding, Server};
+use crate::report::host::describe_bad_link;
 use crate::report::problem::format_seconds;
 use crate::report::signals::Contact;
 use crate::{NodeStatus, ProblemKind};
@@ -46,6 +47,7 @@ impl Diagnosis {
         let links = self.links();
         let broken: Vec<Link<'_>> = links.iter().copied().filter(Link::is_broken).collect();
         let suspects: Vec<usize> = broken.iter().map(|link| self.suspect(link, &links)).collect();
+        let bad = self.bad_links(&links);
         let mut findings = Vec::new();
         for (at, server) in self.servers.iter().enumerate() {
             let inbound = || links.iter().filter(|link| link.to == at);
@@ -59,6 +61,7 @@ impl Diagnosis {
                 inbound().find_map(|link| self.find_rejection(link)),
                 self.describe_broken_links(at, &blamed),
                 inbound().find_map(|link| self.find_lag(link)),
+                self.describe_bad_links(at, &bad),
             ];
             findings.extend(found.into_iter().flatten().map(|it| (at, it.about(&server.address))));
         }
@@ -141,6 +144,36 @@ impl Diagnosis {
         };
         let cause = format!("partitioned: {what} (for {})", format_seconds(longest_ms));
         Some(Finding::new(ProblemKind::Unreachable, "partitioned", cause))
+    }
+
+    /// Returns the links that work, but are slow or lossy, each with a description.
+    fn bad_links<'a>(&self, links: &[Link<'a>]) -> Vec<(Link<'a>, String)> {
+        let describe = |link: &Link<'a>| {
+            let host = &self.servers[link.from].status()?.stats.host;
+            let measured = host.links.iter().find(|it| it.peer == link.contact.id)?;
+            Some((*link, describe_bad_link(measured, host.slow_ms)?))
+        };
+        let is_working = |link: &&Link<'_>| {
+            !link.is_broken() && !self.is_known_to_be_out(&self.servers[link.to])
+        };
+        links.iter().filter(is_working).filter_map(describe).collect()
+    }
+
+    /// Describes the bad links that are attributed to the server at position `at`. A link is
+    /// attributed to the end that has bad links to more peers, and otherwise to the end that did not
+    /// report it.
+    fn describe_bad_links(&self, at: usize, bad: &[(Link<'_>, String)]) -> Option<Finding> {
+        let peers_of = |end: usize| -> BTreeSet<usize> {
+            let own = bad.iter().filter(|(link, _)| link.from == end || link.to == end);
+            own.map(|(link, _)| if link.from == end { link.to } else { link.from }).collect()
+        };
+        let suspect = |link: &Link<'_>| {
+            if peers_of(link.from).len() > peers_of(link.to).len() { link.from } else { link.to }
+        };
+        let (_, what) = bad.iter().find(|(link, _)| suspect(link) == at)?;
+        let peers = join_names(peers_of(at).into_iter().map(|peer| &self.servers[peer]));
+        let cause = format!("bad link: between it and {peers}, {what}");
+        Some(Finding::new(ProblemKind::BadLink, "bad link", cause))
     }
 
     /// Reports a member whose connections a peer rejects, for example because a copy of the member

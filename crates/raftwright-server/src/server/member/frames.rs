@@ -148,9 +148,9 @@ impl Member {
                 if let ConnectionKind::SnapshotTo(peer) = kind {
                     self.note_receiver_progress(now, peer);
                 }
-                self.push(id, &Frame::Pong { nonce });
+                self.push(id, &Frame::Pong { nonce, date_ms: 0 });
             }
-            (_, Frame::Pong { nonce }) => {
+            (_, Frame::Pong { nonce, .. }) => {
                 self.update_bindings(now, |binding, out| binding.handle_pong(now, id, nonce, out));
             }
             (ConnectionKind::Closing | ConnectionKind::OneShot, _) => {}
