@@ -159,7 +159,7 @@ impl Drop for Image {
 /// Other tests also create mount namespaces, and each of them would otherwise get a copy of our
 /// mounts. Such a copy would keep a file system alive after its power failure, and the next mount
 /// would reuse it instead of reading the disk again.
-fn hide_mounts() {
+pub(super) fn hide_mounts() {
     thread_local!(static IS_HIDDEN: Cell<bool> = const { Cell::new(false) });
     if !IS_HIDDEN.replace(true) {
         unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace");

@@ -77,6 +77,17 @@ impl Drop for Machines {
     }
 }
 
+/// Gives the current thread its own loopback network and its own mounts. The threads and processes
+/// that it starts from now on share them, so a test can change them without affecting other tests.
+#[cfg(target_os = "linux")]
+pub fn isolate_thread() {
+    require_root();
+    require(&["ip", "mount"]);
+    super::image::hide_mounts();
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
+    ip("link set lo up");
+}
+
 fn ip(arguments: &str) {
     let done = Command::new("ip").args(arguments.split(' ')).output().expect("the program ip");
     let error = String::from_utf8_lossy(&done.stderr);

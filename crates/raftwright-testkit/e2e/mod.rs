@@ -43,6 +43,8 @@ pub use cluster::{Cluster, address_list};
 pub use image::Image;
 pub use load::{Load, Progress, Report};
 pub use machines::Machines;
+#[cfg(target_os = "linux")]
+pub use machines::isolate_thread;
 pub use pidfd::Pidfd;
 pub use ports::{free_ports, own_dev_ports, share_dev_ports};
 pub use process::{Process, Seen, Signal, clean, readable};

@@ -12,7 +12,10 @@ fn a_majority_without_directories_stops_and_can_be_saved() {
     let http = cluster.add_http_addresses();
     cluster.start_all();
     append(&cluster.test_dir, "precious", cluster.port(0));
-    cluster.servers.iter().for_each(|server| drop(server.wait_shown("Logs [precious]")));
+    append(&cluster.test_dir, "count", cluster.port(0));
+    for server in &cluster.servers {
+        server.wait_shown("Count 2");
+    }
 
     for (server, http) in cluster.servers.iter().zip(http).take(2) {
         fs::remove_dir_all(server.dir()).expect("removed");
@@ -37,7 +40,7 @@ fn a_majority_without_directories_stops_and_can_be_saved() {
     run(&cluster.test_dir, restore).exits(0);
     restored.start(&cluster.test_dir);
     append(&cluster.test_dir, "count", port);
-    restored.wait_shown("Count 2");
+    restored.wait_shown("Count 3");
     assert_eq!(cluster.servers[0].terminate().code(), Some(0));
 }
 

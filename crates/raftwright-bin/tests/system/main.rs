@@ -23,6 +23,7 @@ mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;
 mod etcd_snapshot;
+mod faults;
 mod full_disk;
 mod health;
 mod init;

@@ -10,6 +10,7 @@ use crate::tree::{Finding, Tree, has_extension};
 const SLEEPERS: &[(&str, &str)] = &[
     ("crates/raftwright-testkit/e2e/leases.rs", "its clients renew their leases at intervals"),
     ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
+    ("crates/raftwright-bin/tests/system/faults/lab.rs", "its proxy imitates a slow link"),
     ("crates/raftwright/src/net/connection.rs", "it tests the order of events after a deadline"),
 ];
 

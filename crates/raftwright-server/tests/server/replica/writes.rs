@@ -116,6 +116,21 @@ fn the_state_machine_knows_the_accepted_commands_in_progress() {
 }
 
 #[test]
+fn the_status_keeps_the_last_size_while_a_command_is_applied() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    for sequence in 1..=2 {
+        fixture.ask(write(session, sequence, b"a"));
+        fixture.persisted();
+        fixture.is_slow = sequence == 2;
+        fixture.matched(N2, 2 + sequence);
+    }
+    assert!(fixture.replica.is_machine_busy());
+    let sizes = fixture.replica.status().stats.usage.into_iter().map(|usage| usage.bytes);
+    assert_eq!(sizes.collect::<Vec<_>>(), [1]);
+}
+
+#[test]
 fn the_status_says_how_full_the_state_machine_is() {
     let mut fixture = Fixture::leading();
     let session = fixture.session();

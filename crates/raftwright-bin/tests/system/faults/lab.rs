@@ -1,0 +1,341 @@
+//! A cluster in its own network and mount namespaces, and the tools for injecting faults into one of
+//! its members, the *victim*.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use raftwright::client::{Client, ClientOptions};
+use raftwright_testkit::e2e::leases::wait_until;
+use raftwright_testkit::e2e::{
+    Ca, Cluster, Pidfd, Server, Signal, Tracer, Wire, free_ports, isolate_thread, raft, run, shell,
+};
+
+use super::surfaces;
+
+/// The position of the member that gets the faults.
+pub(super) const VICTIM: usize = 2;
+
+/// The servers run with this group ID plus their position, by which the firewall recognizes them.
+const FIRST_GROUP: u32 = 7000;
+
+pub(super) struct Lab {
+    pub(super) cluster: Cluster,
+    /// The port of each member's health checks and metrics.
+    pub(super) health: [u16; 3],
+    /// The port of the first member's console.
+    pub(super) console: u16,
+    has_clock_library: bool,
+    delay_ms: Arc<AtomicU64>,
+    markers: u32,
+    tracer: Option<Tracer>,
+    /// Dropping the sender stops the thread that pauses the victim.
+    pauser: Option<mpsc::Sender<()>>,
+    idle_connections: Vec<Wire>,
+}
+
+impl Lab {
+    /// Starts three members. Their data is in memory, because other tests slow down the disk.
+    pub(super) fn start(prepare: fn(&mut Self)) -> Self {
+        isolate_thread();
+        let mut cluster = Cluster::new(3);
+        let health: [u16; 3] = free_ports();
+        let [console] = free_ports();
+        for (at, health) in health.iter().enumerate() {
+            let disk = cluster.test_dir.join(format!("disk-{at}"));
+            let mount = format!("mkdir {0} && mount -t tmpfs -o size=4g none {0}", disk.display());
+            run(&cluster.test_dir, shell(&mount)).exits(0);
+            let mut server = Server::with_dir(&cluster.list, cluster.port(at), &disk.join("data"));
+            server.set_election_timeout("2s");
+            server.add_arguments(&["--health", &format!(":{health}")]);
+            cluster.servers[at] = server;
+        }
+        cluster.servers[0].add_arguments(&["--http", &format!(":{console}")]);
+
+        let mut lab = Self {
+            cluster,
+            health,
+            console,
+            has_clock_library: false,
+            delay_ms: Arc::default(),
+            markers: 0,
+            tracer: None,
+            pauser: None,
+            idle_connections: Vec::new(),
+        };
+        prepare(&mut lab);
+        (0..3).for_each(|at| lab.start_server(at));
+        lab
+    }
+
+    fn start_server(&mut self, at: usize) {
+        let Cluster { servers, test_dir, .. } = &mut self.cluster;
+        let mut command = servers[at].command();
+        command.gid(FIRST_GROUP + at as u32);
+        if at == VICTIM && self.has_clock_library {
+            command.env("LD_PRELOAD", test_dir.join("clock.so"));
+            command.env("CLOCK_IS_WRONG", test_dir.join("clock-is-wrong"));
+        }
+        servers[at].start_as(command, test_dir).wait_err("listening at");
+    }
+
+    pub(super) fn victim(&self) -> &Server {
+        &self.cluster.servers[VICTIM]
+    }
+
+    /// Runs a script in the test's directory. `$DIR` is the victim's data directory, and `$PID` is
+    /// its process ID.
+    pub(super) fn shell(&self, script: &str) {
+        let mut command = shell(script);
+        command.current_dir(self.cluster.test_dir.path()).env("DIR", self.victim().dir());
+        // Without a special capability, `prlimit` needs the same group as its target.
+        command.gid(FIRST_GROUP + VICTIM as u32);
+        if self.victim().is_running() {
+            command.env("PID", self.victim().process().pid().to_string());
+        }
+        run(&self.cluster.test_dir, command).exits(0);
+    }
+
+    // ---- requests -------------------------------------------------------------------------------
+
+    /// Repeats a `raft` command until it succeeds, because the cluster may be electing a leader.
+    fn ask(&self, line: &str, endpoints: &str) {
+        wait_until(line, || {
+            let command = raft(line.split(' ').chain(["--endpoints", endpoints]));
+            run(&self.cluster.test_dir, command).code == Some(0)
+        });
+    }
+
+    pub(super) fn ask_victim(&self, line: &str) {
+        self.ask(line, &self.victim().address());
+    }
+
+    pub(super) fn ask_others(&self, line: &str) {
+        self.ask(line, &self.cluster.servers[0].address());
+    }
+
+    pub(super) fn move_leader(&self, to: usize) {
+        let address = self.cluster.servers[to].address().parse().expect("an address");
+        let client = Client::new(vec![Clone::clone(&address)], ClientOptions::default());
+        let client = client.expect("a client");
+        wait_until("the leader has moved", || {
+            self.cluster.leader() == to || client.transfer(Some(&address)).wait().is_ok()
+        });
+    }
+
+    /// Writes a key that the victim's files have not contained before, and returns it once the victim
+    /// has applied it.
+    pub(super) fn put_marker(&mut self) -> String {
+        self.markers += 1;
+        let marker = format!("marker-{}", self.markers);
+        self.ask_victim(&format!("put {marker} {}", "x".repeat(2000)));
+        self.ask_victim(&format!("get {marker}"));
+        marker
+    }
+
+    /// Writes until the victim reports a finding of this kind. An idle member does not use its disk,
+    /// so it cannot notice that the disk has a problem.
+    pub(super) fn write_until_reported(&self, kind: &str) {
+        wait_until(kind, || {
+            self.ask_others("put key value");
+            surfaces::victim_reports(self, kind)
+        });
+    }
+
+    pub(super) fn replace_member(&mut self) {
+        let address = self.victim().address();
+        self.ask_others(&format!("member replace {address} {address}"));
+    }
+
+    // ---- the process ----------------------------------------------------------------------------
+
+    pub(super) fn signal(&self, signal: Signal) {
+        self.victim().process().signal(signal);
+    }
+
+    pub(super) fn kill(&mut self) {
+        if self.victim().is_running() {
+            self.cluster.servers[VICTIM].kill();
+        }
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.kill();
+        self.start_server(VICTIM);
+    }
+
+    /// Changes the victim's data directory while the victim is stopped, and starts it without a
+    /// connection to its peers.
+    pub(super) fn restart_isolated(&mut self, change: impl FnOnce(&Path)) {
+        self.kill();
+        change(self.victim().dir());
+        self.drop_packets(1.0);
+        self.restart();
+    }
+
+    /// Lets the victim run only for 0.8 s in every 2 s.
+    pub(super) fn pause_repeatedly(&mut self) {
+        let process = Pidfd::of(self.victim().process().pid()).expect("a running process");
+        let (pauser, stopped) = mpsc::channel::<()>();
+        let lasts = move |ms| {
+            stopped.recv_timeout(Duration::from_millis(ms)) == Err(mpsc::RecvTimeoutError::Timeout)
+        };
+        thread::spawn(move || {
+            while lasts(800) {
+                process.signal(Signal::STOP);
+                lasts(1200);
+                process.signal(Signal::CONT);
+            }
+        });
+        self.pauser = Some(pauser);
+    }
+
+    pub(super) fn stop_pausing(&mut self) {
+        self.pauser = None;
+    }
+
+    /// Injects a fault into the victim's system calls, in the syntax of `strace --inject`.
+    pub(super) fn trace(&mut self, fault: &str) {
+        self.tracer = Some(Tracer::attach(&self.cluster.test_dir, self.victim(), fault));
+    }
+
+    pub(super) fn stop_tracing(&mut self) {
+        self.tracer.take().expect("a tracer").detach();
+    }
+
+    /// Occupies most of the victim's file descriptors with clients that send nothing.
+    pub(super) fn use_up_descriptors(&mut self) {
+        let port = self.victim().port;
+        let connect = |_| Wire::dial(port);
+        self.idle_connections = (0..).filter_map(connect).take(100).collect();
+        self.shell("prlimit --pid $PID --nofile=$(($(ls /proc/$PID/fd | wc -l) + 20)):");
+    }
+
+    pub(super) fn release_descriptors(&mut self) {
+        self.shell("prlimit --pid $PID --nofile=1024:");
+        self.idle_connections.clear();
+    }
+
+    pub(super) fn preload_clock(&mut self) {
+        fs::write(self.cluster.test_dir.join("clock.c"), include_str!("clock.c")).expect("written");
+        self.shell("cc -shared -fPIC -o clock.so clock.c -ldl");
+        self.has_clock_library = true;
+    }
+
+    // ---- files ----------------------------------------------------------------------------------
+
+    /// Flips a bit in each of the victim's store files that contains the last marker.
+    pub(super) fn corrupt_store_files(&self) {
+        let marker = format!("marker-{}", self.markers);
+        for entry in fs::read_dir(self.victim().dir().join("member/snap")).expect("a directory") {
+            let path = entry.expect("an entry").path();
+            let bytes = fs::read(&path).expect("a file");
+            if let Some(at) = bytes.windows(marker.len()).position(|it| it == marker.as_bytes()) {
+                let file = fs::File::options().write(true).open(path).expect("a file");
+                file.write_all_at(&[bytes[at] ^ 1], at as u64).expect("written");
+            }
+        }
+    }
+
+    pub(super) fn add_certificate(&mut self) {
+        self.issue_certificate(90);
+        let [port] = free_ports();
+        let path = |name| self.cluster.test_dir.join(name).display().to_string();
+        let (cert, key, http) = (path("server.pem"), path("server.key"), format!(":{port}"));
+        let arguments = ["--cert", &cert, "--key", &key, "--http", &http];
+        self.cluster.servers[VICTIM].add_arguments(&arguments);
+    }
+
+    pub(super) fn issue_certificate(&self, days: u32) {
+        Ca::create(&self.cluster.test_dir).issue("server", "IP:127.0.0.1", days);
+    }
+
+    // ---- the network ----------------------------------------------------------------------------
+
+    /// Returns `iptables` conditions for the packets on connections that a member has opened to or
+    /// from the victim. Clients are not affected, so they can still query every member.
+    fn links_of_victim(&self) -> Vec<(String, u16)> {
+        let link = |from: usize, to: usize| {
+            let (group, port) = (FIRST_GROUP + from as u32, self.cluster.port(to));
+            (format!("-p tcp -m owner --gid-owner {group} --dport {port}"), port)
+        };
+        (0..VICTIM).flat_map(|peer| [link(peer, VICTIM), link(VICTIM, peer)]).collect()
+    }
+
+    /// Drops this share of the packets between the victim and its peers. They are dropped on arrival,
+    /// because TCP would notice if they were dropped on departure.
+    pub(super) fn drop_packets(&self, share: f64) {
+        for (link, _) in self.links_of_victim() {
+            self.shell(&format!("iptables -w -t mangle -A OUTPUT {link} -j MARK --set-mark 1"));
+        }
+        let random = format!("-m statistic --mode random --probability {share}");
+        self.shell(&format!("iptables -w -A INPUT -m mark --mark 1 {random} -j DROP"));
+    }
+
+    pub(super) fn restore_network(&mut self) {
+        self.shell("iptables -w -F INPUT");
+    }
+
+    /// Redirects the connections between the victim and its peers through proxies that can delay
+    /// them. The kernel could do that too, but only with a module that many machines lack.
+    pub(super) fn route_through_proxy(&mut self) {
+        for (link, port) in self.links_of_victim() {
+            let [proxy] = free_ports();
+            let listener = TcpListener::bind(("127.0.0.1", proxy)).expect("a free port");
+            let redirect = format!("-j REDIRECT --to-ports {proxy}");
+            self.shell(&format!("iptables -w -t nat -A OUTPUT {link} {redirect}"));
+            let delay_ms = Arc::clone(&self.delay_ms);
+            thread::spawn(move || {
+                for near in listener.incoming().flatten() {
+                    // If the server is not listening yet, its peer dials again.
+                    let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+                    let (near, far) = (Arc::new(near), Arc::new(far));
+                    relay(Arc::clone(&near), Arc::clone(&far), Arc::clone(&delay_ms));
+                    relay(far, near, Arc::clone(&delay_ms));
+                }
+            });
+        }
+    }
+
+    /// Sets the delay of the proxies in each direction.
+    pub(super) fn set_delay_ms(&self, delay_ms: u64) {
+        self.delay_ms.store(delay_ms, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        // The test's directory cannot be removed while it contains mount points.
+        let mut command = shell("umount --lazy disk-*");
+        let unmounted = command.current_dir(self.cluster.test_dir.path()).status();
+        assert!(unmounted.is_ok_and(|status| status.success()) || thread::panicking());
+    }
+}
+
+/// Copies bytes from one socket to another with a delay, until either of them is closed.
+fn relay(from: Arc<TcpStream>, to: Arc<TcpStream>, delay_ms: Arc<AtomicU64>) {
+    let (sender, in_transit) = mpsc::channel::<(Instant, Vec<u8>)>();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(length @ 1..) = (&*from).read(&mut buffer) {
+            let due = Instant::now() + Duration::from_millis(delay_ms.load(Ordering::Relaxed));
+            if sender.send((due, buffer[..length].to_vec())).is_err() {
+                return;
+            }
+        }
+    });
+    thread::spawn(move || -> io::Result<()> {
+        to.set_nodelay(true)?;
+        for (due, bytes) in in_transit {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            (&*to).write_all(&bytes)?;
+        }
+        to.shutdown(Shutdown::Both)
+    });
+}

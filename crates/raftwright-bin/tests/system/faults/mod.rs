@@ -1,0 +1,301 @@
+//! Crosses faults with everything that reports health: `raft status`, `raft why`, the console, the
+//! metrics, the shipped alerts and `/readyz`.
+//!
+//! Each row of [`FAULTS`] gets its own cluster of three, and injects its fault twice: into a follower
+//! of the idle cluster, and into the leader of the busy cluster. Each time, every surface must name
+//! the victim and no other member, the other members must be ready, and all findings must clear
+//! after the repair.
+//!
+//! To cover another fault, add a row. To run only some rows, set `FAULT` to a part of their names.
+
+mod lab;
+mod surfaces;
+
+use std::sync::Mutex;
+use std::{env, thread};
+
+use raftwright_testkit::e2e::damage::Block;
+use raftwright_testkit::e2e::{Load, Signal, require};
+
+use lab::{Lab, VICTIM};
+
+/// One fault, and how it must be reported.
+struct Fault {
+    name: &'static str,
+    /// Each surface must report one of these kinds about the victim. There are several if the
+    /// surfaces see the fault from different places.
+    kinds: &'static [&'static str],
+    /// Whether `/readyz` of the victim must succeed. `None` if that depends on the moment.
+    is_ready: Option<bool>,
+    /// Runs once before the servers start.
+    prepare: fn(&mut Lab),
+    inject: fn(&mut Lab),
+    repair: fn(&mut Lab),
+}
+
+/// The defaults for a fault that must not take the victim out of its load balancer.
+const WARNING: Fault = Fault {
+    name: "",
+    kinds: &[],
+    is_ready: Some(true),
+    prepare: |_| {},
+    inject: |_| {},
+    repair: |_| {},
+};
+
+/// The defaults for a fault that keeps the victim from serving.
+const OUTAGE: Fault = Fault { is_ready: Some(false), ..WARNING };
+
+/// A command or the console gets no response, and the peers' metrics say that they have no contact.
+const SILENT: &[&str] = &["no_response", "unreachable"];
+
+/// The rows that take longest come first.
+const FAULTS: &[Fault] = &[
+    Fault {
+        name: "slow disk",
+        kinds: &["slow_disk"],
+        is_ready: None,
+        inject: |lab| {
+            lab.trace("fdatasync:delay_enter=1100ms");
+            lab.write_until_reported("slow_disk");
+        },
+        repair: |lab| {
+            lab.stop_tracing();
+            // The percentiles cover a minute, which a restart cuts short.
+            lab.restart();
+        },
+        ..WARNING
+    },
+    Fault {
+        name: "slow link",
+        kinds: &["bad_link"],
+        prepare: |lab| {
+            lab.cluster.servers.iter_mut().for_each(|server| server.set_election_timeout("1s"));
+            lab.route_through_proxy();
+        },
+        inject: |lab| lab.set_delay_ms(110),
+        repair: |lab| lab.set_delay_ms(0),
+        ..WARNING
+    },
+    Fault {
+        name: "lossy link",
+        kinds: &["bad_link"],
+        inject: |lab| lab.drop_packets(0.2),
+        repair: Lab::restore_network,
+        ..WARNING
+    },
+    Fault {
+        name: "pausing process",
+        kinds: &["starved"],
+        is_ready: None,
+        inject: Lab::pause_repeatedly,
+        repair: Lab::stop_pausing,
+        ..WARNING
+    },
+    Fault { name: "no fault", ..WARNING },
+    Fault {
+        name: "corrupt store file",
+        kinds: &["corrupt_file", "damaged"],
+        is_ready: None,
+        // The partition keeps the member from repairing itself before anyone has looked.
+        inject: |lab| {
+            lab.put_marker();
+            lab.ask_victim("backup snapshot");
+            // The scrub begins 10 s after a startup.
+            lab.restart_isolated(|_| {});
+            lab.write_until_reported("no_leader");
+            lab.corrupt_store_files();
+        },
+        repair: Lab::restore_network,
+        ..WARNING
+    },
+    Fault {
+        name: "corrupt log",
+        kinds: &["damaged"],
+        inject: |lab| {
+            let marker = lab.put_marker();
+            lab.put_marker();
+            lab.restart_isolated(|dir| Block::with(&marker, dir).flip());
+        },
+        repair: Lab::restore_network,
+        ..OUTAGE
+    },
+    Fault {
+        name: "corrupt last write",
+        kinds: &["lost_entries"],
+        inject: |lab| {
+            let marker = lab.put_marker();
+            lab.restart_isolated(|dir| Block::with(&marker, dir).as_last_write().flip());
+        },
+        repair: Lab::restore_network,
+        ..OUTAGE
+    },
+    Fault {
+        name: "partition",
+        kinds: &["unreachable", "no_leader"],
+        inject: |lab| lab.drop_packets(1.0),
+        repair: Lab::restore_network,
+        ..OUTAGE
+    },
+    Fault {
+        name: "hanging disk",
+        kinds: &["disk_hangs"],
+        inject: |lab| {
+            lab.trace("fdatasync:delay_enter=600s");
+            lab.write_until_reported("disk_hangs");
+        },
+        repair: |lab| {
+            lab.stop_tracing();
+            lab.restart();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "frozen process",
+        kinds: SILENT,
+        inject: |lab| lab.signal(Signal::STOP),
+        repair: |lab| lab.signal(Signal::CONT),
+        ..OUTAGE
+    },
+    Fault { name: "crash", kinds: SILENT, inject: Lab::kill, repair: Lab::restart, ..OUTAGE },
+    Fault {
+        name: "failed fsync",
+        kinds: SILENT,
+        inject: |lab| {
+            lab.trace("fdatasync:error=EIO");
+            lab.ask_others("put key value");
+        },
+        repair: |lab| {
+            lab.stop_tracing();
+            lab.restart();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "lost disk",
+        kinds: &["wrong_server", "unreachable"],
+        inject: |lab| {
+            lab.kill();
+            lab.shell("rm -r $DIR");
+            lab.restart();
+        },
+        repair: Lab::replace_member,
+        ..OUTAGE
+    },
+    Fault {
+        name: "deleted directory",
+        kinds: &["files_lost"],
+        inject: |lab| lab.shell("rm -rf $DIR || rm -r $DIR"),
+        repair: |lab| {
+            lab.restart();
+            lab.replace_member();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "directory mounted over",
+        kinds: &["files_lost"],
+        inject: |lab| lab.shell("mount -t tmpfs none $DIR"),
+        repair: |lab| {
+            lab.shell("umount $DIR");
+            lab.restart();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "replaced log",
+        kinds: &["files_lost"],
+        inject: |lab| lab.shell("cd $DIR/member && cp -r wal copy && mv wal old && mv copy wal"),
+        repair: |lab| {
+            lab.kill();
+            lab.shell("cd $DIR/member && rm -r wal && mv old wal");
+            lab.restart();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "nearly full disk",
+        kinds: &["disk_nearly_full"],
+        inject: |lab| lab.shell("mount -o remount,size=250m $DIR/.."),
+        repair: |lab| lab.shell("mount -o remount,size=4g $DIR/.."),
+        ..WARNING
+    },
+    Fault {
+        name: "wrong clock",
+        kinds: &["wrong_clock"],
+        prepare: Lab::preload_clock,
+        inject: |lab| lab.shell("touch clock-is-wrong"),
+        repair: |lab| lab.shell("rm clock-is-wrong"),
+        ..WARNING
+    },
+    Fault {
+        name: "exhausted memory",
+        kinds: &["low_memory"],
+        inject: |lab| {
+            let used = "$(awk '/VmData/ { print $2 }' /proc/$PID/status)";
+            lab.shell(&format!("prlimit --pid $PID --data=$(({used} * 1100)):"));
+        },
+        repair: |lab| lab.shell("prlimit --pid $PID --data=unlimited:"),
+        ..WARNING
+    },
+    Fault {
+        name: "exhausted descriptors",
+        kinds: &["low_descriptors"],
+        inject: Lab::use_up_descriptors,
+        repair: Lab::release_descriptors,
+        ..WARNING
+    },
+    Fault {
+        name: "expiring certificate",
+        kinds: &["certificate"],
+        prepare: Lab::add_certificate,
+        inject: |lab| lab.issue_certificate(3),
+        repair: |lab| lab.issue_certificate(90),
+        ..WARNING
+    },
+];
+
+/// Number of rows that run at the same time. A row spends most of its time waiting for timeouts.
+const CONCURRENT_ROWS: usize = 8;
+
+#[test]
+fn every_surface_names_the_faulty_member() {
+    require(&["iptables", "openssl", "prlimit", "promtool", "strace"]);
+    let filter = env::var("FAULT").unwrap_or_default();
+    let rows = Mutex::new(FAULTS.iter().filter(|fault| fault.name.contains(&filter)));
+    let failed = Mutex::new(Vec::new());
+    let next = || rows.lock().expect("no panic").next();
+    let work = || {
+        while let Some(fault) = next() {
+            // Each row needs a new thread, because it moves its thread into new namespaces.
+            let row = thread::Builder::new().name(fault.name.into()).spawn(|| check(fault));
+            if row.expect("a thread").join().is_err() {
+                failed.lock().expect("no panic").push(fault.name);
+            }
+        }
+    };
+    thread::scope(|scope| (0..CONCURRENT_ROWS).for_each(|_| drop(scope.spawn(work))));
+    assert_eq!(failed.into_inner().expect("no panic"), [""; 0]);
+}
+
+fn check(fault: &Fault) {
+    let mut lab = Lab::start(fault.prepare);
+    surfaces::wait_until_healthy(&lab);
+    for is_busy in [false, true] {
+        lab.move_leader(if is_busy { VICTIM } else { 0 });
+        let load = is_busy.then(|| Load::start(&lab.cluster.running(), 1));
+        if fault.kinds.is_empty() {
+            surfaces::assert_stays_healthy(&lab);
+        } else {
+            (fault.inject)(&mut lab);
+            surfaces::wait_until_reported(&lab, fault.kinds, fault.is_ready);
+            (fault.repair)(&mut lab);
+            surfaces::wait_until_healthy(&lab);
+        }
+        if let Some(load) = load {
+            load.wait_for_more(1);
+            load.finish();
+        }
+    }
+    eprintln!("{}: passed", fault.name);
+}

@@ -1,0 +1,189 @@
+//! Reads the findings from every surface that reports health, and compares them with a fault.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use raftwright_protocol::report::host::WINDOW_MS;
+use raftwright_testkit::e2e::{TIMEOUT, raft, run, shell};
+use serde_json::{Value, json};
+
+use super::lab::{Lab, VICTIM};
+
+/// The member and the kind of each finding. The member is empty if the finding is about the cluster.
+type Findings = BTreeSet<(String, String)>;
+
+/// Says what a surface showed instead of what was expected.
+type Verdict = Result<(), String>;
+
+/// Waits for a moment at which every surface names the victim with one of `kinds`, and no other
+/// member.
+pub(super) fn wait_until_reported(lab: &Lab, kinds: &[&str], is_ready: Option<bool>) {
+    let victim = lab.victim().address();
+    let names_victim = |findings: &Findings, more: &[&str]| {
+        let is_expected = |kind: &str| kinds.contains(&kind) || more.contains(&kind);
+        findings.iter().all(|(member, _)| *member == victim)
+            && findings.iter().any(|(_, kind)| is_expected(kind))
+    };
+    wait(lab, || {
+        let series = scrape(lab);
+        check("the metrics", of_series(&series), |it| names_victim(it, &[]))?;
+        for at in 0..VICTIM {
+            check_readiness(lab, at, true)?;
+        }
+        if let Some(is_ready) = is_ready {
+            check_readiness(lab, VICTIM, is_ready)?;
+        }
+        for verb in ["status", "why"] {
+            check(verb, of_command(lab, verb)?, |it| names_victim(it, &[]))?;
+        }
+        // The console runs on a member, so a fault of the network also hides the victim from it.
+        let hidden: &[&str] = if is_ready == Some(true) { &[] } else { &["no_response"] };
+        check_console(lab, |it| names_victim(it, hidden))?;
+        assert_alert_fires(lab, &series);
+        Ok(())
+    });
+}
+
+/// Waits for a moment at which no surface has a finding, and all members are ready.
+pub(super) fn wait_until_healthy(lab: &Lab) {
+    wait(lab, || {
+        check("the metrics", of_series(&scrape(lab)), Findings::is_empty)?;
+        (0..3).try_for_each(|at| check_readiness(lab, at, true))?;
+        for verb in ["status", "why"] {
+            check(verb, of_command(lab, verb)?, Findings::is_empty)?;
+        }
+        check_console(lab, Findings::is_empty)
+    });
+}
+
+/// Checks that no member raises an alarm for longer than any measurement needs.
+pub(super) fn assert_stays_healthy(lab: &Lab) {
+    let end = Instant::now() + Duration::from_millis(WINDOW_MS + 2000);
+    while Instant::now() < end {
+        assert_eq!(of_series(&scrape(lab)), Findings::new());
+        pause(lab);
+    }
+    wait_until_healthy(lab);
+}
+
+/// Returns `true` if the metrics contain a finding of this kind about the victim.
+pub(super) fn victim_reports(lab: &Lab, kind: &str) -> bool {
+    of_series(&scrape(lab)).contains(&(lab.victim().address(), kind.into()))
+}
+
+#[track_caller]
+fn wait(lab: &Lab, observe: impl Fn() -> Verdict) {
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(seen) = observe() {
+        assert!(Instant::now() < deadline, "{seen}");
+        pause(lab);
+    }
+}
+
+/// Waits between two observations, and fails if a healthy member exits.
+fn pause(lab: &Lab) {
+    let ended = lab.cluster.servers[0].process().ends_within(Duration::from_millis(500));
+    assert!(ended.is_none(), "{}", lab.cluster.servers[0].process().seen().story());
+}
+
+fn check(surface: &str, findings: Findings, is_expected: impl Fn(&Findings) -> bool) -> Verdict {
+    if is_expected(&findings) { Ok(()) } else { Err(format!("{surface}: {findings:?}")) }
+}
+
+fn check_readiness(lab: &Lab, at: usize, is_ready: bool) -> Verdict {
+    let response = get(lab.health[at], "/readyz").unwrap_or_default();
+    if response.starts_with("HTTP/1.1 200") == is_ready {
+        return Ok(());
+    }
+    Err(format!("/readyz of member {at}: {response}"))
+}
+
+/// Runs `raft status` or `raft why`, and checks that its exit code matches its findings.
+fn of_command(lab: &Lab, verb: &str) -> Result<Findings, String> {
+    let command = raft([verb, "-o", "json", "--endpoints", &lab.cluster.list]);
+    let ended = run(&lab.cluster.test_dir, command);
+    let document: Value = serde_json::from_str(&ended.out).map_err(|_| format!("{ended:?}"))?;
+    let findings = of_json(&document);
+    assert_eq!(ended.code, Some(if findings.is_empty() { 0 } else { 3 }), "{ended:?}");
+    Ok(findings)
+}
+
+fn of_json(document: &Value) -> Findings {
+    let findings = document["findings"].as_array().expect("a list of findings");
+    let read = |finding: &Value| {
+        let member = finding["member"].as_str().unwrap_or_default();
+        Some((member.to_owned(), finding["kind"].as_str()?.to_owned()))
+    };
+    // `raft why` also prints statements that are not findings. They have no kind.
+    findings.iter().filter_map(read).collect()
+}
+
+/// Follows the console's events for a few seconds, until they contain the expected findings.
+fn check_console(lab: &Lab, is_expected: impl Fn(&Findings) -> bool) -> Verdict {
+    let end = Instant::now() + Duration::from_secs(4);
+    let mut verdict = Err("the console sent nothing".to_owned());
+    let Some(stream) = request(lab.console, "/v1/events") else { return verdict };
+    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+        if let Some(Ok(document)) = line.strip_prefix("data:").map(serde_json::from_str::<Value>) {
+            verdict = check("the console", of_json(&document), &is_expected);
+        }
+        if verdict.is_ok() || end <= Instant::now() {
+            break;
+        }
+    }
+    verdict
+}
+
+/// Returns the series of `raft_finding` from all members that respond, as Prometheus would see them.
+fn scrape(lab: &Lab) -> BTreeSet<String> {
+    let pages = lab.health.map(|port| get(port, "/metrics").unwrap_or_default());
+    let lines = pages.iter().flat_map(|page| page.lines());
+    let samples = lines.filter(|line| line.starts_with("raft_finding{"));
+    samples.filter_map(|sample| sample.strip_suffix(" 1")).map(str::to_owned).collect()
+}
+
+fn of_series(series: &BTreeSet<String>) -> Findings {
+    let label = |series: &str, name: &str| {
+        let (_, rest) = series.split_once(&format!("{name}=\"")).expect("a label");
+        rest.split('"').take(1).collect()
+    };
+    series.iter().map(|series| (label(series, "member"), label(series, "kind"))).collect()
+}
+
+/// Checks that the shipped rules fire about the victim, and no other member, if these series last.
+fn assert_alert_fires(lab: &Lab, series: &BTreeSet<String>) {
+    let input = series.iter().map(|series| json!({ "series": series, "values": "1+0x5" }));
+    let victim = format!("{{member=\"{}\"}}", lab.victim().address());
+    let test = json!({
+        "rule_files": [raftwright_testkit::in_project("packaging/alerts.yml")],
+        "tests": [{
+            "interval": "1m",
+            "input_series": Vec::from_iter(input),
+            "promql_expr_test": [{
+                "expr": r#"group by (member) (ALERTS{alertstate="firing"})"#,
+                "eval_time": "3m",
+                "exp_samples": [{ "labels": victim, "value": 1 }],
+            }],
+        }],
+    });
+    let file = lab.cluster.test_dir.join("alerts-test.yml");
+    fs::write(&file, test.to_string()).expect("written");
+    run(&lab.cluster.test_dir, shell(&format!("promtool test rules {}", file.display()))).exits(0);
+}
+
+/// Returns the whole response, or `None` if the server is down or does not respond in time.
+fn get(port: u16, path: &str) -> Option<String> {
+    let mut response = String::new();
+    request(port, path)?.read_to_string(&mut response).ok()?;
+    Some(response)
+}
+
+fn request(port: u16, path: &str) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(3))).ok()?;
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
+    Some(stream)
+}
