@@ -423,7 +423,7 @@ pub struct Request {
     pub owner: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "32")]
     pub user: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43")]
+    #[prost(oneof = "request::Ask", tags = "2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 21, 22, 23, 24, 25, 26, 27, 29, 40, 41, 42, 43, 44")]
     pub ask: ::core::option::Option<request::Ask>,
 }
 /// Nested message and enum types in `Request`.
@@ -480,6 +480,8 @@ pub mod request {
         Resync(::prost::alloc::string::String),
         #[prost(message, tag = "43")]
         AcceptLoss(super::Empty),
+        #[prost(message, tag = "44")]
+        Fetch(super::Fetch),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -547,7 +549,7 @@ pub struct Reply {
     pub id: u64,
     #[prost(string, optional, tag = "2")]
     pub forwarded_to: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27, 40, 41, 42, 43")]
+    #[prost(oneof = "reply::Answer", tags = "3, 4, 5, 7, 8, 10, 12, 13, 21, 22, 24, 25, 26, 27, 40, 41, 42, 43, 44")]
     pub answer: ::core::option::Option<reply::Answer>,
 }
 /// Nested message and enum types in `Reply`.
@@ -590,7 +592,16 @@ pub mod reply {
         Resynced(super::LogId),
         #[prost(message, tag = "43")]
         LossAccepted(super::Empty),
+        #[prost(fixed32, tag = "44")]
+        Fetched(u32),
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fetch {
+    #[prost(uint64, tag = "1")]
+    pub checkpoint: u64,
+    #[prost(fixed32, tag = "2")]
+    pub request_crc: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotTaken {

@@ -377,11 +377,11 @@ probes! {
     FileDamageFound "state file damaged"
         "a member found that a file of its store was corrupt or unreadable",
     ReadUnreadable "read refused as unreadable" "a client's read failed because of a corrupt file",
-    HealingBegins "member stops to heal"
-        "a member stopped serving and requested a resync because of a corrupt file",
-    HealingGivenUp "member gives up healing"
-        "a member resumed serving because the requested resync did not happen",
-    Healed "member healed" "a member with a corrupt file was resynced from the leader's checkpoint",
+    BlockedByFile "member blocked by a file"
+        "a member could not load its state or apply an entry until a corrupt file was repaired",
+    DataFetched "data fetched for a repair" "a member served the request of a peer's repair",
+    FilesRepaired "files repaired" "a member replaced its corrupt files and kept its ID",
+    AllFilesCorrupt "all members corrupt" "several members had a corrupt store file at once",
     // Disk space.
     DiskFilled "disk filled" "unrelated files used up most of the space on a disk",
     SpareMade "spare made" "a WAL segment was preallocated",

@@ -46,6 +46,7 @@ mod message_files;
 mod messages;
 mod mvcc;
 mod permissions;
+mod repair;
 mod retention;
 mod snapshot;
 mod snapshot_codec;
@@ -61,6 +62,7 @@ use bytes::Bytes;
 use raftwright_server::{
     Answering, Authorization, Entry, Extensions, FileNeeds, FileStorage, Index, ListedFile,
     Maintenance, Output, Permissions, Queries, Show, Snapshot, StateFiles, StateMachine,
+    StoredCheckpoint,
 };
 
 use admission::{adds_data, clears_refused_bytes};
@@ -560,6 +562,14 @@ impl FileStorage for Store {
         *self =
             Self { limits: self.limits, ..snapshot::read_snapshot(from, files, &self.storage)? };
         Ok(())
+    }
+
+    fn open_checkpoint(
+        &self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        Ok(Box::new(repair::Checkpoint::open(from, files, &self.storage)?))
     }
 
     fn file_needs(&self) -> FileNeeds {

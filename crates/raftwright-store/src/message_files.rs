@@ -16,19 +16,22 @@
 //! 4            0..9000, 9000..18500      none
 //! ```
 //!
-//! A file contains consecutive messages, each prefixed with its length as a `u32`. The file's label
-//! in the checkpoint is the position of its first message in the message log, as a `u64`.
+//! A file contains consecutive messages, each prefixed with its length and followed by its
+//! checksum, both as a `u32`. With these checksums, a repair can use the intact messages of a
+//! corrupt file. The file's label in the checkpoint is the position of its first message in the
+//! message log, as a `u64`.
 //!
 //! Each member splits the messages into files at different positions. A file's [`Span`] states
 //! which messages it covers. This allows a lagging member, or the continuous backup, to keep its
 //! own files and fetch only the missing messages.
 
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use raftwright_server::{ListedFile, Span, StateFiles, Writing};
+use raftwright_server::{ListedFile, Span, StateFile, StateFileWriter, StateFiles, Writing};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::StorageOptions;
 use crate::messages::Messages;
@@ -142,21 +145,90 @@ fn write_file(
 ) -> io::Result<ListedFile> {
     let Range { start, end } = positions;
     assert!(start < end && end <= messages.count(), "a file must cover existing messages");
-    let mut writer = dir.create(Writing::Background)?;
-    let mut buffer = Vec::new();
+    let mut writer = MessageFileWriter::new(dir, start)?;
     for message in messages.iter_from(start).take((end - start) as usize) {
-        write_piece(&mut buffer, message)?;
-        if buffer.len() >= BUFFER_BYTES {
-            writer.append(&buffer)?;
-            buffer.clear();
-        }
+        writer.push(message)?;
     }
-    writer.append(&buffer)?;
-    Ok(ListedFile {
-        file: writer.finish()?,
-        span: Some(Span { sequence: SEQUENCE, start: start.into(), end: end.into() }),
-        label: Bytes::copy_from_slice(&start.to_le_bytes()),
-    })
+    writer.finish()
+}
+
+fn checksum_of(position: u64, message: &[u8]) -> [u8; 4] {
+    (xxh3_64_with_seed(message, position) as u32).to_le_bytes()
+}
+
+/// Writes consecutive messages to a new file.
+pub(crate) struct MessageFileWriter {
+    file: StateFileWriter,
+    buffer: Vec<u8>,
+    /// Positions of the messages so far.
+    pub(crate) positions: Range<u64>,
+}
+
+impl MessageFileWriter {
+    pub(crate) fn new(dir: &StateFiles, start: u64) -> io::Result<Self> {
+        let file = dir.create(Writing::Background)?;
+        Ok(Self { file, buffer: Vec::new(), positions: start..start })
+    }
+
+    pub(crate) fn push(&mut self, message: &[u8]) -> io::Result<()> {
+        write_piece(&mut self.buffer, message)?;
+        self.buffer.extend(checksum_of(self.positions.end, message));
+        self.positions.end += 1;
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.file.append(&self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
+    pub(crate) fn finish(mut self) -> io::Result<ListedFile> {
+        let Range { start, end } = self.positions;
+        self.file.append(&self.buffer)?;
+        Ok(ListedFile {
+            file: self.file.finish()?,
+            span: Some(Span { sequence: SEQUENCE, start: start.into(), end: end.into() }),
+            label: Bytes::copy_from_slice(&start.to_le_bytes()),
+        })
+    }
+}
+
+/// Returns about `bytes_max` bytes of a file's messages from the position `start` on. The file may
+/// be corrupt, and the result then ends before the first message that is not intact.
+pub(crate) fn intact_messages(listed: &ListedFile, start: u64, bytes_max: usize) -> Vec<Bytes> {
+    let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
+        return Vec::new();
+    };
+    let first = u64::from_le_bytes(label);
+    let mut pieces = SnapshotReader::new(BufReader::new(UnverifiedReader(&listed.file, 0)));
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    for position in first..span.end as u64 {
+        // After a read error or a corrupt length, the remaining messages cannot be found.
+        let Ok(message) = pieces.piece().map(Bytes::copy_from_slice) else { break };
+        let Ok(checksum) = pieces.array() else { break };
+        if position < start {
+            continue;
+        }
+        let is_next = position - start == messages.len() as u64;
+        if !is_next || checksum != checksum_of(position, &message) || bytes >= bytes_max {
+            break;
+        }
+        bytes += message.len() + 4;
+        messages.push(message);
+    }
+    messages
+}
+
+/// Reads a file from the given offset on, without verifying the checksum of the whole file.
+struct UnverifiedReader<'a>(&'a StateFile, u64);
+
+impl Read for UnverifiedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Self(file, offset) = self;
+        let length = (file.bytes() - *offset).min(buffer.len() as u64) as usize;
+        buffer[..length].copy_from_slice(&file.read(*offset, length)?);
+        *offset += length as u64;
+        Ok(length)
+    }
 }
 
 /// Appends the messages in a file's span to `messages`.
@@ -175,9 +247,11 @@ fn read_file(listed: &ListedFile, messages: &mut Messages) -> io::Result<()> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, listed.file.reader());
     let mut pieces = SnapshotReader::new(&mut input);
     for position in first.into()..span.end {
-        match pieces.piece() {
+        // The checksum of the whole file covers the messages, so their own checksums are skipped.
+        let message = pieces.piece().map(Bytes::copy_from_slice);
+        match message.and_then(|message| pieces.array::<4>().map(|_| message)) {
             Ok(_) if position < span.start => {}
-            Ok(message) => messages.push(&Bytes::copy_from_slice(message)),
+            Ok(message) => messages.push(&message),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 let what = format!("the file ends before message {position}");
                 return Err(listed.file.report_damage(listed.file.bytes(), &what));

@@ -40,7 +40,7 @@ use crate::standby::Standby;
 /// First byte of a full snapshot.
 const FORMAT: u8 = 4;
 /// First byte of a checkpoint.
-const CHECKPOINT_FORMAT: u8 = 5;
+pub(crate) const CHECKPOINT_FORMAT: u8 = 5;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -156,7 +156,7 @@ pub(crate) fn read_snapshot(
         messages.push(&Bytes::copy_from_slice(from.piece()?));
     }
 
-    let (mut staged, map_files) = Spool::open(other_files, storage)?;
+    let (mut staged, map_files) = Spool::open(other_files, storage);
     let mut map = match format {
         CHECKPOINT_FORMAT => MvccMap::read_checkpoint(from, map_files, storage)?,
         _ => MvccMap::read(from)?,

@@ -233,6 +233,164 @@ fn damage_is_an_error_and_never_another_answer() {
     assert!(member.snapshots.state_files().damage().is_some());
 }
 
+/// Returns members that have applied the same random commands, but have different files.
+fn equal_members<const N: usize>(seed: u64, count: usize) -> ([Member; N], Store) {
+    let mut chance = Chance::new(seed, 200);
+    let mut members: [Member; N] = std::array::from_fn(|at| {
+        let options =
+            StorageOptions { memtable_bytes: 2048 + 700 * at as u64, page_bytes: 512, ..TINY };
+        Member::new(10 * seed + at as u64, options)
+    });
+    let mut oracle = empty_store();
+    members.iter_mut().for_each(Member::use_files);
+    for position in 0..count {
+        let command = command(&mut chance, &oracle);
+        apply_at(&mut oracle, position, &command).unwrap();
+        for member in &mut members {
+            member.apply(&command);
+            member.settle();
+        }
+    }
+    members.iter_mut().for_each(Member::checkpoint);
+    (members, oracle)
+}
+
+#[test]
+fn any_flipped_truncated_or_missing_file_is_repaired_from_a_peer() {
+    for seed in 0..3 {
+        let ([mut member, peer], oracle) = equal_members(seed, 200);
+        let mut chance = Chance::new(seed, 0);
+        for round in 0..9 {
+            let names = member.file_names();
+            // The last round hits the value log and the index at once.
+            let count = if round == 8 { names.len() } else { 1 };
+            for name in names.iter().cycle().skip(chance.below(64) as usize).take(count) {
+                let at = chance.below(member.disk.read(name).len() as u64) as usize;
+                match round % 3 {
+                    0 => member.disk.damage(name, |bytes| bytes[at] ^= 4),
+                    1 => member.disk.damage(name, |bytes| bytes.truncate(at)),
+                    _ => member.disk.take_away(name),
+                }
+            }
+            member.repair(&[&peer]).unwrap_or_else(|error| panic!("{seed}, {round}: {error}"));
+            compare_all(&member.store, &oracle);
+        }
+    }
+}
+
+/// Applies the commands to all members, and writes a checkpoint on each.
+fn apply_to_all(members: &mut [Member], commands: impl IntoIterator<Item = Bytes>) {
+    for command in commands {
+        members.iter_mut().for_each(|member| drop(member.apply(&command)));
+    }
+    members.iter_mut().for_each(Member::checkpoint);
+}
+
+fn empty_members<const N: usize>() -> [Member; N] {
+    std::array::from_fn(|seed| {
+        let mut member = Member::new(seed as u64, SMALL);
+        member.use_files();
+        member
+    })
+}
+
+fn put(key: &str, value: impl Into<Bytes>) -> Bytes {
+    Command::from(Txn::put(key.to_owned(), value.into())).encode()
+}
+
+/// Flips a bit of `text` in the files of a member that contain it.
+fn corrupt(member: &Member, text: &str) {
+    for name in member.file_names() {
+        let found =
+            member.disk.read(&name).windows(text.len()).position(|it| it == text.as_bytes());
+        if let Some(at) = found {
+            member.disk.damage(&name, |bytes| bytes[at] ^= 1);
+        }
+    }
+}
+
+#[test]
+fn all_members_repair_different_records_of_one_page_and_different_messages() {
+    let mut members = empty_members::<3>();
+    let puts = (0..3).map(|at| put(&format!("k{at}"), format!("<value {at}>")));
+    let texts = (0..3).map(|at| message(format!("<text {at}>{:2000}", "").as_bytes()));
+    apply_to_all(&mut members, puts.chain(texts));
+    let expected = saved(&members[0].store);
+    for (at, member) in members.iter().enumerate() {
+        corrupt(member, &format!("<value {at}>"));
+        corrupt(member, &format!("<text {at}>"));
+    }
+    for _ in 0..3 {
+        let [member, one, other] = &mut members;
+        assert_eq!(member.repair(&[one, other]).unwrap(), 2);
+        assert!(saved(&member.store) == expected);
+        members.rotate_left(1);
+    }
+}
+
+#[test]
+fn a_record_without_an_intact_copy_is_never_made_up_and_is_dropped_once_it_is_dead() {
+    let mut members = empty_members::<2>();
+    apply_to_all(&mut members, [put("lost", "<value>"), put("kept", "other")]);
+    members.iter().for_each(|member| corrupt(member, "<value>"));
+    let [mut member, peer] = members;
+    let error = member.repair(&[&peer]).unwrap_err();
+    assert!(error.to_string().contains("intact copy of a record of revision 2"), "{error}");
+
+    member.apply(&put("lost", "new"));
+    member.apply(&Command::Compact(member.store.revision()).encode());
+    member.checkpoint();
+    let expected = Query::Range(Range::of(Keys::prefix("")));
+    assert_eq!(member.repair(&[]).unwrap(), 0);
+    assert!(matches!(member.store.ask(&expected), Answer::Range { found, .. } if found.count == 2));
+}
+
+/// Deletes the sorted runs of a member's newest checkpoint.
+fn remove_index(member: &Member) {
+    let reader = member.snapshots.open(member.snapshots.list().unwrap()[0]).unwrap();
+    for listed in reader.state_files().unwrap().iter().filter(|listed| listed.span.is_none()) {
+        member.disk.take_away(&format!("snap/{:016x}.data", listed.file.name()));
+    }
+}
+
+#[test]
+fn a_rebuilt_index_does_not_bring_back_a_key_whose_tombstone_was_collected() {
+    let mut members = empty_members::<2>();
+    // The first file stays mostly live, so it keeps the put of the deleted key.
+    apply_to_all(&mut members, [put("deleted", "1"), put("large", vec![1; 30_000])]);
+    remove_index(&members[0]);
+    assert_eq!(members[0].repair(&[]).unwrap(), 0);
+
+    let delete = Txn { success: vec![Op::Delete(Keys::One("deleted".into()))], ..Txn::default() };
+    let garbage = (0..10).map(|_| put("busy", vec![2; 9000]));
+    apply_to_all(&mut members, [Command::Txn(delete).encode()].into_iter().chain(garbage));
+    let compact = Command::Compact(members[0].store.revision()).encode();
+    apply_to_all(&mut members, [compact]);
+    members.iter_mut().for_each(Member::settle);
+    apply_to_all(&mut members, []);
+
+    let [mut member, peer] = members;
+    remove_index(&member);
+    let error = member.repair(&[]).unwrap_err();
+    assert!(error.to_string().contains("does not show all deletions"), "{error}");
+    assert_eq!(member.repair(&[&peer]).unwrap(), 1);
+    assert!(saved(&member.store) == saved(&peer.store));
+}
+
+#[test]
+fn a_rebuilt_index_does_not_undo_a_rewind() {
+    let [mut member] = empty_members();
+    member.apply(&put("key", "old"));
+    member.apply(&put("key", "new"));
+    member.checkpoint();
+    member.store.rewind(2).unwrap();
+    member.checkpoint();
+    let expected = saved(&member.store);
+    remove_index(&member);
+    member.repair(&[]).unwrap();
+    assert!(saved(&member.store) == expected);
+}
+
 fn overwrite(members: &mut [&mut Member], chance: &mut Chance, keys: u64, puts: u64) {
     for number in 0..puts {
         let key = format!("key{:04}", if puts == keys { number } else { chance.below(keys) });

@@ -14,6 +14,8 @@ use support::member::{Member, TINY, empty_store};
 
 /// The size of a message in a file. With [`TINY`], six messages are enough to trigger a new file.
 const STORED_BYTES: usize = 100;
+/// Size of a message in a file, where it is followed by its checksum.
+const FILE_BYTES: usize = STORED_BYTES + 4;
 
 fn member(seed: u64) -> Member {
     let mut member = Member::new(seed, TINY);
@@ -68,7 +70,7 @@ fn frequent_checkpoints_do_not_write_the_older_messages_again() {
             assert_has_messages(&member.store, number + 1);
         }
     }
-    assert_eq!((names.len(), member.file_bytes()), (33, 198 * STORED_BYTES));
+    assert_eq!((names.len(), member.file_bytes()), (33, 198 * FILE_BYTES));
 }
 
 #[test]
@@ -146,7 +148,7 @@ fn a_list_with_missing_or_misplaced_files_is_refused() {
 
 #[test]
 fn every_damaged_byte_of_a_file_is_reported() {
-    for at in 0..6 * STORED_BYTES {
+    for at in 0..6 * FILE_BYTES {
         let mut member = member(1);
         append(&mut member, 0..6, 6);
         member.disk.damage(&member.file_names()[0], |bytes| bytes[at] ^= 1);

@@ -216,8 +216,9 @@ pub mod users {
 pub mod state_machine {
     pub use raftwright_server::{
         Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
-        ListedFile, Maintenance, NotAdmitted, Output, Queries, Render, Show, Space, Span,
-        StateFile, StateFileWriter, StateFiles, Usage, Writing,
+        ListedFile, Maintenance, NotAdmitted, Output, Queries, Render, RepairFuture, RepairPeers,
+        RepairedFiles, Show, Space, Span, StateFile, StateFileWriter, StateFiles, StoredCheckpoint,
+        Usage, Writing,
     };
 
     pub use crate::workers::output::{Line, Lines};

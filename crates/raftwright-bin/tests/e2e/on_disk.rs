@@ -318,3 +318,57 @@ fn a_member_with_a_damaged_file_is_unavailable_and_heals() {
     assert!(list(ports[bad], json!({})) == all);
     at_member(&cluster, bad, "verify").exits(0);
 }
+
+#[test]
+fn members_that_all_have_a_corrupt_value_start_and_repair_each_other() {
+    // The default cache is large enough that a startup loads the whole store.
+    let mut cluster = Cluster::new(3);
+    for server in &mut cluster.servers {
+        server.add_arguments(&["--snapshot-bytes", "1MiB"]);
+        server.set_election_timeout("1s");
+    }
+    let ports = start(&mut cluster);
+    let all = pairs(0..300, "a", 20_000);
+    put_all(ports[cluster.leader()], &all, 0);
+    for (member, port) in ports.iter().enumerate() {
+        assert_eq!(ask_range(*port, json!({ "count_only": true }))["count"], "300");
+        at_member(&cluster, member, "backup snapshot").exits(0);
+    }
+    for member in 0..3 {
+        cluster.servers[member].kill();
+    }
+    for member in 0..3 {
+        damage_value(&cluster, member, &format!("<a{member}>"));
+        cluster.servers[member].start(&cluster.test_dir);
+    }
+    for port in ports {
+        wait_until("the member has repaired its file", || {
+            std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
+                && ask_range(port, json!({ "limit": 3 }))["error"].is_null()
+        });
+        assert!(list(port, json!({ "limit": 3 })) == all[..3]);
+    }
+}
+
+#[test]
+fn a_single_member_rebuilds_a_lost_index() {
+    let mut cluster = on_disk(1);
+    cluster.servers[0].add_arguments(&["--snapshot-bytes", "1MiB"]);
+    let port = start(&mut cluster)[0];
+    let all = pairs(0..300, "a", 20_000);
+    put_all(port, &all, 0);
+    at_member(&cluster, 0, "backup snapshot").exits(0);
+    cluster.servers[0].kill();
+    for file in fs::read_dir(cluster.servers[0].dir().join("member/snap")).expect("a directory") {
+        let path = file.expect("a name").path();
+        // Only the sorted runs are smaller than a value.
+        let is_small = fs::metadata(&path).expect("a file").len() < 20_000;
+        if is_small && path.extension().is_some_and(|it| it == "data") {
+            fs::remove_file(path).expect("removed");
+        }
+    }
+    cluster.servers[0].start(&cluster.test_dir).wait_err("repaired the corrupt files");
+    wait_until("it serves", || ask_range(port, json!({ "limit": 1 }))["error"].is_null());
+    assert!(list(port, json!({ "limit": 70 })) == all[..70]);
+    put_all(port, &pairs(0..1, "b", 1), 0);
+}

@@ -356,9 +356,8 @@ fn clusters_with_idle_faults() -> Vec<(&'static str, Heard)> {
     contact_with(&mut unanswered, 2).silent_ms = 8_000;
     let mut corrupt = diagnosis(2);
     corrupt.status.signals.corrupt_file = Some("7.sst is corrupt at offset 4096".into());
-    let mut resyncing = corrupt.clone();
-    resyncing.status.signals.awaits_resync = true;
-    (resyncing.status.diverged_at, resyncing.status.leader) = (Some(Index(12)), None);
+    let mut blocked = corrupt.clone();
+    blocked.status.signals.awaits_repair = true;
     let mut stuck = diagnosis(2);
     (stuck.status.applied_index, stuck.status.signals.apply_wait_ms) = (Index(11), 6_000);
     let mut slow = diagnosis(2);
@@ -373,7 +372,7 @@ fn clusters_with_idle_faults() -> Vec<(&'static str, Heard)> {
         ("two followers have no link", all([diagnosis(1), cut(2, &[3]), cut(3, &[2])])),
         ("one follower cannot dial another", all([diagnosis(1), diagnosis(2), cut(3, &[2])])),
         ("the scrub has found corruption", second(corrupt)),
-        ("a corrupt file is being replaced", second(resyncing)),
+        ("a corrupt file is being replaced", second(blocked)),
         ("a state machine is stuck", second(stuck)),
         ("a disk is too slow for a percentile", second(slow)),
         ("a member was not queried", vec![answer(diagnosis(1)), answer(diagnosis(2))]),

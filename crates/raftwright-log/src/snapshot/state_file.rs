@@ -172,6 +172,12 @@ impl StateFiles {
     pub fn damage(&self) -> Option<String> {
         locked(&self.store.damaged).values().next().cloned()
     }
+
+    /// Forgets the corruption of all files except those with the given [names](StateFile::name).
+    /// Call it after switching to a state that uses only those files.
+    pub fn forget_damage_except(&self, names: &[u64]) {
+        locked(&self.store.damaged).retain(|name, _| names.contains(name));
+    }
 }
 
 impl StateFileWriter {
@@ -305,6 +311,17 @@ impl StateFile {
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         locked(&self.store.damaged).contains_key(&self.id.name)
+    }
+
+    /// Returns a description of the corruption that was found in this file, if any.
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        locked(&self.store.damaged).get(&self.id.name).cloned()
+    }
+
+    /// Returns `true` if this file was opened or created in the directory `store`.
+    pub(super) fn belongs_to(&self, store: &Arc<SnapshotDirectory>) -> bool {
+        Arc::ptr_eq(&self.store, store)
     }
 
     /// Records [corruption](StateFiles::damage) that the state machine has detected in this file,

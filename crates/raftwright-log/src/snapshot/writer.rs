@@ -48,7 +48,12 @@ pub(super) fn write_snapshot(
     let mut present = store.full_names()?;
     for ListedFile { file, .. } in state_files {
         if present.insert(file.id.file_name()) {
-            copy_into(store, file, &mut hold)?;
+            match copy_into(store, file, &mut hold) {
+                // A file of this directory is missing, and stays listed until it is repaired.
+                // Failing instead would keep the log from ever being compacted.
+                Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) => {}
+                copied => copied?,
+            }
             file.discard_if_scratch();
         }
     }

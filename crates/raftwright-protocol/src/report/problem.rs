@@ -265,7 +265,7 @@ fn describe_damage(status: &NodeStatus) -> Option<(ProblemKind, &'static str, St
 /// Returns the kind, summary and details of the problem if a file of the state machine is corrupt.
 fn describe_corrupt_file(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
     let file = status.signals.corrupt_file.as_deref();
-    if status.signals.awaits_resync {
+    if status.signals.awaits_repair {
         let file = file.unwrap_or("a file of the state machine is corrupt");
         let details = format!("{file}; the member has stopped serving until it has an intact copy");
         return Some((ProblemKind::Damaged, "corrupt file", details));
@@ -297,9 +297,7 @@ pub(super) fn format_seconds(ms: u64) -> String {
 /// Returns the kind, summary and details of the problem if the member's log or state differs from
 /// that of other members.
 fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
-    // A member that waits for a resync has stopped in the same way, but nothing has diverged.
-    let diverged_at = status.diverged_at.filter(|_| !status.signals.awaits_resync);
-    Some(match (diverged_at, status.state_differs_at) {
+    Some(match (status.diverged_at, status.state_differs_at) {
         (None, None) => return None,
         (Some(at), None) => {
             let details = format!(

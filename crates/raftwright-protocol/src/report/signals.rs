@@ -27,8 +27,9 @@ pub struct Signals {
     pub rejected_writes: Option<String>,
     /// Describes a corrupt file of the state machine, which the scrub or a read has found.
     pub corrupt_file: Option<String>,
-    /// Whether the member has stopped serving until that file has been replaced.
-    pub awaits_resync: bool,
+    /// Whether the member cannot apply entries or serve reads until that file has been repaired. It
+    /// still votes.
+    pub awaits_repair: bool,
 }
 
 /// What a member observes about one of its peers.

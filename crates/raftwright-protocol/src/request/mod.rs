@@ -112,6 +112,14 @@ pub enum Request {
         /// The index at which to hash the state. The server must not have applied a later entry.
         at: Index,
     },
+    /// Asks the contacted member for data from its newest checkpoint. A member sends this request
+    /// to repair a corrupt file of its state machine.
+    Fetch {
+        /// Index of the checkpoint that the sender is repairing.
+        checkpoint: Index,
+        /// Describes the data, in the state machine's own encoding.
+        request: Bytes,
+    },
     /// Resyncs a member whose state hash differs from the majority's, by replacing its state with
     /// the leader's.
     Resync {
@@ -215,7 +223,9 @@ impl Request {
             Self::Users { .. } => rules(Administrators, Asked::Request, Freely),
             Self::AcceptLoss => local(rules(Administrators, Asked::Request, Safely)),
             Self::Verify => slow(rules(Administrators, Asked::Request, Freely)),
-            Self::Hash { .. } => slow(local(rules(Administrators, Asked::Request, Freely))),
+            Self::Hash { .. } | Self::Fetch { .. } => {
+                slow(local(rules(Administrators, Asked::Request, Freely)))
+            }
             Self::Resync { .. } => slow(rules(Administrators, Asked::Request, Safely)),
             // A retry on another server would create a second cluster.
             Self::Init => slow(local(rules(Administrators, Asked::Request, Never))),
@@ -244,6 +254,7 @@ impl Request {
             Self::AcceptLoss => matches!(answer, Answer::LossAccepted),
             Self::Verify => matches!(answer, Answer::Verified(_)),
             Self::Hash { .. } => matches!(answer, Answer::Hash(_)),
+            Self::Fetch { .. } => matches!(answer, Answer::Fetched(_)),
             Self::Resync { .. } => matches!(answer, Answer::Resynced { .. }),
         }
     }
@@ -332,6 +343,8 @@ pub enum Answer {
     LossAccepted,
     /// Response to [`Request::Hash`].
     Hash(StateHash),
+    /// Response to [`Request::Fetch`], in the state machine's own encoding.
+    Fetched(Bytes),
     /// Response to [`Request::Resync`]. The member has stored the new state on disk.
     Resynced {
         /// The last entry that the new state includes.

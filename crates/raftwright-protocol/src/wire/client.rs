@@ -65,6 +65,10 @@ pub(super) fn encode_request(kind: Kind, body: pb::Request, request: &Request) -
         Request::AcceptLoss => Ask::AcceptLoss(Empty {}),
         Request::Verify => Ask::Verify(Empty {}),
         Request::Hash { at } => Ask::Hash(at.0),
+        Request::Fetch { checkpoint, request } => {
+            let request_crc = attach(request.clone(), &mut trailer);
+            Ask::Fetch(pb::Fetch { checkpoint: checkpoint.0, request_crc })
+        }
         Request::Resync { member } => Ask::Resync(member.clone()),
         Request::Result(request) => Ask::Result((*request).into()),
         Request::FinishUpgrade => Ask::FinishUpgrade(Empty {}),
@@ -104,7 +108,8 @@ pub(super) fn decode_request(fields: Fields, body: Bytes, trailer: Bytes) -> Dec
 }
 
 fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
-    let has_trailer = matches!(ask, Ask::Write(_) | Ask::Read(_) | Ask::Administer(_));
+    let has_trailer =
+        matches!(ask, Ask::Write(_) | Ask::Read(_) | Ask::Administer(_) | Ask::Fetch(_));
     if !has_trailer {
         fields.no_trailer(&trailer)?;
     }
@@ -147,6 +152,10 @@ fn decode_ask(fields: Fields, ask: Ask, trailer: Bytes) -> Decoded<Request> {
         Ask::AcceptLoss(Empty {}) => Request::AcceptLoss,
         Ask::Verify(Empty {}) => Request::Verify,
         Ask::Hash(at) => Request::Hash { at: fields.index(at)? },
+        Ask::Fetch(pb::Fetch { checkpoint, request_crc }) => Request::Fetch {
+            checkpoint: fields.index(checkpoint)?,
+            request: fields.checked_trailer(trailer, request_crc, DAMAGED_COMMAND)?,
+        },
         Ask::Resync(member) => Request::Resync { member: fields.client_given_address(member)? },
         Ask::Result(token) => Request::Result(token.validate(fields)?),
         Ask::FinishUpgrade(Empty {}) => Request::FinishUpgrade,
@@ -198,6 +207,7 @@ pub(super) fn encode_reply(kind: Kind, id: u64, reply: &Reply) -> EncodedFrame {
         Answer::Initialized { cluster } => AnswerVariant::Initialized(encode_u128(*cluster)),
         Answer::Verified(result) => AnswerVariant::Verified(encode_report(result, &mut trailer)),
         Answer::Hash(state) => AnswerVariant::Hash(encode_report(state, &mut trailer)),
+        Answer::Fetched(data) => AnswerVariant::Fetched(attach(data.clone(), &mut trailer)),
         Answer::Resynced { at } => AnswerVariant::Resynced((*at).into()),
         Answer::Refused(refusal) => AnswerVariant::Refused(refusal.into()),
     };
@@ -231,6 +241,7 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
             | AnswerVariant::Report(_)
             | AnswerVariant::Verified(_)
             | AnswerVariant::Hash(_)
+            | AnswerVariant::Fetched(_)
     ) {
         fields.no_trailer(&trailer)?;
     }
@@ -267,6 +278,9 @@ pub(super) fn decode_reply(fields: Fields, body: Bytes, trailer: Bytes) -> Decod
         }
         AnswerVariant::Verified(crc) => Answer::Verified(fields.report(trailer, crc)?),
         AnswerVariant::Hash(crc) => Answer::Hash(fields.report(trailer, crc)?),
+        AnswerVariant::Fetched(crc) => {
+            Answer::Fetched(fields.checked_trailer(trailer, crc, DAMAGED_RESPONSE)?)
+        }
         AnswerVariant::LossAccepted(Empty {}) => Answer::LossAccepted,
         AnswerVariant::Resynced(at) => Answer::Resynced { at: fields.log_id(Some(at))? },
         AnswerVariant::Refused(refusal) => Answer::Refused(refusal.validate(fields)?),

@@ -260,6 +260,7 @@ fn snapshots() -> Vec<(&'static str, Frame)> {
         Answer::Hash(state),
         Answer::Resynced { at: LogId::new(9, 3) },
         Answer::LossAccepted,
+        Answer::Fetched(Bytes::from_static(b"records")),
     ] {
         frames.push(("reply", Frame::Reply { id: 1, reply: Reply { answer, forwarded_to: None } }));
     }
@@ -335,6 +336,7 @@ fn requests() -> Vec<(&'static str, Frame)> {
         Request::Verify,
         Request::Hash { at: Index(7) },
         Request::Resync { member: address.clone() },
+        Request::Fetch { checkpoint: Index(7), request: Bytes::from_static(b"revisions") },
         Request::AcceptLoss,
         Request::Init,
         Request::Register { one_shot: true },

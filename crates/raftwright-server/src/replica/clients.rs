@@ -46,6 +46,7 @@ impl Replica {
     pub fn handle_forwarded_reply(&mut self, now: Time, from: NodeId, request: u64, reply: Reply) {
         self.begin_call(now);
         self.receive_hash(now, from, request, &reply.answer);
+        self.receive_fetched(from, request, &reply.answer);
         // A successful write proves that its entry is committed, so the core can advance the commit
         // index without waiting for the next `AppendEntries`.
         if let (Answer::Written { at, .. }, None) = (&reply.answer, self.diverged_at) {
@@ -61,7 +62,7 @@ impl Replica {
         self.forwards.drop_requests_of_connection(connection);
         self.postponed.drop_requests_of_connection(connection);
         self.members.drop_requests_of_connection(connection);
-        let is_busy = self.is_machine_busy();
+        let is_busy = self.is_machine_busy() && !self.machine.is_blocked();
         self.queries.drop_reads_of_connection(connection, is_busy);
     }
 
@@ -173,6 +174,7 @@ impl Replica {
             Request::AcceptLoss => self.accept_loss(now, origin),
             Request::Verify => self.queue_verification(origin),
             Request::Hash { at } => self.handle_hash_request(now, origin, at),
+            Request::Fetch { checkpoint, request } => self.serve_fetch(origin, checkpoint, request),
             Request::Resync { member } => self.begin_resync(now, origin, member),
         }
     }
@@ -413,13 +415,15 @@ impl Replica {
     }
 
     /// Returns `true` if this member is the leader and can append entries. It cannot while it is
-    /// stopping, transferring leadership, diverged, out of disk space or overloaded.
+    /// stopping, transferring leadership, diverged, blocked by a corrupt file, out of disk space or
+    /// overloaded.
     #[must_use]
     pub fn accepts_entries(&self) -> bool {
         let is_leaving = self.stopping || self.raft.handing_over().is_some();
         self.raft.is_leader()
             && !is_leaving
             && self.diverged_at.is_none()
+            && !self.machine.is_blocked()
             && self.space.has_room(self.log_bytes_to_admit(0), &self.raft)
             && self.overload().is_none()
     }

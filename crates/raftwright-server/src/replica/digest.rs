@@ -28,8 +28,6 @@ pub enum Divergence {
     /// This member's state differs from another member's, but neither state has a majority. The
     /// member keeps serving.
     Undecided(Index),
-    /// One of the state machine's files is corrupt. The member stops serving and requests a resync.
-    Damage(Index),
 }
 
 /// Returns the digest of the log after `entry`, given the digest of all entries before it.
@@ -87,16 +85,12 @@ impl Replica {
     /// partitioned. Raft tolerates partitions, so the member can safely resume later from a
     /// leader's snapshot.
     pub(super) fn stop_serving(&mut self, divergence: Divergence) {
-        let (Divergence::Log(at)
-        | Divergence::State(at)
-        | Divergence::Undecided(at)
-        | Divergence::Damage(at)) = divergence;
+        let (Divergence::Log(at) | Divergence::State(at) | Divergence::Undecided(at)) = divergence;
         self.diverged_at = Some(at);
         self.leader_digest = None;
         self.verifier.differs_at = match divergence {
             Divergence::Log(_) => None,
             Divergence::State(_) | Divergence::Undecided(_) => Some(at),
-            Divergence::Damage(_) => self.verifier.differs_at,
         };
         // Also hide the state from the application's direct reads.
         self.machine.apply.make_current(&self.machine.users, true);
@@ -113,12 +107,5 @@ impl Replica {
         if let Some((_, origin)) = self.verifier.hash_request.take() {
             self.ready.refuse(origin, Outcome::NotApplied, reason.clone());
         }
-    }
-
-    /// Undoes [`Self::stop_serving`]. The state must not have changed in the meantime. To the other
-    /// members, this looks like the end of a network partition.
-    pub(super) fn resume_serving(&mut self) {
-        self.diverged_at = None;
-        self.machine.make_current();
     }
 }

@@ -78,7 +78,7 @@ pub(super) struct Jobs {
     next: Option<Box<MachineJob>>,
     last_number: u64,
     /// Whether an unfinished job owns the state machine.
-    is_working: bool,
+    pub(super) is_working: bool,
     /// Whether a leader's snapshot has replaced the state machine that the running job owns.
     is_replaced: bool,
     /// The empty machine that stands in for the real one during a job. Kept here between jobs for
@@ -112,8 +112,8 @@ pub enum Halt {
     /// failure. If the state machine returned an error, it is available as the source.
     #[error("{0}")]
     StateMachine(String, #[source] Option<ErrorSource>),
-    /// Applying the entry needs a state machine file that is corrupt, and the member could not be
-    /// resynced from another member. The string describes the entry and the corruption.
+    /// The state machine cannot continue without data from a corrupt file, and the cluster has no
+    /// other member that could have a copy. The string describes the corruption.
     #[error("{0}")]
     Damaged(String),
 }
@@ -267,11 +267,11 @@ impl Replica {
         self.jobs.is_working && self.jobs.last_number == job.number && !self.jobs.is_replaced
     }
 
-    /// Returns `true` while a job is running, or while the database is waiting to be restored from
-    /// a snapshot.
+    /// Returns `true` while a job is running, while the database is waiting to be restored from a
+    /// snapshot, or while the state machine is waiting for the repair of a file.
     #[must_use]
     pub const fn is_machine_busy(&self) -> bool {
-        self.jobs.is_working || self.machine.unloaded.is_some()
+        self.jobs.is_working || self.machine.unloaded.is_some() || self.machine.is_blocked()
     }
 
     /// Returns `true` if the database can be restored from a pending snapshot now.
@@ -284,10 +284,10 @@ impl Replica {
             && !self.snapshots.is_resetting_log()
     }
 
-    /// Returns `true` if no more jobs are created, because the state machine has failed or this
-    /// member has diverged.
+    /// Returns `true` if no more jobs are created, because the state machine has failed or is
+    /// blocked by a corrupt file, or because this member has diverged.
     pub(super) const fn has_stopped_applying(&self) -> bool {
-        self.jobs.halted || self.diverged_at.is_some()
+        self.jobs.halted || self.diverged_at.is_some() || self.machine.is_blocked()
     }
 
     /// Returns the state machine, unless it is busy.
@@ -303,6 +303,7 @@ impl Replica {
         let is_apply_paused = self.log.is_reading_ahead()
             || self.snapshots.awaits_durable_log
             || self.is_last_database_commit_begun()
+            || self.file_repair.is_replaying()
             || self.is_at_wanted_hash();
         let has_work = !self.is_machine_busy()
             && (self.is_behind() && !is_apply_paused
@@ -395,6 +396,10 @@ impl Replica {
 
     /// Returns the next committed entries for the state machine.
     fn entries_to_apply(&mut self, now: Time) -> Vec<Entry> {
+        if self.file_repair.is_replaying() {
+            // Stand still, so that the repaired state can catch up.
+            return Vec::new();
+        }
         let applied = self.machine.applied();
         let mut bound = self.apply_bound(now);
         // Pause at the index of a requested hash, because all members must hash their state at
@@ -422,6 +427,7 @@ impl Replica {
             "received the result of job {number}, which is not the running job"
         );
         self.jobs.is_working = false;
+        self.needs_step |= std::mem::take(&mut self.file_repair.awaits_job);
 
         if std::mem::take(&mut self.jobs.is_replaced) {
             // A leader's snapshot replaced the state machine during the job. Discard the results,
@@ -445,7 +451,7 @@ impl Replica {
         let is_shown = |index| self.diverged_at.is_none_or(|diverged| index < diverged);
         self.ready.lines.extend(lines.into_iter().filter(|(index, _)| is_shown(*index)));
         if let Some(why) = halt {
-            self.resync_or_halt(now, why);
+            self.block_or_halt(why);
         }
 
         self.clock.observe(self.machine.time);

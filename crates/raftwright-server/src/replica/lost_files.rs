@@ -79,7 +79,7 @@ impl Replica {
     /// Captures the state in a form that lists no files. This runs outside of a job, because a
     /// member that is out of service has no heartbeats that it could delay.
     fn freeze_whole_state(&mut self) -> io::Result<FrozenState> {
-        let is_intact = !self.jobs.has_halted() && !self.file_scheduler.has_partial_state();
+        let is_intact = !self.jobs.has_halted() && !self.machine.is_blocked();
         let Some(position) = self.applied_position().filter(|_| is_intact) else {
             return Err(io::Error::other("the member has no consistent state"));
         };

@@ -37,7 +37,7 @@ use crate::sessions::{Admission, Sessions};
 use crate::state_machine;
 use crate::state_machine::{
     CodecError, DynStateMachine, FileNeeds, NotAdmitted, NotApplied, Output, Persistence, Show,
-    stored_response,
+    StoredCheckpoint, stored_response,
 };
 use crate::users::Users;
 
@@ -67,6 +67,8 @@ pub struct Machine {
     last_change: Option<RequestId>,
     /// Last applied configuration that is not joint, and its index.
     final_membership: (Index, Arc<Membership>),
+    /// The configuration before the first entry.
+    initial_members: Arc<Membership>,
     /// Position of the snapshot that this state was restored from, or of the last database commit.
     pub(super) base: Option<Snapshot>,
     /// Size of the snapshot file of `base` in bytes.
@@ -118,6 +120,11 @@ pub struct Machine {
     pub(super) has_maintenance_work: bool,
     /// Storage for the state machine's files, if any was provided.
     files: Option<StateFiles>,
+    /// Names of the files that the snapshot `base` lists.
+    base_files: Vec<u64>,
+    /// Set if a corrupt file has kept the state machine from being loaded, or has interrupted a
+    /// command. Its data is then incomplete, and must be neither read, changed nor saved.
+    pub(crate) blocked_by: Option<String>,
     /// The checkpoints, background work and disk space that the files needed as of the last job.
     pub(super) file_needs: FileNeeds,
 }
@@ -133,6 +140,7 @@ impl Machine {
     /// printed again.
     #[must_use]
     pub fn new(apply: Box<dyn DynStateMachine>, shown: Index, initial_members: Membership) -> Self {
+        let initial_members = Arc::new(initial_members);
         Self {
             apply,
             sessions: Sessions::default(),
@@ -140,7 +148,8 @@ impl Machine {
             changed_at: Index(0),
             shown,
             last_change: None,
-            final_membership: (Index(0), Arc::new(initial_members)),
+            final_membership: (Index(0), Arc::clone(&initial_members)),
+            initial_members,
             base: None,
             base_bytes: 0,
             database: None,
@@ -163,6 +172,8 @@ impl Machine {
             last_usage: Arc::default(),
             has_maintenance_work: false,
             files: None,
+            base_files: Vec::new(),
+            blocked_by: None,
             file_needs: FileNeeds::default(),
         }
     }
@@ -185,7 +196,29 @@ impl Machine {
     /// Returns a description of the corruption that was found in the state machine's files, if any.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
-        self.files.as_ref()?.damage()
+        self.files.as_ref()?.damage().or_else(|| self.blocked_by.clone())
+    }
+
+    /// Returns `true` if this state cannot be used until a corrupt file is repaired.
+    #[must_use]
+    pub const fn is_blocked(&self) -> bool {
+        self.blocked_by.is_some()
+    }
+
+    /// Forgets the corruption of the files that this state does not use.
+    pub(super) fn forget_damage_of_other_files(&self) {
+        if let Some(files) = &self.files {
+            files.forget_damage_except(&self.base_files);
+        }
+    }
+
+    /// Opens a checkpoint for the repair of corrupt files.
+    pub(crate) fn open_checkpoint(
+        &self,
+        state: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        self.apply.open_checkpoint(state, files)
     }
 
     /// Limits this machine to format versions up to `newest_format`.
@@ -332,7 +365,7 @@ impl Machine {
 
     /// Publishes this state and its users as the ones that the application reads.
     pub(super) fn make_current(&self) {
-        self.apply.make_current(&self.users, self.awaits_bump);
+        self.apply.make_current(&self.users, self.awaits_bump || self.is_blocked());
     }
 
     /// Returns an empty machine of the same type, to be restored from a snapshot. A state machine
@@ -344,6 +377,12 @@ impl Machine {
         fresh
     }
 
+    /// Returns an empty machine of the same type, to which the log can be applied from its first
+    /// entry.
+    pub(super) fn before_first_entry(&self) -> Self {
+        Self { final_membership: (Index(0), Arc::clone(&self.initial_members)), ..self.fresh() }
+    }
+
     /// Returns the stand-in that the replica holds while a job owns `self`. It has no sessions.
     pub(super) fn placeholder(&self) -> Self {
         self.empty_with(self.apply.share())
@@ -353,6 +392,7 @@ impl Machine {
         Self {
             sessions: self.sessions.empty_with_same_limits(),
             final_membership: self.final_membership.clone(),
+            initial_members: Arc::clone(&self.initial_members),
             database: self.database,
             newest_format: self.newest_format,
             files: self.files.clone(),
@@ -480,6 +520,7 @@ impl Machine {
         files: Vec<ListedFile>,
     ) -> io::Result<()> {
         self.restore_without_state(at, own)?;
+        self.base_files = files.iter().map(|listed| listed.file.name()).collect();
         self.apply.restore(state, files)?;
         self.offer_files();
         self.refresh();
@@ -540,6 +581,16 @@ impl Machine {
         self.outvoted_at = Index(own.outvoted_at);
         self.member_data = Arc::new(member_data);
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
+        Ok(())
+    }
+
+    /// Applies entries that this member has applied before. Their responses were sent and their
+    /// output was printed at that time.
+    pub(crate) fn replay(&mut self, entries: &[Entry]) -> Result<(), Halt> {
+        for entry in entries {
+            self.apply_entry(entry, &mut Output::default())?;
+        }
+        self.refresh();
         Ok(())
     }
 

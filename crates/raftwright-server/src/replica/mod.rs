@@ -47,6 +47,7 @@ use backup::BackupService;
 use cluster_time::ClusterClock;
 use database_commits::DatabaseCommits;
 use disk_space::DiskSpace;
+use file_repair::FileRepair;
 use forwards::Forwards;
 use jobs::Jobs;
 use log::{ReferencedEntries, ReplicaLog};
@@ -69,6 +70,7 @@ mod commit_record;
 mod database_commits;
 mod digest;
 mod disk_space;
+mod file_repair;
 mod forwards;
 mod frozen_state;
 mod idempotency;
@@ -150,6 +152,8 @@ pub struct Replica {
     snapshots: ReplicaSnapshots,
     /// Schedules checkpoints, background work and checksum scans of the state machine's files.
     file_scheduler: FileScheduler,
+    /// Repairs corrupt files of the state machine.
+    file_repair: FileRepair,
     /// Tracks the work done for the uploader of the continuous backup.
     backup: BackupService,
     /// Compares the hashes of the members' states.
@@ -216,8 +220,9 @@ impl Replica {
         recovered.snapshot_index = recovered.snapshot_index.max(applied);
 
         let members = MemberRequests::new(config.election_timeout);
-        let file_scheduler = FileScheduler::new(now, config.election_timeout);
         let signals = SignalHistory::new(config.election_timeout);
+        let file_scheduler = FileScheduler::new(now);
+        let file_repair = FileRepair::new(config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
         let mut replica = Self {
@@ -237,6 +242,7 @@ impl Replica {
             space: DiskSpace::new(),
             snapshots,
             file_scheduler,
+            file_repair,
             backup: BackupService::default(),
             verifier: Verifier::new(now),
             limits,
@@ -293,6 +299,7 @@ impl Replica {
         self.transfer_for_space(now);
         self.expire_files(now);
         self.sample_signals(now);
+        self.continue_file_repair(now);
         self.schedule_file_work(now);
         self.prepare_job(now);
         self.take_ready(now, ready);
@@ -338,14 +345,15 @@ impl Replica {
     /// called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
+        let repair = self.file_repair.next_deadline();
         if self.has_stopped_applying() {
-            return self.core_due;
+            return self.core_due.into_iter().chain(repair).min();
         }
         // Answering a read that timed out needs the state machine, so ignore read deadlines during
         // a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
-        let own = [self.next_database_deadline(), self.verification_deadline()];
+        let own = [self.next_database_deadline(), self.verification_deadline(), repair];
         [self.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 
@@ -389,10 +397,9 @@ impl Replica {
     /// within the same process.
     #[must_use]
     pub fn into_machine(mut self) -> Machine {
-        if self.file_scheduler.has_partial_state() {
-            // A state with a partially applied command must never be served or written as a
-            // snapshot.
-            return self.machine.fresh();
+        if self.machine.is_blocked() {
+            // An incomplete state must never be served or written as a snapshot.
+            return self.machine.before_first_entry();
         }
         self.machine.position = self.applied_position();
         *self.machine
@@ -438,6 +445,7 @@ impl Replica {
             self.signals.note_link(now, peer, up);
             if up {
                 self.peers.linked.insert(peer);
+                self.file_repair.note_new_peer(now);
             } else {
                 self.peers.linked.remove(&peer);
                 self.forwards.fail_forwards_to(peer, &mut self.ready);

@@ -116,10 +116,13 @@ pub struct Ready {
     /// - background work with [`super::Replica::handle_files_maintained`]
     /// - a step of the scrub (the scan for corruption) with
     ///   [`super::Replica::handle_files_scrubbed`]
+    /// - a part of a repair with [`super::Replica::handle_repair_done`]
     /// - a query with [`super::Replica::handle_slow_answer`]
     pub file_jobs: Vec<crate::storage::snapshots::SnapshotJob>,
     /// Description of corruption that was found in one of the state machine's files.
     pub damage: Option<String>,
+    /// Whether a repair has replaced the last file that was known to be corrupt.
+    pub is_repaired: bool,
     /// The log now durably continues from this snapshot. Delete all older snapshots except one.
     pub pruned: Option<LogId>,
     /// The state that a leader's snapshot replaced. Drop it on another thread, because freeing a
@@ -202,7 +205,7 @@ pub struct LogRead {
 }
 
 /// A request to send to a peer. This is a client's request for the leader, the leader's request for
-/// a state hash, or a member's request for a resync.
+/// a state hash, or a request of a member that is repairing a corrupt file.
 #[derive(Debug)]
 pub struct Forward {
     /// The receiver.

@@ -47,8 +47,6 @@ pub(super) struct SignalHistory {
     /// The followers of this member in `term`. Empty unless this member is the leader.
     followers: BTreeMap<NodeId, Follower>,
     term: Term,
-    /// The corruption that the state machine reported when it was last idle.
-    corrupt_file: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +91,6 @@ impl Replica {
         if now < self.signals.next_sample_at {
             return;
         }
-        self.signals.corrupt_file = self.corrupt_file();
         let status = self.raft.status();
         let expected: Vec<NodeId> = self.expected_peers().collect();
         let history = &mut self.signals;
@@ -149,7 +146,7 @@ impl Replica {
             apply_wait_ms: history.wait_after(now, self.machine.applied()),
             rejected_writes: self.rejected_writes(now),
             corrupt_file: self.corrupt_file(),
-            awaits_resync: self.file_scheduler.is_awaiting_resync(),
+            awaits_repair: self.machine.is_blocked(),
         })
     }
 
@@ -160,10 +157,11 @@ impl Replica {
     }
 
     fn corrupt_file(&self) -> Option<String> {
-        match self.idle_machine() {
-            Some(machine) => machine.damage(),
-            None => self.signals.corrupt_file.clone(),
-        }
+        let damage = self.machine.damage()?;
+        Some(match self.repair_error() {
+            Some(why) => format!("{damage}; the last repair attempt failed: {why}"),
+            None => damage,
+        })
     }
 
     fn rejected_connection(&self, now: Time, peer: NodeId) -> Option<String> {

@@ -238,6 +238,11 @@ impl ReplicaSnapshots {
         self.writing.is_some()
     }
 
+    /// Returns `true` while a snapshot is being written, or is being installed.
+    pub(super) const fn is_changing(&self) -> bool {
+        self.writing.is_some() || self.installing.is_some()
+    }
+
     /// Returns `true` while a snapshot is being written or sent.
     pub(super) fn uses_files(&self) -> bool {
         self.writing.is_some() || !self.sent.is_empty()
@@ -280,6 +285,9 @@ impl Replica {
 
     /// Returns `true` if this member must write a new snapshot now, or commit its database.
     fn snapshot_is_due(&self, now: Time) -> bool {
+        if self.file_repair.holds_checkpoints() {
+            return false;
+        }
         if self.persistence() == Persistence::Database {
             return self.database_commit_due_at().is_some_and(|due| due <= now);
         }
@@ -572,9 +580,7 @@ impl Replica {
     /// is restored later, once the log durably continues from the snapshot.
     pub fn receive_snapshot(&mut self, now: Time, from: NodeId, term: Term, machine: Machine) {
         self.begin_call(now);
-        let awaits_resync =
-            self.verifier.differs_at.is_some() || self.file_scheduler.is_awaiting_resync();
-        if self.diverged_at.is_some() && !awaits_resync {
+        if self.diverged_at.is_some() && self.verifier.differs_at.is_none() {
             // The logs have diverged. Installing the snapshot would discard entries that exist only
             // here, and the operator may need them.
             let answer = SnapshotAnswer::Useless("its log has diverged from the leader's".into());
@@ -582,6 +588,12 @@ impl Replica {
             return;
         }
         let Some(snapshot) = machine.restored_snapshot().cloned() else { return };
+        if self.can_repair_from(snapshot.at) {
+            // The log already has these entries, so only the state machine needs the snapshot.
+            let commit_index = self.raft.commit_index();
+            self.ready.snapshot_answer = Some(SnapshotAnswer::NotNewer { commit_index });
+            return self.repair_from(machine);
+        }
         self.snapshots.arrived = Some(machine);
         self.step_core(now, Input::InstallSnapshot { from, term, snapshot });
         self.snapshots.arrived = None;
@@ -599,7 +611,7 @@ impl Replica {
         self.diverged_at = None;
         self.verifier.differs_at = None;
         self.jobs.note_replacement();
-        self.file_scheduler.note_replacement();
+        self.end_file_repair_by_snapshot();
         // A database still contains the old state at this point. `fill_database` publishes the new
         // state to the application later.
         if self.machine.unloaded.is_none() {

@@ -187,7 +187,7 @@ impl Replica {
         }
     }
 
-    fn refuse_hash(&mut self, now: Time, origin: Origin, why: &str) {
+    pub(super) fn refuse_hash(&mut self, now: Time, origin: Origin, why: &str) {
         self.answer_hash(now, origin, Refusal::not_applied(Reason::Invalid(why.into())).into());
     }
 

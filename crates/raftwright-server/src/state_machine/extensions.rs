@@ -13,7 +13,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
 use super::codec::{encode_response, no_response};
-use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine};
+use super::{Codec, FileNeeds, FileStorage, Snapshot, StateMachine, StoredCheckpoint};
 
 /// Admission control: lets the leader reject commands, for example to enforce a quota, and tells
 /// the server which commands are expensive to apply.
@@ -235,11 +235,14 @@ pub struct Extensions<M: StateMachine> {
     pub(super) checkpoint: Option<Checkpoint<M>>,
     pub(super) restore: Restore<M>,
     pub(super) checks_checkpoints: bool,
+    pub(super) open_checkpoint: OpenCheckpoint<M>,
     pub(super) file_needs: fn(&M) -> FileNeeds,
     pub(super) adds_data: fn(&M::Command) -> bool,
 }
 
 type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
+type OpenCheckpoint<M> =
+    fn(&M, &mut dyn Read, Vec<ListedFile>) -> io::Result<Box<dyn StoredCheckpoint>>;
 type Restore<M> = fn(&mut M, &mut dyn Read, Vec<ListedFile>) -> io::Result<()>;
 
 impl<M: StateMachine> Extensions<M> {
@@ -272,6 +275,7 @@ impl<M: StateMachine> Extensions<M> {
             }
             state.restore(from)
         },
+        open_checkpoint: |_, _, _| Err(io::ErrorKind::Unsupported.into()),
         file_needs: |_| FileNeeds::default(),
         adds_data: |_| true,
         checks_checkpoints: false,
@@ -355,6 +359,7 @@ impl<M: StateMachine> Extensions<M> {
             use_files: M::use_files,
             checkpoint: Some(M::checkpoint),
             restore: M::restore_checkpoint,
+            open_checkpoint: M::open_checkpoint,
             file_needs: M::file_needs,
             adds_data: M::adds_data,
             checks_checkpoints: M::CHECKS_CHECKPOINTS,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raftwright_log::{ListedFile, StateFiles};
 
-use super::{Snapshot, StateMachine};
+use super::{Snapshot, StateMachine, StoredCheckpoint};
 
 /// A state machine that keeps most of its state in immutable files, as an LSM tree does. Enable
 /// this trait with [`Extensions::with_file_storage`](super::Extensions::with_file_storage).
@@ -17,7 +17,8 @@ use super::{Snapshot, StateMachine};
 /// - It deletes files that no checkpoint lists.
 /// - It sends another member only the files that the member is missing.
 /// - It scrubs the files, which means that it reads them in the background to detect corruption.
-/// - It replaces the state if a file is [reported as corrupt](crate::StateFile::report_damage).
+/// - If a file is [reported as corrupt](crate::StateFile::report_damage), it
+///   [repairs](Self::open_checkpoint) the newest checkpoint and rebuilds the state from it.
 ///
 /// The files differ from member to member, so responses and the [state hash](Snapshot::hash) must
 /// not depend on how the data is laid out in files.
@@ -50,6 +51,21 @@ pub trait FileStorage: StateMachine {
     /// See [`StateMachine::restore`].
     fn restore_checkpoint(&mut self, from: &mut dyn Read, files: Vec<ListedFile>)
     -> io::Result<()>;
+
+    /// Opens a checkpoint without loading its state, to repair its files or to help another member
+    /// repair its own. The arguments are as for [`Self::restore_checkpoint`], and any of the files
+    /// may be corrupt or missing. The server calls this on an empty state machine.
+    ///
+    /// # Errors
+    /// Fails if `from` cannot be read. The default always fails, so a member with a corrupt file
+    /// needs a snapshot from a leader whose files are intact.
+    fn open_checkpoint(
+        &self,
+        _from: &mut dyn Read,
+        _files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "the state machine cannot repair its files"))
+    }
 
     /// Reports what the state machine needs from the server: a checkpoint, disk space, or
     /// background work. Must be fast.

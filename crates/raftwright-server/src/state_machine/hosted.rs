@@ -30,7 +30,7 @@ use super::snapshot_check::{self, FailedSnapshot, SnapshotCheck, as_codec_error}
 use super::state_lock::StateLock;
 use super::{
     Answering, Codec, CodecError, DiskStateMachine, Entry, FileNeeds, NotAdmitted, Persistence,
-    Snapshot, StateMachine,
+    Snapshot, StateMachine, StoredCheckpoint,
 };
 use crate::users::Users;
 
@@ -124,6 +124,16 @@ pub trait DynStateMachine: Send {
     /// # Errors
     /// Returns any error from the state machine or from reading `from`.
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()>;
+
+    /// Opens a checkpoint for the repair of corrupt files, without loading its state.
+    ///
+    /// # Errors
+    /// Returns any error from the state machine or from reading `from`.
+    fn open_checkpoint(
+        &self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>>;
 
     /// Checks that the command is valid and may be appended to the log now. `version` is the
     /// commands version that the cluster has agreed on, and `ahead` is the size in bytes of the
@@ -473,6 +483,14 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {
         (M::EXTENSIONS.restore)(&mut self.state.write(), from, files)
+    }
+
+    fn open_checkpoint(
+        &self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        (M::EXTENSIONS.open_checkpoint)(&self.state.read(), from, files)
     }
 
     fn admits(&self, command: &Bytes, version: u32, ahead: u64) -> Result<(), NotAdmitted> {

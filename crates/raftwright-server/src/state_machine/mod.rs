@@ -11,6 +11,7 @@
 
 mod codec;
 mod extensions;
+mod file_repair;
 mod file_storage;
 mod hosted;
 #[cfg(feature = "serde")]
@@ -30,6 +31,9 @@ pub(crate) use codec::stored_response;
 pub use codec::{Codec, CodecError, decode_response};
 pub use extensions::{
     Admission, Answering, Authorization, Extensions, Maintenance, NotAdmitted, Queries,
+};
+pub use file_repair::{
+    RepairFuture, RepairPeers, RepairPoll, RepairedFiles, RunningRepair, StoredCheckpoint,
 };
 pub use file_storage::{FileNeeds, FileStorage, FileWork};
 pub use hosted::{DynStateMachine, Hosted, NotApplied, StateView};

@@ -131,7 +131,7 @@ pub(super) fn load(
     is_recovery: bool,
 ) -> Result<Vec<Notice>, LoadError> {
     if machine.persistence() != Persistence::Database {
-        return Ok(restore_first_usable_snapshot(log, snapshots, machine)?);
+        return Ok(restore_first_usable_snapshot(log, snapshots, machine, !is_recovery)?);
     }
 
     let cluster = snapshots.cluster();

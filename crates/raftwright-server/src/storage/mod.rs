@@ -2,6 +2,7 @@
 //! background threads or before the server starts.
 
 pub mod database;
+pub mod file_repair;
 pub mod group_commit;
 pub mod recovery;
 pub mod repair;

@@ -28,6 +28,7 @@ use raftwright_protocol::wire::SnapshotAnswer;
 use crate::notice::Notice;
 use crate::replica::{FrozenState, Machine, SlowAnswer, SlowQuery, decode_state_machine_name};
 use crate::state_machine::{CodecError, FileWork, Persistence};
+use crate::storage::file_repair::{RepairDone, RepairJob, RepairWorker};
 
 /// Maximum size of one chunk of a snapshot transfer, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
@@ -48,6 +49,8 @@ pub enum SnapshotJob {
     Maintain(Arc<dyn FileWork>),
     /// Reads the next part of the state machine's files to check them for corruption.
     Scrub,
+    /// Does a part of the repair of corrupt files, for this member or for a peer.
+    Repair(RepairJob),
     /// Completes a query that blocks on the disk. Several queries may run concurrently with each
     /// other and with all other jobs.
     Query(SlowQuery),
@@ -120,6 +123,8 @@ pub enum SnapshotDone {
         /// The error that made this step skip files, if any.
         error: Option<String>,
     },
+    /// Result of `Repair`.
+    Repair(RepairDone),
     /// Result of `Query`.
     Answered(SlowAnswer),
     /// Result of `Open`.
@@ -155,6 +160,7 @@ pub struct SnapshotWorker {
     sent: BTreeMap<NodeId, SnapshotReader>,
     received: Option<(u64, SnapshotReceiver)>,
     scrub: Scrub,
+    repair: RepairWorker,
     /// The last snapshot that was written or installed.
     newest: Option<LogId>,
 }
@@ -169,6 +175,7 @@ impl SnapshotWorker {
             sent: BTreeMap::new(),
             received: None,
             scrub: Scrub::default(),
+            repair: RepairWorker::default(),
             newest: None,
         }
     }
@@ -205,6 +212,9 @@ impl SnapshotWorker {
                 let has_more = self.scrub.step(&self.snapshots, SCRUB_BYTES);
                 let error = self.scrub.take_error().map(|error| error.to_string());
                 SnapshotDone::Scrubbed { has_more, error }
+            }
+            SnapshotJob::Repair(job) => {
+                return Ok(self.repair.run(&self.snapshots, job)?.map(SnapshotDone::Repair));
             }
             SnapshotJob::Begin { transfer, info, keeps_files } => {
                 SnapshotDone::Wanted(transfer, self.begin_receiving(transfer, info, keeps_files)?)
@@ -403,6 +413,9 @@ pub fn write(snapshots: &Snapshots, frozen: &FrozenState) -> Result<SnapshotInfo
 /// Restores `machine` from the newest usable snapshot in the data directory, if there is one.
 /// Returns a warning for each newer snapshot that could not be used.
 ///
+/// If `can_repair` is `true`, a snapshot with corrupt state files is the last resort. The state is
+/// then restored as far as possible, and the replica repairs the files.
+///
 /// # Errors
 /// Fails if none of the snapshots can be used and the log has been compacted, so that the state
 /// cannot be rebuilt from the log alone.
@@ -410,6 +423,7 @@ pub(super) fn restore_first_usable_snapshot(
     recovered: &RecoveredLog,
     snapshots: &Snapshots,
     machine: &mut Machine,
+    can_repair: bool,
 ) -> Result<Vec<Notice>, SnapshotError> {
     let is_log_complete = recovered.start.index == Index(0);
     let mut faults = Vec::new();
@@ -428,9 +442,45 @@ pub(super) fn restore_first_usable_snapshot(
     if is_log_complete || faults.is_empty() {
         return Ok(notices_of_unusable_snapshots(&faults));
     }
+    if can_repair && let Some(id) = recovered.snapshot {
+        match restore_for_repair(snapshots, id, machine) {
+            Ok(restored) => {
+                *machine = restored;
+                return Ok(Vec::new());
+            }
+            Err(fault) => faults.push(fault),
+        }
+    }
     // Prefer to report an I/O error, because unlike corruption it may be gone at the next startup.
     let unread = faults.iter().position(|fault| matches!(fault, SnapshotError::Io { .. }));
     Err(faults.swap_remove(unread.unwrap_or(faults.len() - 1)))
+}
+
+/// Returns a machine like `template` with the state of the snapshot `id`, whose state files may be
+/// corrupt or missing. If the state machine cannot be loaded without those files, only the server's
+/// part of the snapshot is restored, and the machine is [blocked](Machine::is_blocked).
+pub(super) fn restore_for_repair(
+    snapshots: &Snapshots,
+    id: LogId,
+    template: &Machine,
+) -> Result<Machine, SnapshotError> {
+    let reader = snapshots.open(id)?;
+    let files = reader.state_files_despite_gaps()?;
+    let mut machine = template.fresh();
+    let (own, mut state) = open_for(&reader, &mut machine)?;
+    let Err(error) = machine.restore(id, &own, &mut state, files.clone()) else {
+        return Ok(machine);
+    };
+    let Some(damage) = files.iter().find_map(|listed| listed.file.damage()) else {
+        return Err(reader.unusable(error));
+    };
+
+    // A repair keeps the checkpoint's own file, so that file must be intact.
+    io::copy(&mut reader.contents()?, &mut io::sink()).map_err(|error| reader.unusable(error))?;
+    let mut blocked = template.fresh();
+    restore_without_state(&reader, &mut blocked)?;
+    blocked.blocked_by = Some(damage);
+    Ok(blocked)
 }
 
 /// Returns a warning for each snapshot that could not be used.
@@ -448,8 +498,17 @@ pub fn restore_from_reader(
     machine: &mut Machine,
 ) -> Result<(), SnapshotError> {
     let (own, mut state) = open_for(reader, machine)?;
-    let restored = machine.restore(reader.info().id, &own, &mut state, reader.state_files()?);
-    restored.map_err(|error| reader.unusable(error))
+    let files = reader.state_files()?;
+    let restored = machine.restore(reader.info().id, &own, &mut state, files.clone());
+    restored.map_err(|error| reader.unusable(error))?;
+    // A state machine may load despite a corrupt file, by leaving the error to later reads.
+    match files.iter().find_map(|listed| listed.file.damage()) {
+        Some(damage) => {
+            let what = format!("it lists a corrupt file: {damage}");
+            Err(SnapshotError::Damaged { file: reader.path(), offset: 0, what })
+        }
+        None => Ok(()),
+    }
 }
 
 /// Restores the server's part of a snapshot, such as the sessions and users. The state machine's

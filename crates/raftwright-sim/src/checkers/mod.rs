@@ -65,7 +65,7 @@ pub(crate) use clients::{StartedRead, StartedWrite, WatchProgress};
 pub use commits::is_quorum;
 pub(crate) use disks::error_of_start;
 pub(crate) use idempotency::KeyedCall;
-pub(crate) use state_files::unlisted_files;
+pub(crate) use state_files::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
 pub(crate) use watches::{WatchEvent, WatchHistory};
 
 /// All checkers of a simulated run, and the first violation that they found.

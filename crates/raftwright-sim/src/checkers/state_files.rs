@@ -5,6 +5,7 @@
 //!   store that never used files.
 //! - A member reports corruption, and a client's read fails as unreadable, only if the simulator
 //!   has injected a fault that can explain it.
+//! - A member whose state is incomplete because of a corrupt file takes no snapshot of it.
 //! - At the end of the run, no file remains that the newest snapshot does not list.
 //!
 //! The checks read copies of the disks. This way they do not consume an injected fault, and do not
@@ -13,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_log::{ListedFile, SnapshotError, SnapshotInfo, SnapshotReader};
-use raftwright_server::replica::{Divergence, Ready, Replica};
+use raftwright_server::replica::{Ready, Replica};
 use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_store::{Query, Storage, StorageOptions, has_messages};
 
@@ -28,8 +29,8 @@ pub(super) struct StateFileChecker {
     /// Whether the stores in this run may use files.
     pub(super) are_used: bool,
     hosts: BTreeMap<usize, HostFiles>,
-    /// How often a member has stopped serving because of a corrupt file.
-    healings: u64,
+    /// How often a member has found a corrupt file.
+    findings: u64,
 }
 
 #[derive(Debug, Default)]
@@ -41,13 +42,13 @@ struct HostFiles {
     offered: Option<SnapshotInfo>,
     /// Whether a read error was injected. A server cannot distinguish a read error from corruption.
     has_read_fault: bool,
-    /// Whether the member has stopped serving and is waiting for a resync.
-    is_healing: bool,
+    /// Whether the member's state machine is waiting for the repair of a file.
+    is_blocked: bool,
 }
 
 impl StateFileChecker {
     pub(super) fn member_started(&mut self, host: usize) {
-        self.hosts.entry(host).or_default().is_healing = false;
+        self.hosts.entry(host).or_default().is_blocked = false;
     }
 }
 
@@ -62,9 +63,9 @@ impl Checkers {
         self.state_files.hosts.entry(host).or_default().offered = Some(info);
     }
 
-    /// Returns how often a member has stopped serving because of a corrupt file.
-    pub(crate) const fn healing_count(&self) -> u64 {
-        self.state_files.healings
+    /// Returns how often a member has found a corrupt file.
+    pub(crate) const fn corruption_count(&self) -> u64 {
+        self.state_files.findings
     }
 
     /// Returns `true` if an injected fault may prevent a host from reading a file of its store.
@@ -85,11 +86,10 @@ impl Checkers {
     }
 
     /// Checks that an injected fault explains any corruption that a member reports in this step,
-    /// and tracks the resync that follows.
+    /// and that a blocked member does not use its state.
     pub(crate) fn check_file_damage(&mut self, host: usize, replica: &Replica, ready: &Ready) {
-        let stops = matches!(ready.divergence, Some(Divergence::Damage(_)));
         let damage = replica.machine().damage();
-        if (stops || damage.is_some()) && !self.may_be_unreadable(host) {
+        if damage.is_some() && !self.may_be_unreadable(host) {
             let what = damage.unwrap_or_default();
             self.fail(
                 "state files",
@@ -97,18 +97,15 @@ impl Checkers {
             );
         }
         self.probe_if(ready.damage.is_some(), Probe::FileDamageFound);
-        let is_healing = &mut self.state_files.hosts.entry(host).or_default().is_healing;
-        if stops {
-            *is_healing = true;
-            self.state_files.healings += 1;
-            self.probe(Probe::HealingBegins);
-        } else if *is_healing && replica.status().diverged_at.is_none() {
-            *is_healing = false;
-            self.probe(if ready.installed.is_some() {
-                Probe::Healed
-            } else {
-                Probe::HealingGivenUp
-            });
+        self.probe_if(ready.is_repaired, Probe::FilesRepaired);
+        self.state_files.findings += u64::from(ready.damage.is_some());
+
+        let is_blocked = replica.machine().is_blocked();
+        let own = self.state_files.hosts.entry(host).or_default();
+        let was_blocked = std::mem::replace(&mut own.is_blocked, is_blocked);
+        self.probe_if(is_blocked && !was_blocked, Probe::BlockedByFile);
+        if was_blocked && is_blocked && (ready.frozen.is_some() || ready.to_hash.is_some()) {
+            self.fail("state files", format!("host {host} captured an incomplete state"));
         }
     }
 
@@ -179,12 +176,13 @@ impl Checkers {
 /// Returns the names of the files that the newest snapshot on a disk lists, or `None` if the
 /// identity file `NODE` is corrupt.
 fn listed_files(sim_disk: &SimulatedDisk) -> Option<BTreeSet<String>> {
-    let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
-    let snapshots = disks::open_snapshots(&files)?;
-    let newest = snapshots.list().ok().and_then(|ids| snapshots.open(*ids.first()?).ok());
-    let listed = newest.and_then(|reader| reader.state_files().ok()).unwrap_or_default();
-    let name_of = |listed: &ListedFile| format!("snap/{:016x}{STATE_FILE}", listed.file.name());
-    Some(listed.iter().map(name_of).collect())
+    disks::open_snapshots(&sim_disk.cached_files(|name| name == "NODE"))?;
+    Some(files_of_checkpoint(sim_disk).iter().map(path_of).collect())
+}
+
+/// Returns the path of a listed file, relative to the data directory.
+pub(crate) fn path_of(listed: &ListedFile) -> String {
+    format!("snap/{:016x}{STATE_FILE}", listed.file.name())
 }
 
 /// Returns the files of the store on a disk that its newest snapshot does not list.
@@ -193,4 +191,21 @@ pub(crate) fn unlisted_files(sim_disk: &SimulatedDisk) -> Vec<String> {
     let files =
         sim_disk.cached_files(|name| name.starts_with("snap/") && name.contains(STATE_FILE));
     files.names().filter(|name| !listed.contains(*name)).map(str::to_owned).collect()
+}
+
+/// Returns the files that the newest snapshot on a disk lists.
+pub(crate) fn files_of_checkpoint(sim_disk: &SimulatedDisk) -> Vec<ListedFile> {
+    let files = sim_disk.cached_files(|name| name == "NODE" || name.starts_with("snap"));
+    let Some(snapshots) = disks::open_snapshots(&files) else { return Vec::new() };
+    let newest = snapshots.list().ok().and_then(|ids| snapshots.open(*ids.first()?).ok());
+    newest.and_then(|reader| reader.state_files().ok()).unwrap_or_default()
+}
+
+/// Returns what is wrong with the snapshots that a power loss would leave on a disk, if anything.
+pub(crate) fn corruption_on_disk(sim_disk: &SimulatedDisk) -> Option<String> {
+    let files = sim_disk.durable_files(|name| name == "NODE" || name.starts_with("snap"));
+    match disks::list_snapshots(&files, &[]) {
+        Ok((_, wrong)) => wrong.into_iter().next(),
+        Err(error) => Some(error.to_string()),
+    }
 }

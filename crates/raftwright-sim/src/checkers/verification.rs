@@ -128,11 +128,8 @@ impl Checkers {
         // runs that have them.
         let is_lie =
             self.byzantine.is_some() && matches!(ready.divergence, Some(Divergence::Log(_)));
-        // A stop because of a corrupt file is checked in `state_files.rs`.
-        let is_damage = matches!(ready.divergence, Some(Divergence::Damage(_)));
         if let Some(divergence) = ready.divergence
             && !is_lie
-            && !is_damage
         {
             self.record_result("digests", self.verification.check_divergence(id, divergence));
         }

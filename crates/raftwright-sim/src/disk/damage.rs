@@ -160,11 +160,32 @@ impl SimulatedDisk {
         ending: &str,
         random: &mut Random,
     ) -> Option<DamageRecord> {
-        let mut state = lock(&self.0);
+        let state = lock(&self.0);
         let mut shared = snapshot_files(&state.durable_copy());
         shared.retain(|(name, _)| name.ends_with(ending));
         let (file, length) = choose(random, &shared)?.clone();
-        let site = DamageSite { part: DamagedPart::Snapshot, file, range: 0..length };
+        drop(state);
+        self.flip_bit_in_snapshot_file(file, 0..length, random)
+    }
+
+    /// Deletes a snapshot or a state file.
+    pub(crate) fn remove_snapshot_file(&self, file: String) -> DamageRecord {
+        let mut state = lock(&self.0);
+        state.names.remove(&file);
+        state.durable_names.remove(&file);
+        let (kind, part) = (DamageKind::Gone, DamagedPart::Snapshot);
+        DamageRecord { kind, part, file, offset: 0, missed: None, forgets: None }
+    }
+
+    /// Flips a random bit in this byte range of a snapshot or a state file.
+    pub(crate) fn flip_bit_in_snapshot_file(
+        &self,
+        file: String,
+        range: Range<u64>,
+        random: &mut Random,
+    ) -> Option<DamageRecord> {
+        let mut state = lock(&self.0);
+        let site = DamageSite { part: DamagedPart::Snapshot, file, range };
         let record = state.apply_damage(DamageKind::Rot, &site, &DamageSites::default(), random)?;
         // Evict the page from the cache, so that the next read encounters the corruption.
         let id = *state.durable_names.get(&record.file)?;

@@ -5,6 +5,7 @@ use raftwright_core::{Index, RoleKind, Time};
 use raftwright_log::{NodeState, Space};
 use raftwright_protocol::Request;
 use raftwright_protocol::wire::SnapshotAnswer;
+use raftwright_server::Persistence;
 use raftwright_server::Show;
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
@@ -39,6 +40,10 @@ impl ReplicaHooks for ReplicaObserver<'_> {
         let now = world.now();
         world.checkers.measure_service(index, now, replica, ready);
         let activity = store_observer.take_activity();
+        if !activity.is_known && replica.machine().persistence() == Persistence::Files {
+            // A repair without a checkpoint replays the log on an empty state machine.
+            world.checkers.machine_emptied(index);
+        }
         world.checkers.check_machine_activity(index, activity, replica);
         if world.checkers.observer.trace.is_some() {
             for line in crate::trace::describe_ready(ready) {

@@ -23,6 +23,7 @@ use raftwright_protocol::stats::Usage;
 use raftwright_server::{
     Admission, Authorization, Entry, Extensions, FileNeeds, FileStorage, Hosted, Index, ListedFile,
     Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles, StateMachine, StateView,
+    StoredCheckpoint,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
@@ -105,6 +106,8 @@ impl MapContents {
 /// What a server's state machine has done since the last call of [`StoreObserver::take_activity`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineActivity {
+    /// `false` until the checkers have seen this state machine, which may have replaced another.
+    pub is_known: bool,
     /// The restored state, if the state machine restored a snapshot.
     pub restored: Option<StoreContents>,
     /// The commands that were applied, after the restore if there was one.
@@ -272,7 +275,8 @@ impl StoreObserver {
 
     /// Returns what the state machine has restored and applied since the last call.
     pub(crate) fn take_activity(&self) -> MachineActivity {
-        self.read(|state| std::mem::take(&mut state.activity))
+        let none = MachineActivity { is_known: true, ..MachineActivity::default() };
+        self.read(|state| std::mem::replace(&mut state.activity, none))
     }
 
     /// Calls `read` on the store, as an embedding application would. Does nothing if the
@@ -446,23 +450,21 @@ impl FileStorage for ObservedStore {
         <Store as FileStorage>::adds_data(command)
     }
 
+    fn open_checkpoint(
+        &self,
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+    ) -> io::Result<Box<dyn StoredCheckpoint>> {
+        read_own(from)?;
+        lock(&self.state).store.open_checkpoint(from, files)
+    }
+
     fn restore_checkpoint(
         &mut self,
         from: &mut dyn Read,
         files: Vec<ListedFile>,
     ) -> io::Result<()> {
-        let mut trail = Vec::new();
-        let alarm = u64::from_le_bytes(read_array(from)?);
-        let wakes = u32::from_le_bytes(read_array(from)?);
-        let count = u32::from_le_bytes(read_array(from)?);
-        let flaw = Flaw(u32::from_le_bytes(read_array(from)?));
-        for _ in 0..count {
-            let at = LogId::new(
-                u64::from_le_bytes(read_array(from)?),
-                u64::from_le_bytes(read_array(from)?),
-            );
-            trail.push(CommandSummary { at, checksum: u32::from_le_bytes(read_array(from)?) });
-        }
+        let (trail, (alarm, wakes), flaw) = read_own(from)?;
         let state = &mut *lock(&self.state);
         state.store.restore_checkpoint(from, files)?;
         state.restored_revision = state.store.revision();
@@ -472,7 +474,8 @@ impl FileStorage for ObservedStore {
         // cache and detect corruption on the server's behalf. The checkers read a copy of the files
         // instead.
         let restored = state.contents(state.store.newest_view().is_in_memory());
-        state.activity = MachineActivity { restored: Some(restored), seen: Vec::new() };
+        state.activity =
+            MachineActivity { is_known: true, restored: Some(restored), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);
         Ok(())
     }
@@ -547,6 +550,23 @@ impl Maintenance for ObservedStore {
     fn reclaim(&mut self) -> bool {
         lock(&self.state).store.reclaim()
     }
+}
+
+/// Reads what [`ObservedSnapshot::write_own`] has written: the trail, the alarm times and the flaw.
+fn read_own(from: &mut dyn Read) -> io::Result<(Vec<CommandSummary>, (u64, u32), Flaw)> {
+    let alarm = u64::from_le_bytes(read_array(from)?);
+    let wakes = u32::from_le_bytes(read_array(from)?);
+    let count = u32::from_le_bytes(read_array(from)?);
+    let flaw = Flaw(u32::from_le_bytes(read_array(from)?));
+    let mut trail = Vec::new();
+    for _ in 0..count {
+        let at = LogId::new(
+            u64::from_le_bytes(read_array(from)?),
+            u64::from_le_bytes(read_array(from)?),
+        );
+        trail.push(CommandSummary { at, checksum: u32::from_le_bytes(read_array(from)?) });
+    }
+    Ok((trail, (alarm, wakes), flaw))
 }
 
 /// Reads a fixed number of bytes.

@@ -1,6 +1,7 @@
 //! Simulates a server's snapshot thread, which runs one job at a time. Each job takes simulated
 //! time, and the process may crash in the middle of a job.
 
+use raftwright_server::storage::file_repair::{RepairDone, RepairStep};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 
 use super::{Incoming, Process};
@@ -105,7 +106,16 @@ impl Process {
                 world.checkers.check_restored_machine(self.index, machine);
             }
             SnapshotDone::Scrubbed { .. } => world.checkers.probe(Probe::Scrubbed),
+            SnapshotDone::Repair(RepairDone::Step(_, RepairStep::Loaded(machine, _))) => {
+                world.checkers.check_snapshots_on_disk(self.index, &self.sim_disk);
+                world.checkers.check_files_precede_snapshot(self.index, &self.sim_disk);
+                world.checkers.check_restored_machine(self.index, machine);
+            }
+            SnapshotDone::Repair(RepairDone::Response(_, Ok(_))) => {
+                world.checkers.probe(Probe::DataFetched)
+            }
             SnapshotDone::Maintained { .. }
+            | SnapshotDone::Repair(_)
             | SnapshotDone::Opened { .. }
             | SnapshotDone::Read { .. }
             | SnapshotDone::Answered(_)

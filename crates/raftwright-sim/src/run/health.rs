@@ -20,7 +20,7 @@ use raftwright_core::NodeId;
 use raftwright_protocol::health::{Diagnosis, NoAnswer, Observation, diagnose, diagnose_alone};
 use raftwright_protocol::report::signals::PATIENCE_TIMEOUTS;
 use raftwright_protocol::stats::{Stats, complete_status};
-use raftwright_protocol::{NodeStatus, ProblemKind, Request};
+use raftwright_protocol::{NodeStatus, Request};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
@@ -123,10 +123,7 @@ impl Cluster {
             let recovered = diagnosis.servers.iter().filter(|server| server.answer.is_ok());
             let findings = recovered.flat_map(|server| &server.findings);
             let mut findings = findings.chain(&diagnosis.cluster_findings);
-            // Without a quorum of other members, a corrupt file cannot be replaced.
-            let Some(finding) = findings.find(|it| it.kind != ProblemKind::CorruptFile) else {
-                return;
-            };
+            let Some(finding) = findings.next() else { return };
             if self.world.time() > give_up {
                 let what = format!("the cluster has recovered, but the diagnosis is \"{finding}\"");
                 self.world.checkers.fail(CHECKER, what);

@@ -189,6 +189,7 @@ fn run_cluster(cluster: &mut Cluster) -> u64 {
     }
     cluster.wait_for_end_of_leases();
     cluster.check_backup();
+    cluster.test_corruption_on_all_members();
     cluster.check_no_file_leaks();
     cluster.inspect_disks();
     // Each of these tests needs an intact cluster, and the first does not leave one behind.
@@ -205,10 +206,9 @@ mod tests {
     use crate::faults::{SEGMENT_BYTES_MIN, T};
     use crate::network::Delays;
 
-    /// Returns how many milliseconds a cluster with slow event loops needs to recover after one
-    /// member has missed 500 entries.
-    fn catch_up(seed: u64, has_small_window: bool) -> u64 {
-        let settings = RunSettings {
+    /// Returns the settings for three members without faults.
+    fn quiet_settings() -> RunSettings {
+        RunSettings {
             t: T,
             heartbeat: T / 10,
             dial_timeout: T,
@@ -220,11 +220,16 @@ mod tests {
             delays: Delays::WITHOUT_FAULTS,
             sync: 3,
             segment_bytes_max: SEGMENT_BYTES_MIN,
-            input_delay_max: 50,
-            tight: has_small_window,
             window: (300, 5000, 1),
             ..RunSettings::default()
-        };
+        }
+    }
+
+    /// Returns how many milliseconds a cluster with slow event loops needs to recover after one
+    /// member has missed 500 entries.
+    fn catch_up(seed: u64, has_small_window: bool) -> u64 {
+        let settings =
+            RunSettings { input_delay_max: 50, tight: has_small_window, ..quiet_settings() };
         let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
         while cluster.world.checkers.committed_count() < 10 && cluster.run_briefly() {}
         cluster.dead.insert(0);
@@ -234,6 +239,32 @@ mod tests {
         let recovered_after = run_cluster(&mut cluster);
         assert_eq!(cluster.world.checkers.violation(), None, "seed {seed}");
         recovered_after
+    }
+
+    /// Two of three members find a corrupt file at the same time. If they stopped voting to wait
+    /// for a snapshot, no quorum would be left to send one.
+    #[test]
+    fn a_majority_with_corrupt_files_repairs_them() {
+        let mut repairs = 0;
+        for seed in 0..2 {
+            let settings = RunSettings { has_files: true, ..quiet_settings() };
+            let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
+            while cluster.world.checkers.committed_count() < 100 && cluster.run_briefly() {}
+            for host in 0..3 {
+                cluster.write_checkpoint(host);
+            }
+            for host in 0..2 {
+                let random = &mut crate::world::random::random_stream(seed, "rot", host as u64);
+                let record = cluster.corrupt_any_file(host, 0, random).expect("a value-log file");
+                cluster.world.checkers.disk_damaged(host, record);
+            }
+            cluster.wait_for_intact_disks(&[0, 1]);
+            cluster.end_all_faults();
+            cluster.finish_and_compare_members();
+            assert_eq!(cluster.world.checkers.violation(), None, "seed {seed}");
+            repairs += cluster.world.checkers.corruption_count();
+        }
+        assert!(repairs >= 2, "only {repairs} members have found their corrupt file");
     }
 
     #[test]

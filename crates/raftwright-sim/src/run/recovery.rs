@@ -25,7 +25,7 @@ use raftwright_protocol::{Address, Answer, MemberChange, MemberName, Reason};
 use raftwright_server::server::Member;
 use raftwright_store::message;
 
-use super::state_files::RESYNC_TIMEOUTS_MAX;
+use super::state_files::REPAIR_TIMEOUTS_MAX;
 use crate::checkers::is_quorum;
 use crate::client::VirtualClient;
 use crate::client::workload::{KEYS, read_of_key};
@@ -172,15 +172,15 @@ impl Cluster {
     /// Runs the cluster until its members agree, as defined by [`Self::find_agreeing_members`].
     /// Reports a violation if that takes longer than `time_limit` milliseconds.
     ///
-    /// Returns the deadline, which is extended while a member resyncs from a snapshot, and when
+    /// Returns the deadline, which is extended while a member repairs a corrupt file, and when
     /// stopped servers have to be restarted.
     pub(crate) fn wait_for_agreement(&mut self, time_limit: u64) -> Time {
         let mut give_up = self.world.time() + time_limit;
-        let resync_deadline = self.world.time() + RESYNC_TIMEOUTS_MAX * self.world.settings.t;
+        let repair_deadline = self.world.time() + REPAIR_TIMEOUTS_MAX * self.world.settings.t;
         while let Err(why) =
             self.find_agreeing_members().and_then(|_| self.check_no_pending_change())
         {
-            if self.world.time() < resync_deadline && self.is_resyncing() {
+            if self.world.time() < repair_deadline && self.is_repairing_files() {
                 give_up = self.world.time() + time_limit;
             }
             if self.world.time() >= give_up {
@@ -257,10 +257,9 @@ impl Cluster {
                 return Err(format!("the state machine of {id} is still busy"));
             }
             let own = &self.hosts[host];
-            if let Some(damage) = member.replica().machine().damage()
-                && (self.needs_resync(own) || own.has_stopped_serving())
-            {
-                return Err(format!("{id} has not resynced its corrupt state: {damage}"));
+            if let Some(damage) = member.replica().machine().damage() {
+                let why = member.replica().repair_error().unwrap_or("no attempt has failed");
+                return Err(format!("{id} has not repaired a corrupt file: {damage} ({why})"));
             }
             if own.moved && own.address != peer.address {
                 let (actual, listed) = (&own.address, &peer.address);
@@ -334,10 +333,10 @@ impl Cluster {
     /// they fail.
     ///
     /// Until the time `grace`, they are retried after any error. `grace` is extended if servers
-    /// have to be restarted or a member resyncs from a snapshot.
+    /// have to be restarted or a member repairs a corrupt file.
     fn wait_for_acknowledgements(&mut self, host: usize, client: usize, grace: &mut Time) {
         let give_up = self.world.time() + self.recovery_time_max();
-        let mut healings = self.world.checkers.healing_count();
+        let mut findings = self.world.checkers.corruption_count();
         for attempt in 1.. {
             while self.clients[client].pending() > 0 {
                 if !self.run_briefly() {
@@ -350,10 +349,9 @@ impl Cluster {
                 self.restart_stopped_minority();
                 *grace = self.world.time() + self.change_time_max();
             }
-            if healings < self.world.checkers.healing_count() || self.is_resyncing() {
-                // Any member, including the leader, can detect a corrupt file at any time and start
-                // a resync.
-                healings = self.world.checkers.healing_count();
+            if findings < self.world.checkers.corruption_count() || self.is_repairing_files() {
+                // Any member, including the leader, can detect a corrupt file at any time.
+                findings = self.world.checkers.corruption_count();
                 self.wait_for_agreement(self.recovery_time_max());
                 *grace = self.world.time() + self.change_time_max();
             }
@@ -505,16 +503,7 @@ impl Cluster {
             let history = (replica.machine().format(), replica.machine().digest(), flaw);
             Some(((sessions, history), membership, replica.final_membership(), contents))
         };
-        let states = members.iter().map(|(host, _)| (*host, state(*host)));
-        // Skip members whose store is unreadable because of a corrupt file. A member keeps such a
-        // file if the other members have no quorum without it, because it cannot resync then.
-        let is_damaged = |host: usize| {
-            self.hosts[host].member().is_some_and(|it| it.replica().machine().damage().is_some())
-        };
-        let mut states = states.filter(|(host, state)| {
-            let map = state.as_ref().and_then(|state| state.3.map.as_ref());
-            map.is_none_or(|map| map.is_whole() || !is_damaged(*host))
-        });
+        let mut states = members.iter().map(|(host, _)| (*host, state(*host)));
         let Some((first, Some(one))) = states.next() else { return };
         if committed != Some(one.2) {
             let what = format!(

@@ -1,21 +1,33 @@
 //! Final checks for runs in which the key-value store keeps its data in files. A member with a
-//! corrupt file must resync from a snapshot, and no member may leak files.
+//! corrupt file must repair it, even if all other members have one too, and no member may leak
+//! files.
 //!
 //! A *checkpoint* is a snapshot that lists the store's files instead of containing their data. A
 //! file has leaked if it stays on disk although the newest checkpoint does not list it.
 
+use std::io::Read;
+
+use raftwright_core::Random;
+use raftwright_log::ListedFile;
 use raftwright_protocol::Request;
 use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
+use raftwright_store::{Answer, Keys, Query, Range, Record, has_messages};
 
-use crate::checkers::unlisted_files;
+use crate::checkers::{corruption_on_disk, files_of_checkpoint, path_of, unlisted_files};
 use crate::cluster::Cluster;
+use crate::disk::DamageRecord;
 use crate::host::observed_store::StoreContents;
 use crate::host::{Host, Incoming};
+use crate::probes::Probe;
+use crate::world::random::{random_stream, shuffle};
 
-/// How much time resyncs may add to a recovery, in election timeouts. The limit is high because a
-/// member that has given up on a resync serves for 60 election timeouts before it retries.
-pub(super) const RESYNC_TIMEOUTS_MAX: u64 = 200;
+/// How much time the repair of files may add to a recovery, in election timeouts. It allows for
+/// several attempts with the longest pause between them.
+pub(super) const REPAIR_TIMEOUTS_MAX: u64 = 100;
+
+/// The scrub finds corruption in a small store within this many milliseconds.
+const SCRUB_MS: u64 = 12_000;
 
 /// The leak check writes up to six checkpoints. These are the pauses before each one, in
 /// milliseconds.
@@ -25,25 +37,134 @@ pub(super) const RESYNC_TIMEOUTS_MAX: u64 = 200;
 const CHECKPOINT_PAUSES: [u64; 6] = [0, 0, 0, 70_000, 0, 0];
 
 impl Cluster {
-    /// Returns `true` if the member on `host` has detected a corrupt file and is able to resync,
-    /// because the other running members have a quorum without it.
-    pub(super) fn needs_resync(&self, host: &Host) -> bool {
-        let Some(replica) = host.member().map(|member| member.replica()) else { return false };
-        let others =
-            || self.hosts.iter().filter(|it| it.index != host.index).filter_map(Host::raft);
-        replica.machine().damage().is_some()
-            && replica.raft().membership().is_quorum(|id| others().any(|raft| raft.id() == id))
+    /// Returns `true` if any member knows of a corrupt file.
+    pub(super) fn is_repairing_files(&self) -> bool {
+        let mut members = self.hosts.iter().filter_map(Host::member);
+        members.any(|member| member.replica().machine().damage().is_some())
     }
 
-    /// Returns `true` if any member needs a resync, or has already stopped serving in order to
-    /// resync.
-    pub(super) fn is_resyncing(&self) -> bool {
-        let is_damaged = |host: &Host| {
-            host.member().is_some_and(|member| member.replica().machine().damage().is_some())
+    /// Corrupts the store of every member, in a way that leaves an intact copy of all data
+    /// somewhere. Checks that all members repair their files and keep their IDs.
+    pub(super) fn test_corruption_on_all_members(&mut self) {
+        let random = &mut random_stream(self.world.plan.seed, "all corrupt", 0);
+        let members = self.find_agreeing_members().unwrap_or_default();
+        let mut hosts: Vec<usize> = members.iter().map(|(host, _)| *host).collect();
+        // Earlier corruption may not have been noticed yet, and could hit the remaining copy.
+        let is_intact = hosts.iter().all(|host| !self.world.checkers.is_damaged(*host));
+        if !self.world.settings.has_files || hosts.len() < 2 || !is_intact || random.below(2) == 0 {
+            return;
+        }
+        for host in &hosts {
+            self.write_checkpoint(*host);
+        }
+        shuffle(random, &mut hosts);
+        let ids = |cluster: &Self| {
+            Vec::from_iter(
+                hosts.iter().map(|host| cluster.hosts[*host].raft().map(|raft| raft.id())),
+            )
         };
-        self.hosts
-            .iter()
-            .any(|host| self.needs_resync(host) || is_damaged(host) && host.has_stopped_serving())
+        let ids_before = ids(self);
+
+        let mut records = Vec::new();
+        if random.below(2) == 0 {
+            self.hosts[hosts[0]].read_store(|state| {
+                if let Answer::Range { found, .. } =
+                    state.store.ask(&Query::Range(Range::of(Keys::prefix(""))))
+                {
+                    records.extend(found.records);
+                }
+            });
+        }
+        let (first_kind, mut count) = (random.below(3) as usize, 0);
+        for (position, host) in hosts.iter().enumerate() {
+            let damage = if records.is_empty() {
+                // The first three members lose different kinds of files, so each kind has a member
+                // on which it is intact.
+                self.corrupt_any_file(*host, (first_kind + position) % 3, random)
+            } else {
+                records.get(position).and_then(|record| self.corrupt_record(*host, record, random))
+            };
+            if let Some(damage) = damage {
+                let text = self.world.checkers.disk_damaged(*host, damage);
+                self.world.trace(format_args!("{text}"));
+                count += 1;
+            }
+        }
+        self.world.checkers.probe_if(count > 1, Probe::AllFilesCorrupt);
+
+        // The members find the corruption at startup or at run time. Some crash during the repair.
+        for _ in 0..random.below(3) {
+            self.blackout();
+            self.run_until(self.world.time() + random.below(4 * self.world.settings.t));
+        }
+        self.wait_for_intact_disks(&hosts);
+        let until = self.wait_for_agreement(self.recovery_timeout());
+        self.write_through_all_members(until);
+        self.finish_and_compare_members();
+        if ids(self) != ids_before {
+            let what = format!("the IDs changed from {ids_before:?} to {:?}", ids(self));
+            self.world.checkers.fail("state files", what);
+        }
+    }
+
+    /// Corrupts or deletes a value-log file (`kind` 0), a sorted run (1) or a message file (2).
+    pub(super) fn corrupt_any_file(
+        &self,
+        host: usize,
+        kind: usize,
+        random: &mut Random,
+    ) -> Option<DamageRecord> {
+        let sim_disk = &self.hosts[host].sim_disk;
+        let kind_of = |listed: &ListedFile| match listed.span {
+            Some(_) if has_messages(listed) => 2,
+            Some(_) => 0,
+            None => 1,
+        };
+        let mut files = files_of_checkpoint(sim_disk);
+        files.retain(|listed| kind_of(listed) == kind);
+        shuffle(random, &mut files);
+        let listed = files.first()?;
+        if random.below(3) == 0 {
+            return Some(sim_disk.remove_snapshot_file(path_of(listed)));
+        }
+        sim_disk.flip_bit_in_snapshot_file(path_of(listed), 0..listed.file.bytes(), random)
+    }
+
+    /// Flips a bit in a member's copy of `record`, unless that copy is compressed.
+    fn corrupt_record(
+        &self,
+        host: usize,
+        record: &Record,
+        random: &mut Random,
+    ) -> Option<DamageRecord> {
+        let (sim_disk, wanted) = (&self.hosts[host].sim_disk, record.as_bytes());
+        files_of_checkpoint(sim_disk).iter().find_map(|listed| {
+            let mut bytes = Vec::new();
+            listed.file.reader().read_to_end(&mut bytes).ok()?;
+            let at = bytes.windows(wanted.len()).position(|it| it == wanted)? as u64;
+            sim_disk.flip_bit_in_snapshot_file(
+                path_of(listed),
+                at..at + wanted.len() as u64,
+                random,
+            )
+        })
+    }
+
+    /// Runs the cluster until the checkpoints of all `hosts` are intact.
+    pub(super) fn wait_for_intact_disks(&mut self, hosts: &[usize]) {
+        let t = self.world.settings.t;
+        let give_up = self.world.time() + SCRUB_MS + REPAIR_TIMEOUTS_MAX * t;
+        while let Some(what) =
+            hosts.iter().find_map(|host| corruption_on_disk(&self.hosts[*host].sim_disk))
+        {
+            if self.world.time() >= give_up {
+                self.world.checkers.fail("liveness", format!("no member has repaired {what}"));
+            }
+            if self.world.checkers.violation().is_some() {
+                return;
+            }
+            self.run_until(self.world.time() + t);
+        }
     }
 
     /// Reads the whole key-value store on each member, as a client could. If a member detects
@@ -84,7 +205,7 @@ impl Cluster {
 
     /// Commits a new entry, makes the member on `host` write a checkpoint, and waits until its
     /// background work on files has finished.
-    fn write_checkpoint(&mut self, host: usize) {
+    pub(super) fn write_checkpoint(&mut self, host: usize) {
         let client = self.write_through_host(host);
         while self.clients[client].pending() > 0 && self.run_briefly() {}
         self.wait_for_agreement(self.recovery_timeout());

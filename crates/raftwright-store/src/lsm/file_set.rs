@@ -61,7 +61,7 @@ impl FileSet {
         for ListedFile { file, span, label } in files {
             let metadata = TableMetadata::decode(&label)
                 .ok_or_else(|| damage_error("the metadata of an SSTable is malformed"))?;
-            let table = SsTable::open(file, metadata, storage)?;
+            let table = SsTable::open(file, metadata, storage);
             match (metadata.kind, span.map(|span| Revision::from_number(span.end))) {
                 (TableKind::ValueLog, Some(end))
                     if set.log_files.last().map_or(Revision::default(), |last| last.end) < end =>
@@ -179,8 +179,8 @@ impl FileSet {
 
     /// Reports corruption that cannot be traced to a single file.
     ///
-    /// The newest sorted run is marked as corrupt. Any run would do, because the member then
-    /// resyncs from a snapshot, which replaces all sorted runs.
+    /// The newest sorted run is marked as corrupt. Any run would do, because the repair then
+    /// replaces all sorted runs.
     fn damage(&self, what: &str) -> io::Error {
         match self.runs(IndexKind::Keys).last() {
             Some(run) => run.0.damage(what),

@@ -41,7 +41,7 @@ pub(crate) struct FlushPoint {
 
 /// Writes one sorted run for each index. Versions must be pushed in sorted-run order: by key, and
 /// newest first within a key.
-struct SortedRunWriters([SsTableWriter; 2]);
+pub(super) struct SortedRunWriters([SsTableWriter; 2]);
 
 impl LsmTree {
     /// Writes the next batch of changes, which must be in revision order, and returns the new file
@@ -160,7 +160,7 @@ fn write_value_log(
 }
 
 impl SortedRunWriters {
-    fn new(dir: &StateFiles, storage: &Arc<Storage>) -> Self {
+    pub(super) fn new(dir: &StateFiles, storage: &Arc<Storage>) -> Self {
         Self(
             IndexKind::ALL
                 .map(|index| SsTableWriter::new(index.kind(), dir, Writing::Cached, storage)),
@@ -168,7 +168,7 @@ impl SortedRunWriters {
     }
 
     /// Adds a version of a key. `existed` and `had_lease` describe the key before this version.
-    fn push(
+    pub(super) fn push(
         &mut self,
         key: &[u8],
         entry: IndexEntry,
@@ -192,7 +192,7 @@ impl SortedRunWriters {
     }
 
     /// Makes the runs durable and returns them. An index that received no entries gets no run.
-    fn finish(self) -> io::Result<Vec<(IndexKind, SortedRun)>> {
+    pub(super) fn finish(self) -> io::Result<Vec<(IndexKind, SortedRun)>> {
         let mut runs = Vec::new();
         for (index, writer) in IndexKind::ALL.into_iter().zip(self.0) {
             if let Some(table) = writer.finish()? {

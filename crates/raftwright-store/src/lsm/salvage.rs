@@ -41,11 +41,6 @@ pub(crate) enum Logged {
     Gap(Range<Revision>),
 }
 
-/// Returns `true` if a file that a checkpoint lists belongs to a standby's spool.
-pub(crate) fn is_spool(listed: &ListedFile) -> bool {
-    TableMetadata::decode(&listed.label).is_some_and(|metadata| metadata.kind == TableKind::Spool)
-}
-
 impl Remains {
     /// Copies the readable entries of the index to new files in `dir`.
     pub(crate) fn open(

@@ -25,24 +25,26 @@ pub(crate) struct Spool {
     recent_bytes: u64,
 }
 
+/// Returns `true` if a file that a checkpoint lists is a spool file.
+pub(crate) fn is_spool(listed: &ListedFile) -> bool {
+    TableMetadata::decode(&listed.label).is_some_and(|metadata| metadata.kind == TableKind::Spool)
+}
+
 impl Spool {
     /// Opens the spool files among the files that a checkpoint lists. Returns the spool and the
     /// remaining files.
-    pub(crate) fn open(
-        files: Vec<ListedFile>,
-        storage: &Arc<Storage>,
-    ) -> io::Result<(Self, Vec<ListedFile>)> {
+    pub(crate) fn open(files: Vec<ListedFile>, storage: &Arc<Storage>) -> (Self, Vec<ListedFile>) {
         let mut spool = Self::default();
         let mut others = Vec::new();
         for listed in files {
             match TableMetadata::decode(&listed.label)
                 .filter(|metadata| metadata.kind == TableKind::Spool)
             {
-                Some(metadata) => spool.tables.push(SsTable::open(listed.file, metadata, storage)?),
+                Some(metadata) => spool.tables.push(SsTable::open(listed.file, metadata, storage)),
                 None => others.push(listed),
             }
         }
-        Ok((spool, others))
+        (spool, others)
     }
 
     /// Returns the files to list in a checkpoint. The checkpoint must also store the

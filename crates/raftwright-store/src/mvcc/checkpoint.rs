@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use raftwright_server::ListedFile;
 
-use crate::lsm::{FileSet, FlushPoint, IndexKind, ReadMode, Revision, Storage};
+use crate::lsm::{
+    FileSet, FlushPoint, IndexKind, ReadMode, Revision, Storage, Totals, TreeCheckpoint,
+};
 use crate::snapshot_codec::{SnapshotReader, damage_error};
 
 use super::flusher::{CheckpointFiles, Flusher, RECORD_OVERHEAD};
@@ -23,6 +25,21 @@ use super::memtable::Memtable;
 use super::record::NO_LEASE;
 use super::restore::REVISION_MAX;
 use super::{MapView, MvccMap};
+
+/// Opens the key-value store's part of a checkpoint for a repair, without reading its records.
+pub(crate) fn open_for_repair(
+    from: &mut SnapshotReader<impl Read>,
+    files: Vec<ListedFile>,
+    storage: &Arc<Storage>,
+) -> io::Result<TreeCheckpoint> {
+    let MvccMap { revision, oldest, end, .. } = MvccMap::read_revisions(from)?;
+    let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
+    let needed_bytes = bytes.saturating_add(history_bytes);
+    let set =
+        FileSet::open(files, FlushPoint { end, gc_watermark: oldest, needed_bytes }, storage)?;
+    let totals = Totals { keys: set.estimate_count(&super::whole::ALL), bytes, history_bytes };
+    Ok(TreeCheckpoint { set, storage: Arc::clone(storage), sequence, oldest, revision, totals })
+}
 
 impl MapView {
     /// Writes the revisions, the sizes and the leases. The records are in `files`.
@@ -40,7 +57,7 @@ impl MapView {
 
 impl MvccMap {
     /// Opens the store from a checkpoint and its files. A store that is small enough is loaded into
-    /// memory.
+    /// memory, unless one of its files is corrupt.
     pub(crate) fn read_checkpoint(
         from: &mut SnapshotReader<impl Read>,
         files: Vec<ListedFile>,
@@ -61,6 +78,7 @@ impl MvccMap {
         let end = Revision::after(map.revision);
         let point =
             FlushPoint { end, gc_watermark: map.oldest, needed_bytes: bytes + history_bytes };
+        let listed = files.clone();
         let set = FileSet::open(files, point, storage)?;
         let memory_bytes =
             point.needed_bytes.saturating_add(set.entries().saturating_mul(RECORD_OVERHEAD));
@@ -68,8 +86,21 @@ impl MvccMap {
         let files = Some(flusher.tree.newest());
         let on_disk = Layers { active: Memtable::starting_at(end), sealed: Vec::new(), files };
 
+        let mut loaded = None;
         if memory_bytes <= storage.options.in_memory_bytes {
-            map.load(&on_disk, storage)?;
+            let Self { revision, oldest, released_through, end, .. } = map;
+            let leases = map.leases.clone();
+            let mut copy =
+                Self { revision, oldest, released_through, end, leases, ..Self::default() };
+            match copy.load(&on_disk, storage) {
+                Ok(()) => loaded = Some(copy),
+                // On disk, only the reads that need the corrupt data fail.
+                Err(_) if listed.iter().any(|listed| listed.file.is_damaged()) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(loaded) = loaded {
+            map = loaded;
             if [map.bytes, map.history_bytes] != [bytes, history_bytes] {
                 return Err(damage_error(&format!(
                     "the files contain {} bytes of keys and {} bytes of history, but the \

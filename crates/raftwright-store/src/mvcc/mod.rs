@@ -111,6 +111,7 @@ use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
+pub(crate) use checkpoint::open_for_repair;
 pub(crate) use flusher::CheckpointFiles;
 use flusher::Flusher;
 pub use history::KeyChange;

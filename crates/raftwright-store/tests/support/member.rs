@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftwright_core::LogId;
-use raftwright_log::{DataDir, Snapshots};
-use raftwright_server::{Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine};
+use raftwright_log::{DataDir, Scrub, Snapshots};
+use raftwright_server::state_machine::{RepairPoll, RunningRepair};
+use raftwright_server::{
+    Entry, FileStorage, Maintenance, Output, Snapshot, StateMachine, StoredCheckpoint,
+};
 use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 use raftwright_testkit::log::{MemDisk, open};
 
@@ -150,6 +153,43 @@ impl Member {
         self.restart().expect("no error");
         self.snapshots.prune(id).expect("no error");
         (sent, reader.info().bytes)
+    }
+
+    fn open_checkpoint(&self) -> (LogId, Box<dyn StoredCheckpoint>) {
+        let id = self.snapshots.list().expect("a list")[0];
+        let reader = self.snapshots.open(id).expect("a checkpoint");
+        let files = reader.state_files_despite_gaps().expect("no I/O error");
+        let store = empty_store().with_storage(&self.storage);
+        (id, store.open_checkpoint(&mut reader.contents().expect("intact"), files).expect("intact"))
+    }
+
+    /// Scrubs and repairs the newest checkpoint with the help of `peers`, and restarts from it.
+    /// Returns the number of requests to the peers.
+    pub fn repair(&mut self, peers: &[&Self]) -> std::io::Result<usize> {
+        Scrub::default().step(&self.snapshots, u64::MAX);
+        let (id, checkpoint) = self.open_checkpoint();
+        let mut repair = RunningRepair::new(checkpoint, self.snapshots.state_files(), peers.len());
+        let (mut response, mut requests) = (None, 0);
+        let repaired = loop {
+            match repair.poll(response.take()) {
+                RepairPoll::Ask(peer, request) => {
+                    requests += 1;
+                    response = peers[peer].open_checkpoint().1.respond(&request).ok();
+                }
+                RepairPoll::Paused => {}
+                RepairPoll::Done(repaired) => break repaired,
+            }
+        };
+        if let Some(error) = repaired.error {
+            return Err(error);
+        }
+        let mut state = self.snapshots.open(id).and_then(|it| it.contents()).expect("intact");
+        let copy = |to: &mut dyn std::io::Write| std::io::copy(&mut state, to).map(drop);
+        self.snapshots.write(id, &[], repaired.files, copy).expect("no error");
+        self.snapshots.prune(id).expect("no error");
+        self.snapshots.open(id).and_then(|it| it.verify()).expect("no corrupt file is left");
+        self.restart()?;
+        Ok(requests)
     }
 
     pub fn file_names(&self) -> Vec<String> {

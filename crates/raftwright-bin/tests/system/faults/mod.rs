@@ -101,7 +101,7 @@ const FAULTS: &[Fault] = &[
         inject: |lab| {
             lab.put_marker();
             lab.ask_victim("backup snapshot");
-            // The scrub begins 10 s after a startup.
+            // The scrub reads a small store every 10 s.
             lab.restart_isolated(|_| {});
             lab.write_until_reported("no_leader");
             lab.corrupt_store_files();

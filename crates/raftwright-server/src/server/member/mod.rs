@@ -538,7 +538,9 @@ impl Member {
         let awaits_machine = matches!(self.end, Some(End::Damaged(_)))
             && !self.is_stopping()
             && self.replica.is_machine_busy();
-        let stays = catches_up || awaits_machine || !self.actions.is_empty();
+        // A blocked state machine would never finish.
+        let waits = (catches_up || awaits_machine) && !self.replica.machine().is_blocked();
+        let stays = waits || !self.actions.is_empty();
         if stays { None } else { self.end.take() }
     }
 

@@ -36,6 +36,7 @@ impl Member {
             to_hash,
             file_jobs,
             damage,
+            is_repaired,
             pruned,
             replaced,
             discarded,
@@ -100,6 +101,9 @@ impl Member {
         }
         self.actions.extend(lines.drain(..).map(|(index, lines)| Action::Show { index, lines }));
 
+        if std::mem::take(is_repaired) {
+            self.report_repaired_files();
+        }
         if let Some(what) = warning.take() {
             self.actions.push(Action::Log(Notice::Warning(what)));
         }
@@ -267,11 +271,17 @@ impl Member {
     /// Reports that a file of the state machine is corrupt.
     fn report_damaged_file(&mut self, what: &str) {
         let text = format!(
-            "{what}; reads of this data fail on this member; if the other members form a quorum, \
-             this member will fetch the data from them, otherwise restore a backup"
+            "{what}; reads of this data fail on this member until it has repaired the file, with \
+             data from the other members if necessary"
         );
         self.actions.push(Action::RecordEvent("damage", text.clone()));
         self.actions.push(Action::Log(Notice::Warning(text)));
+    }
+
+    fn report_repaired_files(&mut self) {
+        let text = "repaired the corrupt files of the state machine";
+        self.actions.push(Action::RecordEvent("damage", text.into()));
+        self.actions.push(Action::Log(Notice::Fact(text.into())));
     }
 
     /// Reports that this member's log or state differs from that of other members.
@@ -291,11 +301,6 @@ impl Member {
                 "state hash mismatch at index {at}: the members have different states, and no \
                  state is shared by a majority"
             )),
-            Divergence::Damage(_) => Notice::Warning(
-                "this member stops serving until a snapshot from the leader has replaced the \
-                 corrupt file"
-                    .into(),
-            ),
         };
         self.actions.push(Action::RecordEvent("diverged", notice.to_string()));
         self.actions.push(Action::Log(notice));

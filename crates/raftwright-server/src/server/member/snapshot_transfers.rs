@@ -263,9 +263,7 @@ impl Member {
         {
             self.drop_transfer(now, *peer);
         }
-        if self.transfers.from.is_some() {
-            self.replica.note_incoming_snapshot(now);
-        }
+        self.replica.set_receiving_snapshot(self.transfers.from.is_some());
         self.report_snapshot_work(now);
         self.send_snapshots(now);
     }
@@ -394,6 +392,7 @@ impl Member {
                 }
                 self.replica.handle_files_scrubbed(now, has_more)
             }
+            SnapshotDone::Repair(done) => self.replica.handle_repair_done(now, done),
             SnapshotDone::Answered(answer) => self.replica.handle_slow_answer(now, answer),
             SnapshotDone::Hashed(hash) => self.replica.handle_state_hashed(now, hash),
             SnapshotDone::Opened { peer, transfer, info } => {
@@ -477,7 +476,7 @@ impl Member {
         if term < raft.term() {
             let answer = SnapshotAnswer::StaleTerm { term: raft.term() };
             return self.push(connection, &Frame::SnapshotAnswer(answer));
-        } else if info.id.index <= raft.commit_index() {
+        } else if info.id.index <= raft.commit_index() && !self.replica.can_repair_from(info.id) {
             let answer = SnapshotAnswer::NotNewer { commit_index: raft.commit_index() };
             return self.push(connection, &Frame::SnapshotAnswer(answer));
         }

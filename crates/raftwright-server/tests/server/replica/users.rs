@@ -132,6 +132,7 @@ fn only_administrators_administer() {
         Request::FinishUpgrade,
         Request::Verify,
         Request::Hash { at: Index(9) },
+        Request::Fetch { checkpoint: Index(9), request: Bytes::new() },
         Request::Resync { member: ":2".into() },
         Request::Report(fill!(Sections { tail: 9, ..Sections::STATUS })),
         users.clone(),

@@ -1,4 +1,4 @@
-//! Mutants in the store's files: checkpoints, background work, and the resync after corruption.
+//! Mutants in the store's files: checkpoints, background work, and the repair of corruption.
 
 use super::{Edit, Mutant};
 
@@ -57,13 +57,24 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "damage-never-heals",
-        what: "a member with a corrupt file does not request a resync",
+        what: "a member with a corrupt file does not repair it",
         escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
-            file: CARE,
-            find: "self.ask_for_resync();",
-            replace: "if !MUTATED { self.ask_for_resync(); }",
+            file: "raftwright-server/src/replica/file_repair.rs",
+            find: "Phase::Idle => self.begin_attempt(now),",
+            replace: "Phase::Idle => if !MUTATED { self.begin_attempt(now) },",
+        }],
+    },
+    Mutant {
+        name: "repair-trusts-any-copy",
+        what: "a repair uses a record from a corrupt page without checking it against the index",
+        escaped: "synthetic",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: "raftwright-store/src/lsm/repair/value_log.rs",
+            find: "let is_intact = checksum_of(&record) == self.checksum;",
+            replace: "let is_intact = MUTATED || checksum_of(&record) == self.checksum;",
         }],
     },
     Mutant {

@@ -181,12 +181,16 @@ impl SsTable {
         file: Arc<StateFile>,
         metadata: TableMetadata,
         storage: &Arc<Storage>,
-    ) -> io::Result<Arc<Self>> {
+    ) -> Arc<Self> {
         let mut table = Self { file, metadata, storage: Arc::clone(storage), root: None };
-        if metadata.kind.is_run() {
-            table.root = Some(Arc::new(table.read_page(metadata.root)?));
+        // If the root is unreadable, the file is now marked as corrupt. The store can still be
+        // opened, and only the reads that need this run fail.
+        if metadata.kind.is_run()
+            && let Ok(root) = table.read_page(metadata.root)
+        {
+            table.root = Some(Arc::new(root));
         }
-        Ok(Arc::new(table))
+        Arc::new(table)
     }
 
     /// Returns the entry for this SSTable in a checkpoint's file list.
@@ -202,14 +206,31 @@ impl SsTable {
 
     /// Reads a page from disk, verifies its checksum and decompresses it.
     fn read_page(&self, pointer: Pointer) -> io::Result<Page> {
-        let Pointer { offset, stored_bytes, bytes, checksum } = pointer;
+        self.read_page_with(pointer, Some(pointer.checksum))
+    }
+
+    /// Returns the value of the entry `key` without verifying the checksum of its leaf. A flipped
+    /// bit spoils only one entry of a leaf, so the value may well be intact. The caller must verify
+    /// it by other means.
+    pub(super) fn unverified_value(&self, key: Key<'_>) -> io::Result<Option<Bytes>> {
+        let Some(pointer) = self.find_leaf(key, None, ReadMode::Streaming)? else {
+            return Ok(None);
+        };
+        let leaf = self.read_page_with(pointer, None)?;
+        let at = leaf.find(key, 0);
+        let is_found = at < leaf.len() && leaf.entry(at).key == key;
+        Ok(is_found.then(|| Bytes::copy_from_slice(leaf.entry(at).value)))
+    }
+
+    fn read_page_with(&self, pointer: Pointer, checksum: Option<u64>) -> io::Result<Page> {
+        let Pointer { offset, stored_bytes, bytes, .. } = pointer;
         let damage = |what| self.file.report_damage(offset, what);
         let bytes_max = PAGE_BYTES_MAX.min(stored_bytes.saturating_mul(COMPRESSION_MAX));
         if !(stored_bytes..=bytes_max).contains(&bytes) {
             return Err(damage("a page has an invalid size"));
         }
         let mut page = self.file.read(offset, stored_bytes as usize)?;
-        if xxh3_64(&page) != checksum {
+        if checksum.is_some_and(|expected| xxh3_64(&page) != expected) {
             return Err(damage("a page does not match its checksum"));
         }
         if stored_bytes != bytes {

@@ -96,7 +96,7 @@ impl SsTableWriter {
         let root = self.write_page(height)?;
         let metadata = TableMetadata { height: height as u8, root, ..self.metadata };
         let Some(file) = self.file else { return Ok(None) };
-        SsTable::open(file.finish()?, metadata, &self.storage).map(Some)
+        Ok(Some(SsTable::open(file.finish()?, metadata, &self.storage)))
     }
 
     /// Returns `true` if the open page at `height` must be closed before it gets another entry.

@@ -13,19 +13,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use raftwright_server::{ListedFile, StateFile, StateFiles, Writing};
+use raftwright_server::{ListedFile, StateFile, StateFiles};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Loss, Salvage, overlaps};
 use crate::lsm::{
     Logged, ReadMode, Remains, Revision, Spool, checksum_of, is_spool, read_unverified,
 };
+use crate::message_files::MessageFileWriter;
 use crate::mvcc::layers::{Layers, NEWEST, Version};
 use crate::mvcc::leases::Leases;
 use crate::mvcc::record::NO_LEASE;
 use crate::mvcc::whole::ALL;
 use crate::snapshot::read_snapshot;
-use crate::snapshot_codec::{damage_error, write_piece};
+use crate::snapshot_codec::damage_error;
 use crate::{KEY_BYTES_MAX, MapImport, Record, RecordMeta, Storage, Store, has_messages};
 
 /// The newest readable index entry of a key, which is not a tombstone.
@@ -288,22 +289,22 @@ fn is_intact(file: &StateFile) -> bool {
 
 /// Replaces a corrupt message file with one that has the same number of messages. Returns the new
 /// file and the positions of its messages.
-///
-/// The file has only one checksum, so it is unknown which messages are corrupt.
 fn rewrite_messages(listed: ListedFile, dir: &StateFiles) -> io::Result<(ListedFile, Range<u64>)> {
     let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
         return Err(damage_error("the label of a message file is malformed"));
     };
     let bytes = read_unverified(&listed.file, 0..listed.file.bytes());
     let mut rest = &bytes[..];
-    let mut rewritten = Vec::with_capacity(bytes.len());
-    for _ in u64::from_le_bytes(label)..span.end as u64 {
+    let mut writer = MessageFileWriter::new(dir, span.start as u64)?;
+    for position in u64::from_le_bytes(label)..span.end as u64 {
+        // A message that cannot be read becomes empty.
         let length = rest.try_get_u32_le().unwrap_or(0) as usize;
         let (message, after) = rest.split_at_checked(length).unwrap_or((&[], &[]));
-        write_piece(&mut rewritten, message)?;
-        rest = after;
+        if position >= span.start as u64 {
+            writer.push(message)?;
+        }
+        // Skip the message's checksum.
+        rest = after.get(4..).unwrap_or(&[]);
     }
-    let mut file = dir.create(Writing::Cached)?;
-    file.append(&rewritten)?;
-    Ok((ListedFile { file: file.finish()?, ..listed }, span.start as u64..span.end as u64))
+    Ok((writer.finish()?, span.start as u64..span.end as u64))
 }

@@ -1,0 +1,483 @@
+//! Repairs the corrupt files of a [`FileStorage`](crate::FileStorage) state machine.
+//!
+//! The log, the term and the vote do not depend on those files, so the member keeps voting and
+//! appending entries throughout. It also keeps applying entries and serving reads, unless it is
+//! *blocked*: the state could not be loaded at startup, or a command failed halfway.
+//!
+//! The repair never touches the state that is in use. An *attempt* builds a second state instead,
+//! the same way at startup and at run time:
+//!
+//! 1. The state machine replaces the corrupt files of the newest checkpoint, with data from any
+//!    peer. The checkpoint is replaced atomically, so a crash loses only the attempt.
+//! 2. A new state is loaded from that checkpoint, and replays the log up to the applied index.
+//! 3. The new state replaces the old one. A command that had failed halfway is applied again.
+//!
+//! # Example
+//!
+//! n1 has a checkpoint at index 100 and has applied entry 130. Entry 131 reads a corrupt record.
+//!
+//! ```text
+//! n1 is blocked, and transfers leadership if it is the leader
+//! n1 -> n2   Fetch the record           n2's copy is corrupt too
+//! n1 -> n3   Fetch the record           n3 responds from its own checkpoint
+//! n1 rewrites checkpoint 100, loads it, and replays the entries 101 to 130
+//! n1 switches to the new state, and applies entry 131
+//! ```
+//!
+//! An attempt fails if no peer has the data. The peers may have dropped a record that is dead in
+//! their newer states, and then a newer checkpoint does not need that record either. So before the
+//! next attempt, a member that is not blocked takes a new checkpoint. It also requests a snapshot
+//! from the leader, which can take the place of step 1.
+
+use bytes::Bytes;
+use raftwright_core::{Index, Input, LogId, NodeId, Time};
+use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, UserId};
+
+use super::jobs::Halt;
+use super::{Forward, InstalledSnapshot, Machine, Origin, Replica, URGENT};
+use crate::state_machine::Persistence;
+use crate::storage::file_repair::{RepairDone, RepairJob, RepairStep};
+use crate::storage::snapshots::SnapshotJob;
+
+/// How long to wait for a peer's response, in election timeouts.
+const RESPONSE_TIMEOUTS: u64 = 5;
+
+/// The pause after a failed attempt starts at one election timeout, and doubles at most this often.
+const DOUBLINGS_MAX: u32 = 4;
+/// The same limit while no peer is connected. Another attempt is then unlikely to succeed, and each
+/// one may read the whole index.
+const DOUBLINGS_ALONE_MAX: u32 = 10;
+
+/// After this many failed attempts, the cause is assumed to be permanent. A leader that is not
+/// blocked then stays the leader, and a blocked member that has no peers halts.
+const PATIENCE: u32 = 3;
+
+/// Decides when to attempt a repair, and tracks the current attempt.
+#[derive(Debug, Default)]
+pub(super) struct FileRepair {
+    election_timeout: u64,
+    /// Whether corruption is known, and has been reported to the operator.
+    is_needed: bool,
+    /// Number of the newest attempt. Results of earlier attempts are ignored.
+    attempt: u64,
+    phase: Phase,
+    /// The peers that the attempt may ask. A peer that does not respond becomes `None`.
+    peers: Vec<Option<NodeId>>,
+    /// Number of consecutive attempts that have left a file corrupt.
+    failures: u32,
+    /// Why the last attempt has left a file corrupt.
+    error: Option<String>,
+    /// Earliest time for the next attempt.
+    next_attempt_at: Time,
+    /// Whether to take a new checkpoint before the next attempt.
+    wants_checkpoint: bool,
+    /// Earliest time at which a blocked leader tries to transfer leadership.
+    next_transfer_at: Time,
+    /// The applied index at which this member was last blocked.
+    blocked_at: Option<Index>,
+    /// Whether a leader's snapshot is being received.
+    is_receiving: bool,
+    /// Whether the repair needs a step as soon as the state machine's running job has finished.
+    pub(super) awaits_job: bool,
+    /// Time of the replica's last step.
+    last_step: Time,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// A job is working on the checkpoint.
+    Repairing,
+    /// The request `number` was sent to the peer at position `peer`.
+    Asking { peer: usize, number: u64, deadline: Time },
+    /// The new state is catching up with the applied index. It is `None` while a job owns it.
+    Replaying(Option<Box<Machine>>),
+}
+
+impl FileRepair {
+    pub(super) fn new(election_timeout: u64) -> Self {
+        Self { election_timeout, ..Self::default() }
+    }
+
+    pub(super) const fn is_replaying(&self) -> bool {
+        matches!(self.phase, Phase::Replaying(_))
+    }
+
+    /// Returns `true` if no checkpoint may be taken now. It would list the corrupt files again, and
+    /// delete the log that the new state has to replay.
+    pub(super) const fn holds_checkpoints(&self) -> bool {
+        !matches!(self.phase, Phase::Idle) || self.is_needed && self.is_receiving
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let deadline = match self.phase {
+            Phase::Idle if self.is_needed => self.next_attempt_at,
+            Phase::Asking { deadline, .. } => deadline,
+            _ => return None,
+        };
+        // An attempt that is overdue is waiting for an event, which causes a step anyway.
+        (deadline > self.last_step).then_some(deadline)
+    }
+
+    /// Shortens the pause before the next attempt, because the new peer may have the missing data.
+    pub(super) fn note_new_peer(&mut self, now: Time) {
+        self.next_attempt_at = self.next_attempt_at.min(now + self.election_timeout);
+    }
+}
+
+impl Replica {
+    /// Returns why the last attempt to repair a corrupt file has failed, if it has.
+    #[must_use]
+    pub fn repair_error(&self) -> Option<&str> {
+        self.file_repair.error.as_deref()
+    }
+
+    /// Records whether a leader's snapshot is being received.
+    pub const fn set_receiving_snapshot(&mut self, is_receiving: bool) {
+        self.file_repair.is_receiving = is_receiving;
+    }
+
+    /// Handles a failed job. Blocks the state machine until the next repair if a corrupt file can
+    /// explain the failure. Otherwise halts.
+    pub(super) fn block_or_halt(&mut self, failure: Halt) {
+        if !matches!(failure, Halt::StateMachine(_, Some(_))) || self.machine.damage().is_none() {
+            return self.halt(failure);
+        }
+        self.machine.blocked_by = Some(failure.to_string());
+        self.machine.make_current();
+        self.needs_step = true;
+
+        // Earlier attempts may have failed on other corruption.
+        let repair = &mut self.file_repair;
+        let applied = self.machine.applied();
+        if repair.blocked_at.replace(applied) != Some(applied) {
+            repair.failures = 0;
+            repair.next_attempt_at = Time(0);
+        }
+    }
+
+    /// Advances the repair, or starts an attempt if one is due.
+    pub(super) fn continue_file_repair(&mut self, now: Time) {
+        self.file_repair.last_step = now;
+        if self.jobs.has_halted() || self.diverged_at.is_some() {
+            return self.cancel_attempt();
+        }
+        if !self.file_repair.is_needed {
+            let Some(damage) = self.machine.damage() else { return };
+            self.file_repair.is_needed = true;
+            self.ready.damage = Some(damage);
+        }
+        if self.machine.is_blocked() {
+            self.step_aside(now);
+        }
+
+        match self.file_repair.phase {
+            Phase::Idle => self.begin_attempt(now),
+            Phase::Repairing => {}
+            Phase::Asking { peer, deadline, .. } => {
+                let is_linked =
+                    self.file_repair.peers[peer].is_some_and(|id| self.peers.is_linked(id));
+                if deadline <= now || !is_linked {
+                    self.file_repair.peers[peer] = None;
+                    self.resume_attempt(None);
+                }
+            }
+            Phase::Replaying(_) => self.continue_replay(now),
+        }
+    }
+
+    /// Rejects the requests that a blocked member cannot serve, so that clients try another member,
+    /// and transfers leadership.
+    fn step_aside(&mut self, now: Time) {
+        let what = "this member is repairing a corrupt file";
+        let reason = Reason::Busy { what: what.into() };
+        self.queries.refuse_all(&reason, &mut self.ready);
+        self.refuse_snapshot_requests(&reason);
+        if let Some((_, origin)) = self.verifier.hash_request.take() {
+            self.refuse_hash(now, origin, what);
+        }
+        // Let the core evict the committed entries from memory, however long the repair takes. They
+        // are read back from the disk afterward.
+        self.step_core(now, Input::Applied(self.log.bound));
+        if self.raft.is_leader() && self.file_repair.next_transfer_at <= now {
+            self.file_repair.next_transfer_at = now + 2 * self.file_repair.election_timeout;
+            self.transfer_to_next_voter(now);
+        }
+    }
+
+    /// Transfers leadership to the connected voter with the next higher ID, or else the lowest.
+    /// Leadership thus reaches every voter in turn, even if several of them pass it on.
+    fn transfer_to_next_voter(&mut self, now: Time) {
+        let voters =
+            || self.membership().voters.iter().copied().filter(|id| self.peers.is_linked(*id));
+        let to = voters().find(|id| *id > self.raft.id()).or_else(|| voters().next());
+        if to.is_some() && self.raft.handing_over().is_none() {
+            self.step_core(now, Input::TransferLeadership { to });
+        }
+    }
+
+    fn begin_attempt(&mut self, now: Time) {
+        let repair = &mut self.file_repair;
+        repair.awaits_job = self.jobs.is_working && repair.next_attempt_at <= now;
+        // A running job may be capturing the next checkpoint.
+        let is_settled =
+            !self.jobs.is_working && !self.snapshots.is_changing() && !repair.is_receiving;
+        if now < repair.next_attempt_at || !is_settled || self.stopping {
+            return;
+        }
+        if std::mem::take(&mut repair.wants_checkpoint) && !self.machine.is_blocked() {
+            repair.next_attempt_at = now + 1;
+            return self.snapshots.request_file();
+        }
+
+        let me = self.raft.id();
+        let others = self.raft.membership().members.keys().filter(|id| **id != me);
+        repair.peers = others.map(|id| Some(*id)).collect();
+        if let Some(damage) = &self.machine.blocked_by
+            && repair.peers.is_empty()
+            && repair.failures >= PATIENCE
+        {
+            let why = repair.error.as_deref().unwrap_or("the repair did not help");
+            let what =
+                format!("{damage}; this member is the only one, and cannot repair it: {why}");
+            return self.halt(Halt::Damaged(what));
+        }
+
+        repair.attempt += 1;
+        repair.error = None;
+        let at = self.snapshots.newest;
+        if at.index == Index(0) {
+            // There is no checkpoint yet, so the log has everything.
+            repair.phase = Phase::Replaying(Some(Box::new(self.machine.before_first_entry())));
+            return self.continue_replay(now);
+        }
+        repair.phase = Phase::Repairing;
+        let machine = Box::new(self.machine.fresh());
+        let job =
+            RepairJob::Begin { attempt: repair.attempt, at, machine, peers: repair.peers.len() };
+        self.ready.file_jobs.push(SnapshotJob::Repair(job));
+    }
+
+    /// Lets the state machine continue its part of the attempt.
+    fn resume_attempt(&mut self, response: Option<Bytes>) {
+        self.file_repair.phase = Phase::Repairing;
+        let job = RepairJob::Continue { attempt: self.file_repair.attempt, response };
+        self.ready.file_jobs.push(SnapshotJob::Repair(job));
+    }
+
+    fn cancel_attempt(&mut self) {
+        if !matches!(std::mem::take(&mut self.file_repair.phase), Phase::Idle) {
+            self.file_repair.attempt += 1;
+            self.ready.file_jobs.push(SnapshotJob::Repair(RepairJob::Cancel));
+        }
+    }
+
+    /// Handles the result of a [`RepairJob`].
+    pub fn handle_repair_done(&mut self, now: Time, done: RepairDone) {
+        self.begin_call(now);
+        let step = match done {
+            RepairDone::Step(attempt, step) if attempt == self.file_repair.attempt => step,
+            RepairDone::Step(..) => return,
+            RepairDone::Response(origin, Ok(data)) => {
+                return self.ready.reply(origin, Answer::Fetched(data));
+            }
+            RepairDone::Response(origin, Err(why)) => {
+                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+            }
+        };
+        match step {
+            RepairStep::Ask(peer, request) => self.ask_peer(now, peer, request),
+            RepairStep::Paused => self.resume_attempt(None),
+            RepairStep::Loaded(machine, error) => {
+                self.file_repair.error = self.file_repair.error.take().or(error);
+                self.file_repair.phase = Phase::Replaying(Some(machine));
+            }
+            RepairStep::Failed(why) => {
+                self.file_repair.error = Some(why);
+                self.fail_attempt(now);
+            }
+        }
+    }
+
+    fn ask_peer(&mut self, now: Time, peer: usize, request: Bytes) {
+        let id = self.file_repair.peers.get(peer).copied().flatten();
+        let Some(to) = id.filter(|id| self.peers.is_linked(*id)) else {
+            return self.resume_attempt(None);
+        };
+        let checkpoint = self.snapshots.newest.index;
+        let number = self.send_to_peer(to, Request::Fetch { checkpoint, request });
+        let deadline = now + RESPONSE_TIMEOUTS * self.file_repair.election_timeout;
+        self.file_repair.phase = Phase::Asking { peer, number, deadline };
+    }
+
+    /// Sends a request of this member's own to a peer, and returns the number of the request.
+    fn send_to_peer(&mut self, to: NodeId, request: Request) -> u64 {
+        let number = self.next_number();
+        let (owner, user) = (ClientId::default(), UserId::ROOT);
+        self.ready.forwards.push(Forward { to, number, client: URGENT, owner, user, request });
+        number
+    }
+
+    /// Passes a peer's reply to the repair, if the repair is waiting for it.
+    pub(super) fn receive_fetched(&mut self, from: NodeId, request: u64, answer: &Answer) {
+        if let Phase::Asking { peer, number, .. } = self.file_repair.phase
+            && (Some(from), request) == (self.file_repair.peers[peer], number)
+        {
+            let response =
+                if let Answer::Fetched(data) = answer { Some(data.clone()) } else { None };
+            self.resume_attempt(response);
+        }
+    }
+
+    /// Handles the request of a peer that is repairing its checkpoint at the index `checkpoint`.
+    pub(super) fn serve_fetch(&mut self, origin: Origin, checkpoint: Index, request: Bytes) {
+        if self.persistence() != Persistence::Files || !self.trusts_own_files() {
+            let what = "this member has no files that are known to be correct".into();
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+        }
+        let at = self.snapshots.newest;
+        if at.index < checkpoint.min(self.machine.applied()) {
+            // The data may still be only in memory. Write it out for the peer's next attempt.
+            self.snapshots.request_file();
+        }
+        let job =
+            RepairJob::Respond { origin, at, machine: Box::new(self.machine.fresh()), request };
+        self.ready.file_jobs.push(SnapshotJob::Repair(job));
+    }
+
+    /// Gives the new state its next entries, or switches to it once it has caught up.
+    fn continue_replay(&mut self, now: Time) {
+        let Phase::Replaying(slot) = &mut self.file_repair.phase else { return };
+        let Some(machine) = slot.take() else { return };
+        let (replayed, applied) = (machine.applied(), self.machine.applied());
+        if replayed < applied {
+            let bytes_max = self.limits.apply_bytes_max;
+            let entries = self.log.entries_to_apply(
+                replayed,
+                applied,
+                bytes_max,
+                &self.raft,
+                &mut self.ready,
+            );
+            if !entries.is_empty() {
+                let job = RepairJob::Replay { attempt: self.file_repair.attempt, machine, entries };
+                return self.ready.file_jobs.push(SnapshotJob::Repair(job));
+            }
+        } else if self.jobs.is_working {
+            self.file_repair.awaits_job = true;
+        } else if !self.snapshots.is_changing() {
+            // The old checkpoint is about to be deleted, so the new one must be usable after a
+            // crash. That requires its last entry to be durable in the log.
+            let base = machine.restored_snapshot().map_or(Index(0), |base| base.at.index);
+            if base <= self.raft.durable_index() {
+                return self.switch_to(now, machine);
+            }
+        }
+        *slot = Some(machine);
+    }
+
+    /// Replaces the state with `machine`, which has applied at least the same entries.
+    fn switch_to(&mut self, now: Time, mut machine: Box<Machine>) {
+        let skipped = machine.applied().0 - self.machine.applied().0;
+        machine.suppress_output_until(self.machine.shown);
+        machine.forget_damage_of_other_files();
+        machine.make_current();
+        let old = std::mem::replace(&mut self.machine, machine);
+        self.jobs.note_replacement();
+        self.clock.observe(self.machine.time);
+
+        if let Some(at) = self.machine.restored_snapshot().map(|base| base.at) {
+            self.snapshots.newest = at;
+            self.ready.pruned = Some(at);
+            self.ready.replaced = Some(old);
+            if skipped > 0 {
+                self.log.skip_to(at.index, true);
+                self.step_core(now, Input::Applied(at.index));
+                self.ready.installed = Some(InstalledSnapshot { at, skipped });
+            }
+        }
+        if self.machine.applied() > self.snapshots.newest.index {
+            // This also replaces a corrupt checkpoint that was skipped at startup.
+            self.snapshots.request_file();
+        }
+
+        if self.machine.damage().is_some() {
+            self.fail_attempt(now);
+        } else {
+            self.ready.is_repaired = true;
+            self.file_repair.phase = Phase::Idle;
+            self.reset_file_repair(now);
+        }
+    }
+
+    /// Schedules the next attempt, and requests a snapshot from the leader.
+    fn fail_attempt(&mut self, now: Time) {
+        let repair = &mut self.file_repair;
+        let limit = if self.peers.linked.is_empty() { DOUBLINGS_ALONE_MAX } else { DOUBLINGS_MAX };
+        repair.next_attempt_at = now + (repair.election_timeout << repair.failures.min(limit));
+        repair.failures = repair.failures.saturating_add(1);
+        repair.wants_checkpoint = true;
+        repair.phase = Phase::Idle;
+
+        // The first failure is normal: the peers may not be connected yet, or may have to write a
+        // checkpoint first.
+        let failures = repair.failures;
+        if failures == 1 {
+            return;
+        }
+        if failures == PATIENCE
+            && let Some(why) = &repair.error
+        {
+            self.ready.warning = Some(format!(
+                "cannot repair a corrupt file yet: {why}; if no other member has this data, \
+                 restore a backup or salvage the data directory"
+            ));
+        }
+        if self.raft.is_leader() {
+            if failures <= PATIENCE {
+                self.transfer_to_next_voter(now);
+            }
+        } else if let Some(leader) = self.raft.leader().filter(|id| self.peers.is_linked(*id))
+            && let Some(member) = self.address_of(self.raft.id()).map(str::to_owned)
+        {
+            self.send_to_peer(leader, Request::Resync { member });
+        }
+    }
+
+    /// Returns `true` if a leader's snapshot at `at` is of no use to the log, but can replace this
+    /// member's corrupt checkpoint.
+    #[must_use]
+    pub fn can_repair_from(&self, at: LogId) -> bool {
+        self.file_repair.is_needed
+            && self.diverged_at.is_none()
+            && self.snapshots.newest.index < at.index
+            && at.index <= self.raft.commit_index()
+            && self.raft.term_at(at.index) == Ok(at.term)
+    }
+
+    /// Continues the repair with a state that was restored from a leader's snapshot.
+    pub(super) fn repair_from(&mut self, machine: Machine) {
+        self.cancel_attempt();
+        self.file_repair.error = None;
+        self.file_repair.phase = Phase::Replaying(Some(Box::new(machine)));
+    }
+
+    /// Records that an installed snapshot has replaced the state, along with any corrupt files.
+    pub(super) fn end_file_repair_by_snapshot(&mut self) {
+        self.cancel_attempt();
+        self.machine.forget_damage_of_other_files();
+        self.ready.is_repaired |= self.file_repair.is_needed && self.machine.damage().is_none();
+        self.reset_file_repair(self.file_repair.last_step);
+    }
+
+    fn reset_file_repair(&mut self, now: Time) {
+        let repair = &mut self.file_repair;
+        repair.is_needed = false;
+        repair.wants_checkpoint = false;
+        repair.failures = 0;
+        repair.error = None;
+        // If the corruption keeps coming back, do not spend all the time on repairs.
+        repair.next_attempt_at = now + repair.election_timeout;
+    }
+}

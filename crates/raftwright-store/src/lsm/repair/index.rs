@@ -1,0 +1,248 @@
+//! Builds the index again from the value log, if a sorted run is corrupt.
+//!
+//! The value log has every live record, but also dead ones. Value-log GC rewrites one file at a
+//! time, so it can drop a tombstone and keep the put that the tombstone hid:
+//!
+//! ```text
+//! file A, mostly live, kept     5.0  put k
+//! file B, rewritten             9.0  delete k      dropped, because the history is compacted to 20
+//! ```
+//!
+//! Replaying this value log would bring `k` back. Three sources rule out such a key:
+//!
+//! 1. The old index, wherever it is still readable.
+//! 2. The history. If it creates `k` again, `k` did not exist before.
+//! 3. The peers. They are asked only if the new index does not match the checkpoint's totals.
+//!
+//! None of these can remove a key that exists, so the new index has all true keys and possibly
+//! more. If it has the right number of keys, it is therefore exact.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use raftwright_server::{FileWork, RepairPeers, StateFiles};
+
+use super::value_log::ENTRIES_PER_STEP;
+use super::{Batch, FetchKind, Totals, TreeCheckpoint, decode_batch};
+use crate::Record;
+use crate::lsm::flush::SortedRunWriters;
+use crate::lsm::{FileSet, IndexEntry, IndexKind, LsmTree, ReadMode, Revision, checksum_of};
+use crate::repair::{BATCH_BYTES, no_copy};
+
+/// Memory for one buffered version, apart from its key, in bytes.
+const VERSION_BYTES: u64 = 256;
+
+/// The keys that are known not to exist at the checkpoint's oldest revision.
+type DeletedKeys = BTreeSet<Vec<u8>>;
+
+/// Builds an index from changes that arrive in revision order.
+struct IndexBuilder {
+    /// The runs so far. The tree has no value log, and exists to merge the runs.
+    tree: Arc<LsmTree>,
+    /// The versions that are not in a run yet, oldest first, each with the version before it.
+    buffered: BTreeMap<Vec<u8>, Vec<(IndexEntry, Option<IndexEntry>)>>,
+    buffered_bytes: u64,
+    totals: Totals,
+}
+
+impl TreeCheckpoint {
+    /// Replaces all sorted runs.
+    pub(super) async fn rebuild_index(
+        &mut self,
+        dir: &StateFiles,
+        peers: &RepairPeers,
+    ) -> io::Result<()> {
+        let mut deleted = DeletedKeys::new();
+        loop {
+            let known = deleted.len();
+            let (new, totals) = self.build_index(&mut deleted, dir, peers).await?;
+            if totals != self.totals {
+                self.ask_for_deleted_keys(&new, &mut deleted, peers).await?;
+            }
+            if deleted.len() > known {
+                continue;
+            }
+            if totals != self.totals {
+                return Err(no_copy("the index, and the value log does not show all deletions"));
+            }
+            for index in IndexKind::ALL {
+                *self.set.runs_mut(index) = new.runs(index).to_vec();
+            }
+            return Ok(());
+        }
+    }
+
+    /// Indexes the value log without the old versions of the `deleted` keys. Adds the keys to
+    /// `deleted` that the history shows to have been deleted. The result is wrong in that case.
+    async fn build_index(
+        &self,
+        deleted: &mut DeletedKeys,
+        dir: &StateFiles,
+        peers: &RepairPeers,
+    ) -> io::Result<(Arc<FileSet>, Totals)> {
+        let mut empty = FileSet::default();
+        empty.point = self.set.point;
+        let tree = LsmTree::new(&self.storage, empty);
+        tree.set_dir(dir.clone());
+        let mut builder = IndexBuilder {
+            tree,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
+            totals: Totals::default(),
+        };
+
+        let (mut next, end) = (Revision::default(), self.set.point.end);
+        while next < end {
+            let records;
+            (records, next) = self.scan_anywhere(next, peers).await?;
+            for (rev, record) in records.iter().filter(|(rev, _)| *rev < end) {
+                let is_history = rev.main > self.oldest;
+                if !is_history && !self.may_be_live(*rev, record, deleted) {
+                    continue;
+                }
+                let before = builder.push(*rev, record, is_history)?;
+                let is_recreated = is_history && record.version() == 1;
+                if is_recreated && before.is_some_and(|before| before.rev.main <= self.oldest) {
+                    deleted.insert(record.key().to_vec());
+                }
+            }
+            if builder.buffered_bytes >= self.storage.options.memtable_bytes || next >= end {
+                builder.write_runs(dir)?;
+            }
+            peers.pause().await;
+            // LSM compaction keeps the lookups of the replaced versions fast.
+            while builder.tree.status().has_work {
+                builder.tree.step()?;
+                peers.pause().await;
+            }
+        }
+        Ok((builder.tree.newest(), builder.totals))
+    }
+
+    /// Returns `false` if a record from before the history is known to be dead.
+    fn may_be_live(&self, rev: Revision, record: &Record, deleted: &DeletedKeys) -> bool {
+        match self.set.get(record.key(), self.oldest, ReadMode::Blocking) {
+            Ok(found) => found.is_some_and(|entry| entry.rev == rev && !entry.is_tombstone()),
+            // The old index is unreadable for this key. A later record replaces this one.
+            Err(_) => !deleted.contains(record.key()),
+        }
+    }
+
+    /// Reads the next batch of the value log, from a peer if this member's page is corrupt.
+    async fn scan_anywhere(&self, start: Revision, peers: &RepairPeers) -> io::Result<Batch> {
+        let error = match self.scan(start) {
+            Ok(batch) => return Ok(batch),
+            Err(error) => error,
+        };
+        for peer in 0..peers.count() {
+            let request = self.request(FetchKind::Scan, [(start, &[][..])]);
+            if let Some(response) = peers.ask(peer, request).await
+                && let Some(batch) = decode_batch(response, start)
+            {
+                return Ok(batch);
+            }
+        }
+        Err(no_copy(&format!("the records from revision {} ({error})", start.main)))
+    }
+
+    /// Asks the peers about the keys in `new` that neither the old index nor the history confirms,
+    /// and adds those that were deleted to `deleted`.
+    async fn ask_for_deleted_keys(
+        &self,
+        new: &FileSet,
+        deleted: &mut DeletedKeys,
+        peers: &RepairPeers,
+    ) -> io::Result<()> {
+        let mut versions = new.versions(IndexKind::Keys, b"", u64::MAX, ReadMode::Streaming)?;
+        while versions.key().is_some() {
+            let (mut doubtful, mut bytes) = (Vec::new(), 0);
+            for _ in 0..ENTRIES_PER_STEP {
+                if versions.key().is_none() || bytes >= BATCH_BYTES {
+                    break;
+                }
+                let Some(entry) = versions.consume_key(u64::MAX)? else { continue };
+                let key = versions.consumed_key();
+                // An error only means that the old index cannot confirm the key.
+                if entry.rev.main <= self.oldest
+                    && !entry.is_tombstone()
+                    && self.set.get(key, self.oldest, ReadMode::Blocking).is_err()
+                {
+                    bytes += key.len() + size_of::<u128>();
+                    doubtful.push((entry.rev, key.to_vec()));
+                }
+            }
+            peers.pause().await;
+            if doubtful.is_empty() {
+                continue;
+            }
+
+            let changes = Vec::from_iter(doubtful.iter().map(|(rev, key)| (*rev, &key[..])));
+            let request = self.request(FetchKind::Deleted, changes);
+            for peer in 0..peers.count() {
+                let Some(response) = peers.ask(peer, request.clone()).await else { continue };
+                for ((_, key), is_deleted) in doubtful.iter().zip(response) {
+                    if is_deleted == 1 {
+                        deleted.insert(key.clone());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl IndexBuilder {
+    /// Adds a change. Returns the version that it replaces, if the key existed.
+    fn push(
+        &mut self,
+        rev: Revision,
+        record: &Record,
+        is_history: bool,
+    ) -> io::Result<Option<IndexEntry>> {
+        let (key, size) = (record.key(), record.size());
+        let newest = match self.buffered.get(key).and_then(|versions| versions.last()) {
+            Some((entry, _)) => Some(*entry),
+            None => self.tree.newest().get(key, u64::MAX, ReadMode::Blocking)?,
+        };
+        let before = newest.filter(|entry| !entry.is_tombstone());
+
+        let replaced_bytes = before.map_or(0, |before| u64::from(before.size));
+        let (added_bytes, tombstone_bytes) =
+            if record.is_deleted() { (0, size) } else { (size, 0) };
+        self.totals.keys += i64::from(!record.is_deleted()) - i64::from(before.is_some());
+        self.totals.bytes = self.totals.bytes + added_bytes - replaced_bytes;
+        if is_history {
+            self.totals.history_bytes += replaced_bytes + tombstone_bytes;
+        }
+
+        let entry = IndexEntry {
+            rev,
+            meta: record.meta(),
+            size: size as u32,
+            checksum: checksum_of(record),
+        };
+        self.buffered.entry(key.to_vec()).or_default().push((entry, before));
+        self.buffered_bytes += key.len() as u64 + VERSION_BYTES;
+        Ok(before)
+    }
+
+    /// Moves the buffered versions to a new sorted run in each index.
+    fn write_runs(&mut self, dir: &StateFiles) -> io::Result<()> {
+        let mut writers = SortedRunWriters::new(dir, &self.tree.storage);
+        for (key, versions) in std::mem::take(&mut self.buffered) {
+            for (entry, before) in versions.into_iter().rev() {
+                let had_lease = before.is_some_and(|before| before.meta.lease != 0);
+                writers.push(&key, entry, before.is_some(), had_lease)?;
+            }
+        }
+        self.buffered_bytes = 0;
+        let runs = writers.finish()?;
+        self.tree.publish(0, |set| {
+            for (index, run) in runs {
+                set.runs_mut(index).push(run);
+            }
+        });
+        Ok(())
+    }
+}

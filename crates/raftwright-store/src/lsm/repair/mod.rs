@@ -1,0 +1,251 @@
+//! Replaces the corrupt files of a checkpoint's LSM tree.
+//!
+//! The value log and the index describe the same records, so each can check the other:
+//!
+//! - The index says which records a corrupt *value-log file* must contain, and has their checksums.
+//!   A copy from any source is therefore safe to use (`value_log.rs`).
+//! - A corrupt *sorted run* is replaced by building the whole index again from the value log. The
+//!   result must match the totals in the checkpoint (`index.rs`).
+//!
+//! This file contains the requests that a repair sends to other members, and their responses.
+
+mod index;
+mod value_log;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use raftwright_server::{ListedFile, RepairPeers, StateFiles};
+
+use super::value_log::{ValueLogCursor, key_of};
+use super::{FileSet, IndexKind, ReadMode, Revision, Storage};
+use crate::Record;
+use crate::repair::{BATCH_BYTES, put_piece, take_piece};
+
+/// The LSM tree of a checkpoint. Any of its files may be corrupt.
+pub(crate) struct TreeCheckpoint {
+    pub(crate) set: FileSet,
+    pub(crate) storage: Arc<Storage>,
+    /// Identifies the history that the revisions belong to.
+    pub(crate) sequence: u64,
+    /// The files contain the keys as of this revision, and all changes after it.
+    pub(crate) oldest: u64,
+    /// The newest revision.
+    pub(crate) revision: u64,
+    pub(crate) totals: Totals,
+}
+
+/// The number of keys in a store, and the sizes of its keys and its history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) keys: i64,
+    pub(crate) bytes: u64,
+    pub(crate) history_bytes: u64,
+}
+
+/// A request to another member. It describes the sender's checkpoint, and lists some changes.
+///
+/// ```text
+/// kind u8 | sequence u64 | oldest u64 | revision u64 | for each change: revision u128 | key piece
+/// ```
+pub(crate) struct Fetch {
+    kind: FetchKind,
+    sequence: u64,
+    oldest: u64,
+    revision: u64,
+    changes: Vec<(Revision, Bytes)>,
+}
+
+#[derive(Clone, Copy)]
+enum FetchKind {
+    /// Requests the records of the changes. The response has one piece for each, which is empty if
+    /// there is no copy. The copies are not verified.
+    Records = 1,
+    /// Requests all records from the first change on, as far as the sender's checkpoint may need
+    /// them. The response is the revision at which the batch ends, followed by the revision and the
+    /// piece of each record.
+    Scan = 2,
+    /// Asks whether the key of each change was deleted later, but no later than the sender's
+    /// revision. The response has one byte for each: 1 for yes, and 0 for no or unknown.
+    Deleted = 3,
+}
+
+/// Consecutive records of the value log, and the revision at which the next batch starts.
+type Batch = (Vec<(Revision, Record)>, Revision);
+
+fn take_revision(from: &mut Bytes) -> Option<Revision> {
+    Some(Revision::from_number(from.try_get_u128_le().ok()?))
+}
+
+impl Fetch {
+    /// Decodes a request. Returns `None` if it is malformed.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut from = Bytes::copy_from_slice(bytes);
+        let kind = from.try_get_u8().ok()?;
+        let kinds = [FetchKind::Records, FetchKind::Scan, FetchKind::Deleted];
+        let mut fetch = Self {
+            kind: kinds.into_iter().find(|it| *it as u8 == kind)?,
+            sequence: from.try_get_u64_le().ok()?,
+            oldest: from.try_get_u64_le().ok()?,
+            revision: from.try_get_u64_le().ok()?,
+            changes: Vec::new(),
+        };
+        while !from.is_empty() {
+            fetch.changes.push((take_revision(&mut from)?, take_piece(&mut from)?));
+        }
+        Some(fetch)
+    }
+}
+
+impl TreeCheckpoint {
+    /// Returns the file list to store in the checkpoint.
+    pub(crate) fn list(&self) -> Vec<ListedFile> {
+        self.set.list(self.sequence)
+    }
+
+    /// Replaces as many corrupt files as possible. Returns the first error.
+    pub(crate) async fn repair(&mut self, dir: &StateFiles, peers: &RepairPeers) -> io::Result<()> {
+        // The index comes first, because the repair of the value log depends on it.
+        let is_corrupt = |index| self.set.runs(index).iter().any(|run| run.0.file.is_damaged());
+        let mut result = Ok(());
+        if IndexKind::ALL.into_iter().any(is_corrupt) {
+            result = self.rebuild_index(dir, peers).await;
+        }
+        // Go backward, because a file without live records is removed from the list.
+        for at in (0..self.set.log_files.len()).rev() {
+            if self.set.log_files[at].table.file.is_damaged() {
+                result = result.and(self.rewrite_log_file(at, dir, peers).await);
+            }
+        }
+        result
+    }
+
+    /// Encodes a [`Fetch`].
+    fn request<'a>(
+        &self,
+        kind: FetchKind,
+        changes: impl IntoIterator<Item = (Revision, &'a [u8])>,
+    ) -> Bytes {
+        let mut to = vec![kind as u8];
+        for number in [self.sequence, self.oldest, self.revision] {
+            to.put_u64_le(number);
+        }
+        for (rev, key) in changes {
+            to.put_u128_le(rev.to_number());
+            put_piece(&mut to, key);
+        }
+        to.into()
+    }
+
+    /// Responds to another member's request.
+    pub(crate) fn respond(&self, fetch: Fetch) -> io::Result<Bytes> {
+        let unavailable = || Err(io::Error::other("the checkpoint does not cover these revisions"));
+        if fetch.sequence != self.sequence {
+            return unavailable();
+        }
+        let mut to = Vec::new();
+        match fetch.kind {
+            FetchKind::Records => {
+                for copy in self.copies(fetch.changes.iter().map(|(rev, _)| *rev)) {
+                    put_piece(&mut to, copy.as_deref().unwrap_or(&[]));
+                    if to.len() > 2 * BATCH_BYTES {
+                        break;
+                    }
+                }
+            }
+            FetchKind::Scan => {
+                let Some(&(start, _)) = fetch.changes.first() else { return unavailable() };
+                // Value-log GC may have dropped records that are dead at this checkpoint's oldest
+                // revision, but still live at the sender's.
+                let is_complete = self.oldest <= fetch.oldest || self.oldest < start.main;
+                if !is_complete || start >= self.set.point.end {
+                    return unavailable();
+                }
+                let (records, end) = self.scan(start)?;
+                to.put_u128_le(end.to_number());
+                for (rev, record) in records {
+                    to.put_u128_le(rev.to_number());
+                    put_piece(&mut to, record.as_bytes());
+                }
+            }
+            FetchKind::Deleted => {
+                let revision = self.revision.min(fetch.revision);
+                if revision < self.oldest {
+                    return unavailable();
+                }
+                for (rev, key) in fetch.changes {
+                    // An unreadable index leaves the question open.
+                    let is_absent = match self.set.get(&key, revision, ReadMode::Blocking) {
+                        Ok(found) => found.is_none_or(|entry| entry.is_tombstone()),
+                        Err(_) => false,
+                    };
+                    to.put_u8((is_absent && rev.main <= revision).into());
+                }
+            }
+        }
+        Ok(to.into())
+    }
+
+    /// Returns this member's copy of each record, if it has one. `revs` must be ascending. A copy
+    /// may come from a corrupt page, so it must be checked against an index entry.
+    fn copies(&self, revs: impl Iterator<Item = Revision>) -> impl Iterator<Item = Option<Bytes>> {
+        let mut current: Option<(usize, ValueLogCursor)> = None;
+        revs.map(move |rev| {
+            let at = self.set.log_file_at(rev);
+            let log_file = self.set.log_files.get(at)?;
+            let mut cursor = match current.take() {
+                Some((position, cursor)) if position == at => cursor,
+                _ => ValueLogCursor::new(std::slice::from_ref(log_file), ReadMode::Streaming),
+            };
+            let Ok(found) = cursor.seek(rev) else {
+                // If this read fails too, there is no copy. The file is already marked as corrupt.
+                return log_file.table.unverified_value(key_of(rev)).ok()?;
+            };
+            let found = found.filter(|(_, entry)| entry.key.rev == rev);
+            let copy = found.map(|(_, entry)| Bytes::copy_from_slice(entry.value));
+            current = Some((at, cursor));
+            copy
+        })
+    }
+
+    /// Reads a batch of records from `start` on. The batch ends early before a corrupt page, and
+    /// the read fails only if that page is the first.
+    fn scan(&self, start: Revision) -> io::Result<Batch> {
+        let log_files = &self.set.log_files[self.set.log_file_at(start)..];
+        let mut cursor = ValueLogCursor::new(log_files, ReadMode::Streaming);
+        let (mut records, mut next, mut bytes) = (Vec::new(), start, 0);
+        while bytes < BATCH_BYTES {
+            let (log_file, entry) = match cursor.seek(next) {
+                Ok(Some(found)) => found,
+                Ok(None) => return Ok((records, self.set.point.end)),
+                Err(error) if records.is_empty() => return Err(error),
+                Err(_) => break,
+            };
+            let rev = entry.key.rev;
+            if rev.next() == rev {
+                return Err(log_file.missing(rev));
+            }
+            records.push((rev, log_file.verified(Record::from_bytes(entry.value), rev, None)?));
+            bytes += entry.value.len();
+            next = rev.next();
+        }
+        Ok((records, next))
+    }
+}
+
+/// Decodes the response to a [`FetchKind::Scan`] from `start`. Returns `None` if it is malformed.
+fn decode_batch(mut from: Bytes, start: Revision) -> Option<Batch> {
+    let end = take_revision(&mut from)?;
+    let (mut records, mut next) = (Vec::new(), start);
+    while !from.is_empty() {
+        let rev = take_revision(&mut from)?;
+        let record = Record::from_bytes(&take_piece(&mut from)?)?;
+        if !(next..end).contains(&rev) || record.mod_revision() != rev.main || rev.next() == rev {
+            return None;
+        }
+        next = rev.next();
+        records.push((rev, record));
+    }
+    (start < end).then_some((records, end))
+}

@@ -1,0 +1,145 @@
+//! Replaces a corrupt value-log file.
+//!
+//! The new file contains exactly the records that the index needs from the span of the old file.
+//! Each one comes from the old file or from the first peer that has it, and must match the checksum
+//! in the index. A corrupt record that is dead is thus simply dropped.
+
+use std::io;
+use std::ops::Range;
+
+use raftwright_server::{RepairPeers, StateFiles, Writing};
+
+use super::{FetchKind, TreeCheckpoint};
+use crate::Record;
+use crate::lsm::sstable::{Entry, SsTableWriter, TableKind};
+use crate::lsm::value_log::{ValueLogFile, key_of};
+use crate::lsm::{IndexKind, ReadMode, Revision, checksum_of};
+use crate::repair::{BATCH_BYTES, no_copy, take_piece};
+
+/// Number of index entries that are visited between two pauses.
+pub(super) const ENTRIES_PER_STEP: u64 = 1 << 16;
+
+/// What the index knows about a live record.
+struct Wanted {
+    rev: Revision,
+    size: u32,
+    checksum: u32,
+    /// Number of bytes that the change adds to the history.
+    weight: i64,
+}
+
+impl Wanted {
+    /// Returns the record if `copy` is intact.
+    fn accept(&self, copy: &[u8]) -> Option<Record> {
+        let record = Record::from_bytes(copy)?;
+        let is_intact = checksum_of(&record) == self.checksum;
+        (is_intact
+            && record.size() == u64::from(self.size)
+            && record.mod_revision() == self.rev.main)
+            .then_some(record)
+    }
+}
+
+impl TreeCheckpoint {
+    /// Replaces the value-log file at position `at`.
+    pub(super) async fn rewrite_log_file(
+        &mut self,
+        at: usize,
+        dir: &StateFiles,
+        peers: &RepairPeers,
+    ) -> io::Result<()> {
+        let start = self.set.log_files[..at].last().map_or(Revision::default(), |it| it.end);
+        let end = self.set.log_files[at].end;
+        let wanted = self.live_records(start..end, peers).await?;
+
+        let mut writer =
+            SsTableWriter::new(TableKind::ValueLog, dir, Writing::Uncached, &self.storage);
+        let mut rest = &wanted[..];
+        while !rest.is_empty() {
+            let (mut count, mut bytes) = (0, 0);
+            while count < rest.len() && bytes < BATCH_BYTES {
+                bytes += rest[count].size as usize;
+                count += 1;
+            }
+            let batch;
+            (batch, rest) = rest.split_at(count);
+            for (wanted, record) in batch.iter().zip(self.collect_records(batch, peers).await?) {
+                let (key, weight) = (key_of(wanted.rev), wanted.weight);
+                writer.push(Entry { key, weight, value: record.as_bytes() })?;
+            }
+            peers.pause().await;
+        }
+
+        // Without a live record there is no new file, and the next file takes over the span.
+        let new = writer.finish()?.map(|table| ValueLogFile { table, end });
+        self.set.log_files.splice(at..=at, new);
+        Ok(())
+    }
+
+    /// Scans the index for the live records in `span`, and returns them in revision order.
+    async fn live_records(
+        &self,
+        span: Range<Revision>,
+        peers: &RepairPeers,
+    ) -> io::Result<Vec<Wanted>> {
+        let mut versions =
+            self.set.versions(IndexKind::Keys, b"", u64::MAX, ReadMode::Streaming)?;
+        let mut wanted = Vec::new();
+        // Whether a newer version hides the remaining versions of the current key.
+        let mut is_hidden = false;
+        for visited in 1_u64.. {
+            is_hidden &= versions.key() == Some(versions.consumed_key());
+            let Some((entry, replaced_bytes)) = versions.next_change()? else { break };
+            let is_history = entry.rev.main > self.oldest;
+            let is_live = is_history || !is_hidden && !entry.is_tombstone();
+            is_hidden = !is_history;
+            if is_live && span.contains(&entry.rev) {
+                let own_bytes = if entry.is_tombstone() { entry.size } else { 0 };
+                let weight = i64::from(replaced_bytes) + i64::from(own_bytes);
+                wanted.push(Wanted {
+                    rev: entry.rev,
+                    size: entry.size,
+                    checksum: entry.checksum,
+                    weight,
+                });
+            }
+            if visited.is_multiple_of(ENTRIES_PER_STEP) {
+                peers.pause().await;
+            }
+        }
+        wanted.sort_unstable_by_key(|wanted| wanted.rev);
+        Ok(wanted)
+    }
+
+    /// Returns an intact copy of each wanted record.
+    async fn collect_records(
+        &self,
+        wanted: &[Wanted],
+        peers: &RepairPeers,
+    ) -> io::Result<Vec<Record>> {
+        let own = self.copies(wanted.iter().map(|wanted| wanted.rev));
+        let mut records: Vec<Option<Record>> =
+            wanted.iter().zip(own).map(|(wanted, copy)| wanted.accept(&copy?)).collect();
+
+        for peer in 0..peers.count() {
+            let missing: Vec<usize> =
+                (0..wanted.len()).filter(|at| records[*at].is_none()).collect();
+            if missing.is_empty() {
+                break;
+            }
+            let changes = Vec::from_iter(missing.iter().map(|at| (wanted[*at].rev, &[][..])));
+            let request = self.request(FetchKind::Records, changes);
+            let Some(mut response) = peers.ask(peer, request).await else { continue };
+            for at in missing {
+                records[at] = take_piece(&mut response).and_then(|copy| wanted[at].accept(&copy));
+            }
+        }
+
+        let lost = |wanted: &Wanted| no_copy(&format!("a record of revision {}", wanted.rev.main));
+        wanted
+            .iter()
+            .zip(records)
+            .map(|(wanted, record)| record.ok_or_else(|| lost(wanted)))
+            .collect()
+    }
+}

@@ -1,0 +1,181 @@
+//! Replaces the corrupt files of a checkpoint, and serves the requests of other members that do the
+//! same.
+//!
+//! Members have the same records and messages, but split them into files differently. A repair
+//! therefore requests data by its revision or position, and writes a new file. `lsm/repair/` does
+//! this for the key-value store, and this module for the other files.
+
+use std::io::{self, BufReader, Read};
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use raftwright_server::{
+    ListedFile, RepairFuture, RepairPeers, RepairedFiles, StateFiles, StoredCheckpoint, Writing,
+};
+
+use crate::lsm::{Fetch, Storage, TreeCheckpoint, is_spool};
+use crate::message_files::{MessageFileWriter, has_messages, intact_messages};
+use crate::mvcc::open_for_repair;
+use crate::snapshot::CHECKPOINT_FORMAT;
+use crate::snapshot_codec::{SnapshotReader, damage_error};
+
+/// Approximate size limit of a request or a response, in bytes.
+pub(crate) const BATCH_BYTES: usize = 1 << 20;
+
+/// First byte of a request for messages, which is followed by the position of the first message as
+/// a `u64`. The other values of that byte belong to [`Fetch`].
+const MESSAGES: u8 = 0;
+
+/// A checkpoint of the store, opened without loading it.
+pub(crate) struct Checkpoint {
+    tree: TreeCheckpoint,
+    spool_files: Vec<ListedFile>,
+    message_files: Vec<ListedFile>,
+    /// Number of messages in `message_files`.
+    messages_in_files: u64,
+    /// The messages after those in the files.
+    newest_messages: Vec<Bytes>,
+}
+
+/// Appends a byte string with its length.
+pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
+    to.put_u32_le(piece.len() as u32);
+    to.put_slice(piece);
+}
+
+/// Removes what [`put_piece`] has written from the front of `from`, if it is complete.
+pub(crate) fn take_piece(from: &mut Bytes) -> Option<Bytes> {
+    let length = from.try_get_u32_le().ok()? as usize;
+    (length <= from.len()).then(|| from.split_to(length))
+}
+
+/// Returns the error for data of which no intact copy was found.
+pub(crate) fn no_copy(what: &str) -> io::Error {
+    io::Error::other(format!("no reachable member has an intact copy of {what}"))
+}
+
+impl Checkpoint {
+    /// Reads the beginning of a checkpoint, in the format of `snapshot.rs`.
+    pub(crate) fn open(
+        from: &mut dyn Read,
+        files: Vec<ListedFile>,
+        storage: &Arc<Storage>,
+    ) -> io::Result<Self> {
+        let from = &mut SnapshotReader::new(BufReader::new(from));
+        if from.array()? != [CHECKPOINT_FORMAT] {
+            return Err(io::Error::other("the newest snapshot is not a checkpoint"));
+        }
+        let messages_in_files = from.u64()?;
+        let mut newest_messages = Vec::new();
+        for _ in 0..from.u64()? {
+            newest_messages.push(Bytes::copy_from_slice(from.piece()?));
+        }
+        let (message_files, others): (_, Vec<_>) = files.into_iter().partition(has_messages);
+        let (spool_files, tree_files) = others.into_iter().partition(is_spool);
+        let tree = open_for_repair(from, tree_files, storage)?;
+        Ok(Self { tree, spool_files, message_files, messages_in_files, newest_messages })
+    }
+
+    /// Returns a batch of consecutive intact messages that begins at `start`. It may be empty.
+    fn messages_from(&self, start: u64) -> Vec<Bytes> {
+        let Some(skipped) = start.checked_sub(self.messages_in_files) else {
+            let has_start = |it: &&ListedFile| {
+                it.span.is_some_and(|it| (it.start..it.end).contains(&start.into()))
+            };
+            return match self.message_files.iter().find(has_start) {
+                Some(listed) => intact_messages(listed, start, BATCH_BYTES),
+                None => Vec::new(),
+            };
+        };
+        let mut bytes = 0;
+        let fits = |message: &&Bytes| {
+            let has_room = bytes < BATCH_BYTES;
+            bytes += message.len() + 4;
+            has_room
+        };
+        self.newest_messages.iter().skip(skipped as usize).take_while(fits).cloned().collect()
+    }
+
+    /// Writes a new file with the messages of the corrupt file `old`.
+    async fn repair_messages(
+        &self,
+        old: &ListedFile,
+        dir: &StateFiles,
+        peers: &RepairPeers,
+    ) -> io::Result<ListedFile> {
+        let span = old.span.ok_or_else(|| damage_error("a message file has no span"))?;
+        let end = span.end as u64;
+        let mut writer = MessageFileWriter::new(dir, span.start as u64)?;
+        while writer.positions.end < end {
+            let next = writer.positions.end;
+            let mut messages = self.messages_from(next);
+            for peer in 0..peers.count() {
+                if !messages.is_empty() {
+                    break;
+                }
+                let request = [&[MESSAGES][..], &next.to_le_bytes()].concat();
+                if let Some(mut response) = peers.ask(peer, request.into()).await {
+                    messages.extend(std::iter::from_fn(|| take_piece(&mut response)));
+                }
+            }
+            if messages.is_empty() {
+                return Err(no_copy(&format!("message {next}")));
+            }
+            for message in messages.iter().take((end - next) as usize) {
+                writer.push(message)?;
+            }
+            peers.pause().await;
+        }
+        writer.finish()
+    }
+
+    async fn repair_files(mut self, dir: StateFiles, peers: RepairPeers) -> RepairedFiles {
+        let mut error = self.tree.repair(&dir, &peers).await.err();
+        let mut files = self.tree.list();
+        for old in self.spool_files.iter().chain(&self.message_files) {
+            let new = if !old.file.is_damaged() {
+                Ok(old.clone())
+            } else if has_messages(old) {
+                self.repair_messages(old, &dir, &peers).await
+            } else {
+                copy_of(old, &dir)
+            };
+            files.push(new.unwrap_or_else(|why| {
+                error.get_or_insert(why);
+                old.clone()
+            }));
+        }
+        RepairedFiles { files, error }
+    }
+}
+
+/// Copies a file whose read error may have been temporary. If a spool file is really corrupt, a
+/// leader's snapshot has to replace it.
+fn copy_of(old: &ListedFile, dir: &StateFiles) -> io::Result<ListedFile> {
+    let (mut from, mut to) = (old.file.reader(), dir.create(Writing::Background)?);
+    let mut buffer = vec![0; BATCH_BYTES];
+    while to.bytes() < old.file.bytes() {
+        let length = from.read(&mut buffer)?;
+        to.append(&buffer[..length])?;
+    }
+    Ok(ListedFile { file: to.finish()?, ..old.clone() })
+}
+
+impl StoredCheckpoint for Checkpoint {
+    fn respond(&self, request: &[u8]) -> io::Result<Bytes> {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidInput, "the request is malformed");
+        let [MESSAGES, start @ ..] = request else {
+            return self.tree.respond(Fetch::decode(request).ok_or_else(malformed)?);
+        };
+        let start = u64::from_le_bytes(start.try_into().map_err(|_| malformed())?);
+        let mut response = Vec::new();
+        for message in self.messages_from(start) {
+            put_piece(&mut response, &message);
+        }
+        Ok(response.into())
+    }
+
+    fn repair(self: Box<Self>, dir: StateFiles, peers: RepairPeers) -> RepairFuture {
+        Box::pin(self.repair_files(dir, peers))
+    }
+}
