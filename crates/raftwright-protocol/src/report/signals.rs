@@ -40,7 +40,7 @@ pub struct Contact {
     pub id: NodeId,
     /// Whether the member has an outbound connection to the peer.
     pub connected: bool,
-    /// How long there has been no connection or, on the leader, no response.
+    /// How long there has been no connection, or no response to heartbeats or probes.
     pub silent_ms: u64,
     /// A lower bound for how long the oldest entry that the peer lacks has been committed. Only the
     /// leader knows this.

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use raftwright_core::{NodeId, Time};
 use raftwright_protocol::fill;
 use raftwright_protocol::report::host::{Host, Link, PAUSE_MS_MAX, WINDOW_MS, slow_ms};
+use raftwright_protocol::report::signals::Contact;
 use raftwright_protocol::stats::{Durations, Probes};
 use raftwright_protocol::wire::Frame;
 use raftwright_server::server::Member;
@@ -49,6 +50,8 @@ struct Peer {
     round_trips: Window<u64>,
     /// [`Link::clock_ahead_ms`] according to the last response.
     clock_ahead_ms: i64,
+    /// Number of probes sent on the current connection since the last response.
+    unanswered: u64,
     /// The connection's totals of sent and lost packets at each probe.
     packets: Window<(ConnectionId, u64, u64)>,
 }
@@ -111,6 +114,8 @@ impl Prober {
         let mut before = std::mem::take(&mut self.peers);
         for (id, connection) in member.links() {
             let peer = self.peers.entry(id).or_insert(before.remove(&id).unwrap_or_default());
+            // The server itself measures how long a connection has been missing.
+            peer.unanswered = if connection.is_some() { peer.unanswered + 1 } else { 0 };
             let Some(connection) = connection else {
                 peer.totals.failures += 1;
                 continue;
@@ -144,6 +149,7 @@ impl Prober {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     let took = Duration::from_micros(now_us.saturating_sub(nonce - FIRST_NONCE));
                     let took_ms = took.as_millis() as u64;
+                    peer.unanswered = 0;
                     peer.totals.round_trips.record(took);
                     peer.round_trips.add(now, took_ms);
                     peer.clock_ahead_ms = clock_ahead_ms(theirs, date_ms(), took_ms);
@@ -163,6 +169,19 @@ impl Prober {
             })
         };
         self.peers.iter().map(|(id, peer)| (id.0, read(&peer.totals))).collect()
+    }
+
+    /// Counts unanswered probes as silence. A link that drops all packets leaves its connection open
+    /// for many minutes, so between two followers nothing else reveals it.
+    ///
+    /// Counting probes instead of time keeps a pause of this member from being blamed on its peers.
+    pub(crate) fn add_silence(&self, contacts: &mut [Contact]) {
+        for contact in contacts {
+            // The newest probe may have been sent just now.
+            let missed =
+                self.peers.get(&contact.id).map_or(0, |it| it.unanswered.saturating_sub(1));
+            contact.silent_ms = contact.silent_ms.max(missed * INTERVAL_MS);
+        }
     }
 
     /// Adds the results of the last [`WINDOW_MS`] to `host`.
@@ -219,6 +238,17 @@ fn clock_ahead_ms(theirs: u64, own: u64, round_trip_ms: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unanswered_probes_on_an_open_connection_are_silence() {
+        let mut prober = Prober::new(Time(0), 1000);
+        let mut contacts = [(2, 1), (3, 21)].map(|(id, unanswered)| {
+            prober.peers.insert(NodeId(id), Peer { unanswered, ..Peer::default() });
+            fill!(Contact { id: NodeId(id), connected: true })
+        });
+        prober.add_silence(&mut contacts);
+        assert_eq!(contacts.map(|contact| contact.silent_ms), [0, 5_000]);
+    }
 
     #[test]
     fn a_delay_is_not_clock_skew() {

@@ -765,6 +765,7 @@ impl<'a> Reactor<'a> {
         stats.member_data.clone_from(&self.context.settings.member_data);
         stats.state_machine = self.context.settings.state_machine.into();
         stats.probes = self.prober.results();
+        self.prober.add_silence(&mut report.status.signals.contacts);
         self.prober.describe(self.context.now(), &mut stats.host);
         stats.insecure = self.context.handshakes.security.trusts_everybody();
         stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
