@@ -185,7 +185,8 @@ fn a_member_that_has_lost_files_acknowledges_nothing() {
     let late = fixture.ask(write(session, 2, b"b"));
     assert_eq!(fixture.refusal(late), Refusal::not_applied(Reason::FilesLost));
     fixture.hear_next_leader();
-    assert_eq!(fixture.messages_to(N2).count(), 0);
+    assert!(fixture.results.iter().all(|ready| ready.messages.is_empty()));
+    assert_eq!(fixture.replica.raft().term(), Term(1), "the message was not even received");
     let status = fixture.replica.status();
     assert!(status.is_out_of_service() && status.diverged_at.is_none(), "{status:?}");
 }
