@@ -68,7 +68,7 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Save, verify and restore backups, and recover from quorum loss
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Promote or reimport a standby (a live copy of an etcd cluster or of another cluster)
+    /// Cut over to a standby (a live copy of etcd or of another cluster), or reimport it
     #[command(subcommand)]
     Standby(standby::StandbyCommand),
     /// Manage users, roles and the cluster secret

@@ -5,8 +5,8 @@ mod data;
 mod page;
 mod source;
 
-use std::fs;
-use std::io::{self, IsTerminal};
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -37,21 +37,31 @@ pub(crate) struct LearnArgs {
 impl LearnArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let output = &context.output;
-        let can_run = self.write.is_none();
-        let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Refused, why))?;
-        let page = page::learn_page(&lessons);
         match &self.write {
-            Some(path) => write_page(path, &page, output),
-            None => serve_page(page, output),
+            Some(path) => write_page(path, output),
+            None => serve_page(build_page(true, output)?, output),
         }
     }
 }
 
-fn write_page(path: &Path, page: &str, output: &Printer) -> Result<(), Problem> {
-    fs::write(path, page).map_err(|error| {
+/// Simulates all lessons and returns the page. `can_run` says whether a server will be available to
+/// simulate the reader's own actions.
+fn build_page(can_run: bool, output: &Printer) -> Result<String, Problem> {
+    output.write_note("simulating the lessons; this can take a few seconds");
+    let lessons = data::lessons(can_run).map_err(|why| Problem::new(Exit::Refused, why))?;
+    Ok(page::learn_page(&lessons))
+}
+
+fn write_page(path: &Path, output: &Printer) -> Result<(), Problem> {
+    let cannot_write = |error: io::Error| {
         Problem::new(Exit::Io, format!("cannot write {}: {error}", path.display()))
             .hint("choose another file: raft learn --write FILE")
-    })?;
+    };
+    // Create the file first, so that a bad path is reported before the slow simulation.
+    let mut file = File::create(path).map_err(cannot_write)?;
+    let page = build_page(false, output)?;
+    file.write_all(page.as_bytes()).map_err(cannot_write)?;
+
     let text = format!(
         "wrote {} ({} kB); open it in a browser, no network is needed",
         path.display(),

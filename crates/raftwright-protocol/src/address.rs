@@ -68,6 +68,21 @@ pub enum AddressError {
         /// The address as given.
         given: String,
     },
+    /// Several addresses are separated by whitespace instead of commas.
+    #[error(
+        "'{given}' contains several addresses; in a list, separate them with commas, as in \
+         ':9990,:9991'"
+    )]
+    SpaceSeparated {
+        /// The text as given.
+        given: String,
+    },
+    /// A comma-separated list was given where a single address is expected.
+    #[error("'{given}' is a list of addresses; specify only one address here")]
+    UnexpectedList {
+        /// The text as given.
+        given: String,
+    },
     /// The host is neither a host name nor an IP address.
     #[error(
         "'{given}' is not a valid address: '{host}' is neither a host name nor an IP address; use \
@@ -342,6 +357,16 @@ fn parse_single(text: &str) -> Result<Address, AddressError> {
     let given = text.trim();
     if given.is_empty() {
         return Err(AddressError::Empty);
+    }
+    // Check for a list first, because its colons would be mistaken for those of an IPv6 address.
+    if let Some((first, rest)) = given.split_once(|c: char| c == ',' || c.is_whitespace())
+        && !rest.is_empty()
+        && parse_single(first).is_ok()
+    {
+        if given.contains(',') {
+            return Err(AddressError::UnexpectedList { given: given.into() });
+        }
+        return Err(AddressError::SpaceSeparated { given: given.into() });
     }
     if let Some(rest) = given.strip_prefix('[') {
         return parse_bracketed(given, rest);

@@ -146,6 +146,16 @@ fn the_leader_lowers_next_index_until_the_logs_match() {
         followers.filter(|it| it.server == 7).map(|it| (it.next_index, it.match_index)).collect();
     assert_eq!((of_n7[0].1, of_n7.last()), (0, Some(&(12, 11))), "{of_n7:?}");
     assert!(of_n7.iter().any(|(next, _)| *next < of_n7[0].0), "{of_n7:?}");
+
+    // The table agrees with the narration at the moment of each sentence.
+    let table_at = |words: &str| {
+        let (told, _) = run.sentences.iter().find(|(_, it)| it.text.contains(words)).expect(words);
+        let state = run.states.iter().rfind(|(at, host, _)| at <= told && *host == 0);
+        &state.expect("a state").2.followers
+    };
+    assert!(table_at("nextIndex is 12").iter().all(|it| it.next_index == 12));
+    assert!(table_at("for n7 to 4").iter().any(|it| (it.server, it.next_index) == (7, 4)));
+    assert!(table_at("All logs are identical").iter().all(|it| it.match_index == 11));
 }
 
 #[test]

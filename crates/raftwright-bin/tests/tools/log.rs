@@ -137,7 +137,7 @@ fn damage_is_reported_and_a_torn_end_is_not_an_error() {
 #[test]
 fn directories_without_a_log_are_reported() {
     let test_dir = TestDir::new();
-    for (dir, error) in [("absent", "cannot open the log"), (".", "no log there")] {
+    for (dir, error) in [("absent", "cannot open the log"), (".", "not a data directory")] {
         let done = test_dir.run(&["log", "verify", dir]);
         assert_eq!(done.code, Some(3), "{dir}");
         assert!(done.err.contains(error), "{dir}");

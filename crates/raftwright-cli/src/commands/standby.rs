@@ -22,8 +22,8 @@ pub(super) use cutover::STILL_FENCED;
 
 #[derive(Debug, PartialEq, Subcommand)]
 pub(crate) enum StandbyCommand {
-    /// Promote a standby to replace its source (etcd or another cluster), keeping the same
-    /// revisions
+    /// Cut over to a standby: promote it to replace its source (etcd or another cluster), keeping
+    /// the same revisions
     ///
     /// The standby's servers must be running with --source. The command compares all keys, fences
     /// the source so that it rejects writes, copies the remaining changes, and waits for the source

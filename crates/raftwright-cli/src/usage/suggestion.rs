@@ -8,6 +8,8 @@
 //! | `restore` | `backup restore` | another group has a command with this name |
 //! | `snapshot save` | `backup save` | `snapshot` is in the group `backup`, which also has `save` |
 //! | `backup list` | `backup ls` | the description of `ls` begins with "List" |
+//! | `member promote` | `member add` | the description of `add` continues with "or promote" |
+//! | `auth user add` | `auth user set` | the description of `set` begins with "Create" |
 //! | `statsu` | `status` | the spelling is similar |
 
 use clap::Command;
@@ -30,7 +32,7 @@ pub(crate) struct Position<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Likeness {
     SameName,
-    /// The word is a prefix of one part of the name, or is the first word of the description.
+    /// The word is a prefix of one part of the name, or is a verb of the description.
     SameMeaning,
     /// The word is this edit distance away from the name.
     Typo(usize),
@@ -145,7 +147,7 @@ fn best_matches<'a>(commands: &[Position<'a>], word: &str, group: &[&str]) -> Ve
         let likeness = likeness(candidate.command, &word)?;
         let is_typo = matches!(likeness, Likeness::Typo(_));
         // Prefer commands in the group that the user chose, unless they only match as a typo.
-        let is_elsewhere = !group.is_empty() && !candidate.is_in(group);
+        let is_elsewhere = candidate.path == group || !candidate.path.starts_with(group);
         Some((is_typo, is_elsewhere, likeness))
     };
     let Some(best) = commands.iter().filter_map(rank).min() else { return Vec::new() };
@@ -157,7 +159,7 @@ fn best_matches<'a>(commands: &[Position<'a>], word: &str, group: &[&str]) -> Ve
 fn likeness(command: &Command, word: &str) -> Option<Likeness> {
     let name = command.get_name();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default().to_lowercase();
-    let is_verb = about.replace([' ', ','], "-").starts_with(&format!("{word}-"));
+    let is_verb = has_verb(&about, word) || word == "add" && has_verb(&about, "create");
     // Treat an abbreviated name as an exact match, for example `del` for "delete".
     if name == word || is_verb && word.starts_with(name) {
         return Some(Likeness::SameName);
@@ -170,6 +172,13 @@ fn likeness(command: &Command, word: &str) -> Option<Likeness> {
     let edits_max = if word.len() > 4 { 2 } else { 1 };
     let edits = osa_distance(name, word);
     (edits <= edits_max).then_some(Likeness::Typo(edits))
+}
+
+/// Returns `true` if a clause of the lowercase description begins with `verb`. For example, "add a
+/// server, or promote a learner" has the verbs "add" and "promote".
+fn has_verb(about: &str, verb: &str) -> bool {
+    let mut clauses = about.split(", or ").flat_map(|clause| clause.split(": "));
+    clauses.any(|clause| clause.replace([' ', ','], "-").starts_with(&format!("{verb}-")))
 }
 
 /// Returns the commands that have a long option with this name.

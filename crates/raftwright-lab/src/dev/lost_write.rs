@@ -10,7 +10,9 @@
 //! 4. Send the user's message, and wait until the leader's log has grown.
 //! 5. Drop the client, so that it cannot retry the write later, and restore the previous speed.
 //!
-//! The entry then stays in the old leader's log until the user heals the partition.
+//! The entry then stays in the old leader's log until the user heals the partition. If the other
+//! voters have elected a new leader by then, the entry is overwritten. Otherwise it may still be
+//! committed.
 
 use std::sync::mpsc::Sender;
 use std::thread;
@@ -21,7 +23,7 @@ use raftwright_cli::client::ClientConfig;
 use raftwright_cli::errors::{Problem, READ};
 use raftwright_cli::exit::Exit;
 use raftwright_cli::values::address;
-use raftwright_protocol::{Address, fill};
+use raftwright_protocol::{Address, MembersView, fill};
 use serde_json::{Value, json};
 
 use super::control::{ControlRequest, ServerName, ask_cluster_thread};
@@ -44,10 +46,6 @@ pub(super) fn append_at_isolated_leader(
 ) -> Result<Value, Problem> {
     let faults = ask_cluster_thread(ControlRequest::Faults, events)?;
     let servers = faults["servers"].as_array().map(Vec::as_slice).unwrap_or_default();
-    if servers.len() < 3 {
-        return Err(Problem::new(Exit::Refused, "this experiment needs at least three servers")
-            .hint("to add a server: raft dev add"));
-    }
     if servers.iter().any(|server| server["state"] != "running") {
         return Err(Problem::new(Exit::Refused, "this experiment needs a healthy cluster")
             .hint("press Heal all first"));
@@ -62,6 +60,7 @@ pub(super) fn append_at_isolated_leader(
     let options = fill!(ClientOptions { timeout: STEP_TIMEOUT, ..config.store_options() });
     let client = Client::new([leader.clone()], options)
         .map_err(|error| Problem::new(Exit::Io, format!("cannot create a client: {error}")))?;
+    check_other_voters(&config.wait(client.members(), READ)?)?;
     config.wait(client.write(raftwright_store::message(FIRST_MESSAGE)), "appended")?;
 
     let was_slow = faults["is_slow"] == true;
@@ -73,6 +72,25 @@ pub(super) fn append_at_isolated_leader(
         ask_cluster_thread(ControlRequest::Slow(false), events)?;
     }
     result
+}
+
+/// Checks that the voters other than the leader are a quorum, so that they can elect a new leader.
+fn check_other_voters(view: &MembersView) -> Result<(), Problem> {
+    let voters: Vec<_> = view.members.iter().filter(|member| member.voter).collect();
+    if voters.len() < 3 {
+        let what = format!(
+            "this experiment needs at least three voters, so that the others can elect a new \
+             leader; the cluster has {}",
+            voters.len()
+        );
+        return Err(Problem::new(Exit::Refused, what).hint("to add a voter: raft dev add"));
+    }
+    let others = voters.iter().filter(|voter| !voter.leader && voter.connected).count();
+    if others <= voters.len() / 2 {
+        let what = "too few of the other voters are connected to elect a new leader";
+        return Err(Problem::new(Exit::Refused, what).hint("try again when they have reconnected"));
+    }
+    Ok(())
 }
 
 /// Performs steps 3 and 4, and drops the client.

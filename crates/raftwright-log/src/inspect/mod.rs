@@ -153,7 +153,7 @@ pub struct SegmentContents<'a> {
 #[derive(Debug, Error)]
 pub enum InspectError {
     /// The directory is not a data directory.
-    #[error("{}: no log there: not a data directory (no NODE file found)", dir.display())]
+    #[error("{}: not a data directory (no NODE file found)", dir.display())]
     Absent {
         /// The directory.
         dir: PathBuf,

@@ -62,6 +62,12 @@ fn errors_contain_the_cause_and_the_remedy() {
         "'a b:1' is not a valid address: 'a b' is neither a host name nor an IP address; use \
          host:9990 or [::1]:9990"
     );
+    for text in [":9990 :9991", "9990 9991", "[::1]:9990 [::1]:9991"] {
+        assert!(error(text).contains("separate them with commas"), "{text}");
+    }
+    for text in [":9993,:9994", "a:1, b:2"] {
+        assert!(error(text).ends_with("specify only one address here"), "{text}");
+    }
     for text in ["65536", ":+1", "host:", "[::1]", "[::1]1", "[::g]:1", "[::1", "a..b:1"] {
         assert!(text.parse::<Address>().is_err(), "{text}");
     }

@@ -6,10 +6,10 @@
 //! the server found there. Each change to the list increments its *revision*.
 //!
 //! A server forms the cluster when **every** other server in its list has reported exactly the same
-//! list on a live connection, and has echoed this server's current revision. A server that reports
-//! a list as its latest has not formed a cluster with a different list, so no two initial members
-//! can form clusters with different lists. The echoed revision (`seen`) guards against outdated
-//! reports that cross in transit.
+//! list on a live connection, and has echoed this server's current revision. Once a server has
+//! formed a cluster, its list never changes, so it cannot go on to agree to a different list. Two
+//! initial members therefore cannot form clusters with different lists. The echoed revision
+//! (`seen`) guards against outdated reports that cross in transit.
 //!
 //! # Example
 //!
@@ -201,9 +201,13 @@ impl Bootstrap {
         }
         let count = self.list.len();
         let majority = count / 2 + 1;
+        let quorum = if count == 2 {
+            "a quorum also needs both members".to_owned()
+        } else {
+            format!("any {majority} of {count} are a quorum")
+        };
         Some(Notice::Fact(format!(
-            "waiting for {} (bootstrap needs all initial members; after that, any {majority} of \
-             {count} are a quorum)",
+            "waiting for {} (bootstrap needs all initial members; after that, {quorum})",
             self.unfinished_initial_members().join(", ")
         )))
     }

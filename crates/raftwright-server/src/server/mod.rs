@@ -250,7 +250,8 @@ impl Settings {
         if expects_other_cluster && !is_same && !joins {
             notices.push(Notice::Warning(format!(
                 "the list of initial members is ignored: this data directory already belongs to \
-                 a cluster whose initial members were {}",
+                 a cluster whose initial members were {}; to start over with a new cluster, use \
+                 an empty data directory",
                 initial_members.join(",")
             )));
         }

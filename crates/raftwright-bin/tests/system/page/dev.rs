@@ -228,6 +228,19 @@ fn an_entry_of_an_isolated_leader_is_overwritten() {
 }
 
 #[test]
+fn the_isolated_leader_experiment_needs_three_voters() {
+    let dev = Dev::start();
+    dev.raft(&["member", "demote", "n3", "--timeout", "60s"]);
+    let head = "POST /v1/dev/lost-write HTTP/1.1\r\nHost: localhost\r\n\
+                Content-Type: application/octet-stream\r\n";
+    // If n3 was the leader, this write waits for its successor.
+    dev.raft(&["put", "beer", "cold", "--timeout", "60s"]);
+    let answer = http::send(dev.port(), head, "doomed").json();
+    let what = answer["error"]["what"].as_str().unwrap_or_default();
+    assert!(what.contains("needs at least three voters"), "{answer}");
+}
+
+#[test]
 fn the_console_explains_its_terms_and_links_to_the_lessons() {
     let browser = Browser::open();
     let dev = Dev::start();

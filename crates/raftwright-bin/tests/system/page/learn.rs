@@ -284,6 +284,15 @@ fn wrong_requests_for_runs_are_refused() {
 }
 
 #[test]
+fn a_bad_path_is_reported_before_the_simulation() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = raft(&dir, &["learn", "--write"]);
+    command.arg(dir.path().join("absent/raft.html")).stderr(Stdio::piped());
+    let errors = String::from_utf8(command.output().expect("raft starts").stderr).expect("text");
+    assert!(errors.starts_with("error: cannot write"), "{errors}");
+}
+
+#[test]
 fn the_written_file_is_small_and_needs_no_network() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("raft.html");

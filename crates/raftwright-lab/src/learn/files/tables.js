@@ -15,7 +15,7 @@ const COLUMNS_DENSE = 11;
 /** The leader's state for each follower. */
 const PROGRESS = {
   next: "The index of the next entry that the leader will send to this follower. It advances as soon as entries are sent.",
-  match: "The highest index that the leader knows to be replicated on this follower. It restarts at 0 after a reconnect.",
+  match: "The highest index that the leader knows to be replicated on this follower. Unlike in the paper, where it only grows, it is reset to 0 when the connection to the follower closes or opens.",
 };
 
 let shown;

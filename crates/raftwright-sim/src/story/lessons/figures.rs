@@ -129,9 +129,22 @@ fn figure_7(stage: &mut Stage) -> Option<()> {
     stage.elect(1, 8)?;
     stage.say(
         "A leader never deletes its own entries. It makes the followers' logs match its own. \
-         Watch nextIndex: the leader lowers it for each follower until AppendEntries succeeds.",
+         n1 has just sent entry 11, so nextIndex is 12. It stays 12 until a rejection reaches n1.",
     );
+
+    let next_index_of_n7 = |stage: &Stage| {
+        let n7 = stage.server(1).followers.iter().find(|follower| follower.server == 7);
+        n7.map(|follower| follower.next_index)
+    };
+    stage.until(T, |stage| next_index_of_n7(stage).is_some_and(|next| next < 11))?;
+    let lowered = next_index_of_n7(stage)?;
+    stage.say(&format!(
+        "The rejection from n7 has reached n1, which lowers nextIndex for n7 to {lowered}. \
+         nextIndex rises again as soon as n1 sends the entries from there on."
+    ));
+
     stage.wait_for_commit(11)?;
+    stage.until(T, |stage| stage.server(1).followers.iter().all(|it| it.match_index == 11))?;
     stage.say(
         "All logs are identical. Only uncommitted entries were deleted. A majority has every \
          committed entry, and that majority would not have voted for a candidate without it.",

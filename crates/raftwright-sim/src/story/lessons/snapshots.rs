@@ -97,6 +97,11 @@ fn install_snapshot(stage: &mut Stage) -> Option<()> {
         "The leader sends its snapshot instead, with the *InstallSnapshot* RPC. Click the square \
          message to see its fields. The data follows in chunks, because a snapshot can be large.",
     );
+    stage.say_earlier(
+        HALFWAY,
+        "nextIndex for n3 stays at 4 meanwhile. Heartbeats to n3 carry prevLogIndex 5 instead of \
+         3, because n1 discarded the term of entry 3 along with the entry.",
+    );
     stage.until(T, |stage| stage.server(3).compacted == LAST_INCLUDED)?;
     stage.say_at(
         Rule::Snapshot,

@@ -8,6 +8,9 @@ const ANSWERS_MAX = 3;
 /** The message of the isolated-leader experiment if the input field is empty. */
 const LOST_MESSAGE = "lost write";
 
+/** Shown under `raft dev` if no leader accepted a message, for example because the user has cut off the leader. */
+const EXPERIMENT_HINT = "To append at a leader that is cut off, press Heal all and use the button “Isolate the leader, then append”.";
+
 /** Activates the form. `canIsolate` adds the experiment that only `raft dev` offers. */
 export function startAppending(canIsolate) {
   const form = byId("append");
@@ -21,7 +24,9 @@ export function startAppending(canIsolate) {
       return;
     }
     button.disabled = true;
-    show(await append(message));
+    const result = await append(message);
+    if (canIsolate && result.outcome === "nothing_sent") result.remark += ` · ${EXPERIMENT_HINT}`;
+    show(result);
     button.disabled = false;
     input.select();
     input.focus();
@@ -44,8 +49,10 @@ async function appendAtIsolatedLeader(message) {
     if (error) return { outcome: error.outcome ?? "not_applied", text: error.what, remark: error.hint ?? "" };
     return {
       outcome: "uncommitted",
-      text: `${server} appended entry ${index} in term ${term}, but cannot commit it`,
-      remark: "Wait for a new leader, then press Heal all and watch this entry.",
+      text: `${server} appended entry ${index} in term ${term}, but cannot commit it while it is cut off`,
+      remark: "Press Heal all after a new leader is elected, and the entry is overwritten. If you heal sooner, it can "
+        + "still reach a majority and commit. (“hello” was committed first to open the client's session, which an "
+        + "isolated leader cannot do.)",
     };
   } catch {
     return { outcome: "unknown", text: "outcome unknown: the connection was lost", remark: "" };

@@ -46,6 +46,7 @@ function startViews() {
   showUser(session);
   // Only `raft dev` serves the lessons. A production server names the command instead.
   byId("lessons-link").hidden = !session.is_dev;
+  byId("lessons-link").onclick = showLessonsLoading;
   byId("lessons-hint").hidden = session.is_dev;
   for (const view of views) {
     const tab = make("a", "", view.title);
@@ -115,3 +116,13 @@ document.addEventListener("keydown", (event) => {
 const note = takeNote();
 if (note === null) run();
 else showLogin(note);
+
+/** Shows a notice in the link while the browser follows it, because the first request simulates all lessons. */
+function showLessonsLoading(event) {
+  // With a modifier key, the browser opens another tab or window.
+  if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  const link = event.currentTarget;
+  link.textContent = "Simulating the lessons…";
+  // The Back button can restore this page from the browser's cache.
+  addEventListener("pagehide", () => (link.textContent = "Learn Raft"), { once: true });
+}
