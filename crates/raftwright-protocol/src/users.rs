@@ -36,7 +36,8 @@ pub const CERTIFICATE_PREFIX: &str = "cert:";
 pub struct UserId(pub u128);
 
 impl UserId {
-    /// The user of a client that presents the cluster secret, and of the server's own operator.
+    /// The user with full access. A client acts as this user if it presents the cluster secret, or
+    /// is exempt from presenting it.
     pub const ROOT: Self = Self(0);
 
     /// An unauthenticated client of a front end, such as the etcd API. It may do everything while
@@ -55,9 +56,8 @@ impl UserId {
     /// Derives the number of a new user from its name, and from the index and timestamp of the log
     /// entry that creates it.
     ///
-    /// A new user gets a different number than a removed user with the same name, and than a user
-    /// in another cluster with the same secret. Credentials issued to those users therefore remain
-    /// invalid.
+    /// Two users with the same name thus get different numbers. Credentials are therefore not valid
+    /// for a user that was removed and created again, or in another cluster with the same secret.
     #[must_use]
     pub fn new_number(index: u64, date_ms: u64, name: &str) -> u64 {
         let parts = [NUMBER_DOMAIN, &index.to_be_bytes(), &date_ms.to_be_bytes(), name.as_bytes()];
@@ -161,8 +161,8 @@ pub enum AdminCommand {
         /// The permissions.
         permissions: Vec<Permission>,
     },
-    /// Records a [`Self::SetRole`] in the audit log as a difference, if that is shorter than the
-    /// full list of permissions. It is rejected if submitted as a command.
+    /// Appears only in the audit log, and is rejected as a command. The audit log uses it in place
+    /// of a [`Self::SetRole`] if the difference is shorter than the full list of permissions.
     #[display(
         "change role {name}, granted: {}; revoked: {}",
         join_or_none(granted),

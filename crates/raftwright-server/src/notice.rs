@@ -30,16 +30,16 @@ pub enum Notice {
         /// The membership change that fixes the problem.
         remedy: Remedy,
     },
-    /// This member may be listening on a different address than the cluster configuration lists for
-    /// it.
+    /// The other members expect this member at a different address, or have not yet confirmed the
+    /// address that it was started with.
     #[display("{text}")]
     OtherAddress {
         /// Description of the problem.
         text: String,
         /// ID of this member.
         member: NodeId,
-        /// The address that this server was started with, if the configuration lists a different
-        /// address.
+        /// The address that this server was started with. `None` if the data directory already
+        /// records that address for this member.
         address: Option<String>,
     },
     /// This server does not belong to a cluster yet. It is waiting for a request to create or join

@@ -14,7 +14,7 @@ pub enum HostLocation {
     Unknown(String),
 }
 
-/// Returns this machine's host name, as used in the agent ID `<hostname>_<port>`.
+/// Returns this machine's host name, as used in the default data directory `<hostname>_<port>`.
 #[must_use]
 pub fn hostname() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().replace('/', "_");

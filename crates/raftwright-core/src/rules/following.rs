@@ -79,8 +79,9 @@ impl Raft {
     /// Advances the commit index after the leader acknowledged a client's command that this
     /// follower forwarded.
     ///
-    /// Only an entry of the current term counts. An entry of another term may have been committed
-    /// by a later leader, and may be missing from the log of the leader that this follower knows.
+    /// `at` is the command's entry. It is ignored unless it is from the current term. An entry of
+    /// another term may have been committed by a later leader, and this follower could then commit
+    /// a different entry that it holds at the same index.
     pub(crate) fn on_committed(&mut self, from: NodeId, at: LogId) {
         let is_from_leader = self.leader() == Some(from) && !self.quarantined.contains(&from);
         if is_from_leader && at.term == self.term() {
@@ -153,8 +154,8 @@ impl Raft {
             return;
         }
 
-        // Respond to a heartbeat at once. Respond to entries when more of them have become durable,
-        // or when all of them are durable, as with a duplicate message.
+        // Respond to a heartbeat at once. Respond to entries when more of them have become durable.
+        // A duplicate message adds no entries, so also respond if all its entries are durable.
         let matched = durable_index.min(follower.verified_index);
         let has_more = |owed: Index| matched > follower.acked || matched >= owed;
         if !follower.heartbeat_owed && !follower.owed.is_some_and(has_more) {

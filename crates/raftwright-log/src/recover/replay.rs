@@ -77,7 +77,8 @@ pub(crate) struct TailBlock {
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
     pub(crate) crc: u32,
-    /// `true` for ATTEST and SEAL blocks. They contain no log data, so they need not be copied.
+    /// `true` for a block without log data: an ATTEST block only proves that earlier blocks are
+    /// durable, and a SEAL block only ends its segment.
     pub(crate) is_marker: bool,
     /// Last entry and commit hint of the log after this block.
     pub(crate) last: LogId,
@@ -256,8 +257,8 @@ impl Replay {
         }
         let is_marker = header.flags.has(Flags::ATTEST.with(Flags::SEAL));
         if is_marker && ![Flags::ATTEST, Flags::SEAL].contains(&header.flags) {
-            // Startup does not copy trailing ATTEST and SEAL blocks, so any other contents of such
-            // a block would be lost.
+            // Startup copies the end of the log into a new segment, but leaves out trailing ATTEST
+            // and SEAL blocks. Any other contents of such a block would be lost.
             return Err("an ATTEST or SEAL block also has other contents".into());
         }
 
@@ -368,7 +369,8 @@ impl Replay {
             // hard state.
             Loss::Entries(index) => Some(LogId { term: self.state.hard_state.term, index }),
             Loss::Vote => {
-                let what = "two consecutive pages are corrupt, so a vote may have been lost";
+                let what = "two consecutive pages are corrupt, and may have held both copies of a \
+                            vote";
                 return Err(scan.damaged(offset, what, Some(first), None));
             }
         };

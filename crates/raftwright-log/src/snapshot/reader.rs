@@ -1,6 +1,6 @@
 //! Reads a snapshot, either as a stream to restore the state machine from, or in raw chunks to send
 //! to a follower. Data for a restore is verified against its checksums before it is returned. Data
-//! that is sent is verified by the receiver.
+//! that is sent is verified by the receiver, and state files also by the sender.
 
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
@@ -27,8 +27,8 @@ pub struct SnapshotReader {
     /// The files in the order in which they are sent, each with its start and end offset in the
     /// concatenation of all files.
     files: Vec<(SentFile, u64, u64)>,
-    /// The name and running checksum of the state file that is being sent. The sender verifies the
-    /// file too, because it must find out if its own copy is corrupt.
+    /// The name and running checksum of the state file that is being sent. The sender uses the
+    /// checksum to find out if its own copy is corrupt.
     sending: Mutex<(u64, RunningChecksum)>,
     _hold: FileRemovalGuard,
 }
@@ -63,7 +63,7 @@ impl SnapshotReader {
         let file_rows = read_file_rows(&mut main)?;
         let mut files = vec![(SentFile::Main, 0, main.bytes())];
         let mut bytes = main.bytes();
-        // In a saved snapshot, the state files are embedded and already counted in the main file.
+        // Add the state files if they are stored separately, and not embedded in the main file.
         if main.embedded_bytes == Some(0) {
             for FileRow { id, .. } in &file_rows {
                 hold.add(id.file_name());
@@ -116,8 +116,10 @@ impl SnapshotReader {
         self.store.cluster
     }
 
-    /// Returns a reader for the state machine's data, positioned at its start. The server's own
-    /// data has already been read, and is available from [`StateReader::take_server_bytes`].
+    /// Returns a reader for the state machine's data, positioned at its start.
+    ///
+    /// A snapshot also contains the server's own data, such as the configuration and the client
+    /// sessions. This method reads that data, and [`StateReader::take_server_bytes`] returns it.
     pub fn contents(&self) -> Result<StateReader, SnapshotError> {
         let mut main = self.main.clone();
         let mut own = Vec::new();
@@ -251,8 +253,8 @@ impl SnapshotReader {
 }
 
 impl StateReader {
-    /// Takes the server's own data, which the snapshot stores next to the state machine's data. A
-    /// second call returns an empty vector.
+    /// Takes the server's own data, such as the configuration and the client sessions. A second
+    /// call returns an empty vector.
     #[must_use]
     pub fn take_server_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.own)

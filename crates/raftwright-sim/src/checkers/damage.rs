@@ -13,8 +13,8 @@
 //! 2. If a bit flips after the write was durable, the member may start without the two entries, but
 //!    must record that its log may have reached entry 9.
 //! 3. If a later block is durable too, the same bit flip must lead to a *repair*, in which the
-//!    server rejoins the cluster under a new member ID. The repair may start only after that ID is
-//!    committed.
+//!    server rejoins the cluster under a new member ID. The repair may start only after a
+//!    configuration with that ID is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -38,7 +38,8 @@ pub(super) struct DamageChecker {
     /// Hosts with a torn write that cannot be distinguished from corruption.
     ambiguous_tail: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskDamage>,
-    /// Whether the stores use files, in which case a member keeps only its newest snapshot.
+    /// Whether the key-value stores keep their data in files rather than in memory. A member then
+    /// keeps only its newest snapshot.
     pub(super) keeps_one_snapshot: bool,
 }
 
@@ -52,7 +53,8 @@ struct DiskDamage {
     /// corruption.
     forgets: Option<(Index, DamageKind)>,
     has_found_damage: bool,
-    /// Whether the data written during the current startup is already corrupt.
+    /// Whether the simulator corrupted the entries that the current startup copied to a new
+    /// segment, before that startup finished.
     is_start_damaged: bool,
     /// Whether the server stays down because it cannot be repaired automatically.
     refuses: bool,
@@ -122,7 +124,7 @@ impl DamageChecker {
     }
 
     /// Checks that injected corruption explains why a server cannot open its data directory.
-    /// Returns the probe for the error, if there is one.
+    /// Returns the probe (coverage counter) for this kind of error, if there is one.
     pub(super) fn check_open_error(
         &self,
         host: usize,
@@ -132,8 +134,8 @@ impl DamageChecker {
             OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
                 (file, Some(Probe::RefusedIdentity))
             }
-            // All retained snapshots may end within the corrupt newest commit. Without that
-            // commit's entries, none of them matches the log.
+            // It is possible that every retained snapshot includes entries of the corrupt newest
+            // commit. Once the log has dropped those entries, no snapshot matches the log.
             OpenError::Damaged { what, .. }
                 if self
                     .first_forgettable_entry(host)
@@ -258,8 +260,8 @@ impl Checkers {
         self.damage.hosts.entry(host).or_default().refuses = true;
     }
 
-    /// Returns `true` if the data written during a host's startup is already corrupt, and clears
-    /// that flag.
+    /// Returns `true` if the entries that a host copied during its startup were corrupted before
+    /// that startup finished, and clears that flag.
     pub(crate) fn take_damaged_start(&mut self, host: usize) -> bool {
         self.damage.hosts.get_mut(&host).is_some_and(|it| std::mem::take(&mut it.is_start_damaged))
     }
@@ -376,7 +378,8 @@ impl Checkers {
     }
 }
 
-/// Returns the probe for the reason why a server rejects its disk, by matching the error text.
+/// Returns the probe (coverage counter) for the reason why a server rejects its disk, by matching
+/// the error text.
 ///
 /// Fails if the error describes a valid block that is out of sequence. A block contains its own
 /// position, so injected corruption cannot cause this error. The server must have written the block

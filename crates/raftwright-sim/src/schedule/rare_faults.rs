@@ -33,7 +33,8 @@ const PAIRS: [FaultKind; 4] = [
     FaultKind::NewerSnapshot,
 ];
 
-/// With [`Schedule::Random`], one run in this many injects only one of the [`PAIRS`].
+/// With [`Schedule::Random`], one run in this many picks a single fault kind from [`PAIRS`] and
+/// injects it repeatedly, instead of the usual mix of faults.
 const PAIRS_ONE_IN: u64 = 6;
 
 /// Average time between two [`FaultKind::WrongState`] faults in the runs that have them, in
@@ -86,7 +87,7 @@ impl RunSettings {
         (self.fault_every, self.fault_phase) = (2 * t, self.fault_phase + 8 * t);
         (self.rare_one_in, self.overlap_one_in, self.shared_rot_one_in) = (0, 0, 0);
         self.initial_members = self.initial_members.max(3);
-        // Write so often that the latest write is usually recent.
+        // Keep the clients busy, so that a fault usually strikes soon after a write.
         (self.clients, self.think_every) = (4, t / 5);
         (self.change_every, self.byzantine) = (0, None);
         (self.sync, self.sync_hangs_one_in) = (self.sync.min(10), 0);

@@ -59,11 +59,12 @@ pub enum Command {
     RenewLeases(Vec<u64>),
     /// Revokes a lease immediately.
     RevokeLease(u64),
-    /// Compacts the history up to and including this revision. Afterward, this revision can be read
-    /// only as long as it is the current revision.
+    /// Compacts the history up to and including this revision. Afterward, a read at this revision
+    /// fails unless it is still the current revision.
     Compact(u64),
     /// Records that an etcd client has compacted at revision 1 or 2. There is no history to remove
-    /// before those revisions, so only the number is stored.
+    /// before those revisions. The number is stored so that the etcd API can report the compaction
+    /// to later requests, as etcd does.
     MarkCompacted(u64),
     /// Sets or clears a `NOSPACE` alarm. While any such alarm is set, the leader rejects puts.
     SetAlarm {

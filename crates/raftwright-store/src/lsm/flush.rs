@@ -47,8 +47,8 @@ impl LsmTree {
     /// Writes the next batch of changes, which must be in revision order, and returns the new file
     /// set, which ends at `point`.
     ///
-    /// `writing` selects how the value-log files are written. If an error occurs, no file is added
-    /// to the tree.
+    /// `writing` selects whether writes to the value-log files bypass the page cache, and whether
+    /// they are throttled. If an error occurs, no file is added to the tree.
     pub(crate) fn flush(
         &self,
         dir: &StateFiles,

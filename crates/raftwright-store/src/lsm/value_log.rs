@@ -2,7 +2,7 @@
 //!
 //! The fields of an entry are used as follows:
 //!
-//! - The *key* is only the revision of the change. Its bytes are empty.
+//! - The *key* is a pair of an empty byte string and the revision of the change.
 //! - The *value* is the encoded record.
 //! - The *weight* is the number of bytes that the change adds to the history: the size of the
 //!   record that it replaced, plus the size of its own record if that is a tombstone.

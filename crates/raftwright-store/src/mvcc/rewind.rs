@@ -28,9 +28,8 @@ impl Store {
     /// has lost that lease since. Returns the number of keys dropped for this reason. Leases and
     /// messages are not changed. A standby is promoted.
     ///
-    /// The store's revision does not go back, so that the revision bump that follows a restore ends
-    /// up above every revision that clients have seen. The store must not serve clients before that
-    /// bump.
+    /// The store keeps its current revision. After a restore, the new cluster bumps this revision
+    /// above every revision that clients have seen. The store must not serve clients until then.
     ///
     /// # Errors
     /// Fails without changing anything if `revision` is compacted or in the future. Also fails if a

@@ -109,13 +109,16 @@ impl MapImport {
     /// including those up to the compacted revision.
     #[must_use]
     pub fn with_files(self, dir: StateFiles, storage: &Arc<Storage>) -> Self {
-        // All members that import the same data assign the same sub revisions, so they can share a
-        // sequence number. No other store uses sequence 0.
+        // Members that import the same data number its changes identically, so they can all use the
+        // same sequence number (see `with_sequence`). Sequence 0 is reserved for these imports.
         self.with_sequence(Some(dir), storage, 0)
     }
 
-    /// Does the same as [`Self::with_files`], but with the given sequence number, which identifies
-    /// the history that the revisions belong to. If `dir` is `None`, the changes wait in memory.
+    /// Does the same as [`Self::with_files`], but with the given sequence number. If `dir` is
+    /// `None`, the changes wait in memory.
+    ///
+    /// When an import replaces a store's contents, the same revision numbers refer to different
+    /// changes. The sequence number tells the old and the new contents apart.
     pub(crate) fn with_sequence(
         mut self,
         dir: Option<StateFiles>,
@@ -288,7 +291,8 @@ impl MvccMap {
             active.put(record.key(), below, is_history, |_| record.clone()).1
         };
         self.count_change(&record, replaced, is_history);
-        // Imports and rewinds also add records that are older than the store's revision.
+        // An import or a point-in-time recovery (`Store::rewind`) also adds records that are older
+        // than the store's revision.
         self.revision = self.revision.max(record.mod_revision());
         Ok(())
     }

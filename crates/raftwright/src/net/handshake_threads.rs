@@ -179,7 +179,7 @@ impl HandshakeThreads {
                 let text = format!("cannot connect to {address}: {error}");
                 let _sent = events.send(ReactorEvent::Denied { text });
             }
-            // The run of the server that requested this connection may have finished by now.
+            // The node may have stopped already.
             let _sent = events.send(ReactorEvent::Dialled { dial, result });
         };
         self.dialling.runtime.spawn(task).abort_handle()

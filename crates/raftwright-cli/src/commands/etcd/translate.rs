@@ -288,7 +288,7 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
         let why = "requires --trusted-ca-file";
         // With --cert-file but no CA file, etcd would accept a client certificate from any public
         // CA, which we do not support. With --auto-tls, etcd does not ask for a client certificate,
-        // so the flag is safe to ignore.
+        // so --client-cert-auth is safe to ignore.
         if settings.is_given("cert-file") {
             refuse_any(settings, &["client-cert-auth"], why)?;
         }

@@ -9,8 +9,8 @@
 //!
 //! 1. The stream confirms the watcher, and sets its cursor to 4.
 //! 2. The stream sends the events after the cursor in batches, and advances the cursor to 20. It
-//!    reads the events from the [feed], or from the store if the feed does not reach back far
-//!    enough.
+//!    reads the events from the [feed], a buffer of recent changes that all watchers share, or from
+//!    the store if the feed does not reach back far enough.
 //! 3. Revision 31 changes a watched key. The feed marks the watcher as having unread changes, and
 //!    the stream sends the event.
 //!
@@ -53,9 +53,9 @@ use crate::top::Traffic;
 /// a small value so that they reach the limit.
 const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
-/// Work units for a response, for each event in it, and for each revision that is searched for
-/// events. The size of the events is not counted, because the writes that produced them were
-/// already throttled.
+/// A stream measures its CPU usage in *work units*, so that it can be throttled. These are the
+/// costs of a response, of each event in it, and of each revision that is searched for events. The
+/// size of the events is not counted, because the writes that produced them were already throttled.
 const RESPONSE_WORK: usize = 512;
 const EVENT_WORK: usize = 512;
 const REVISION_WORK: usize = 64;
@@ -214,8 +214,9 @@ impl WatchStream {
 
         let first = events.first().map(|event| event.record.clone());
         let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        // The events share their memory with the store's history only if the store is in memory. A
-        // disk-based store evicts records from memory long before they are compacted.
+        // Setting `shared_at` exempts most of the response from the client's memory limit, because
+        // the store's history holds the same records anyway. That is true only of an in-memory
+        // store. A disk-based store evicts records from memory long before they are compacted.
         let is_shared = self.etcd.is_in_memory.load(Ordering::Relaxed);
         message.shared_at = match &first {
             Some(record) if is_shared => Some(record.mod_revision() - 1),
@@ -405,8 +406,9 @@ impl WatchStream {
             },
         };
 
-        // A standby has reimported its data, so the revisions that the client has seen no longer
-        // refer to the same contents.
+        // If this server is a standby (a read-only replica of another cluster), a new import may
+        // have replaced its data since the watcher was created. The revisions that the client has
+        // seen then no longer refer to the same contents.
         if watcher.generation != self.etcd.feed().generation() {
             self.newest = 0;
             let revision = self.etcd.feed().through();

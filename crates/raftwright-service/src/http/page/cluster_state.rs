@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 /// Maximum number of events that a new page receives.
 const EVENTS_MAX: usize = 300;
 
-/// Number of entries at the end of each log that the page receives. The page displays fewer,
-/// because it hides session entries, and a load test ends with one such entry per client.
+/// Number of entries at the end of each log that the page receives. This is more than the page
+/// displays, because it hides session entries. A load test ends with one such entry per client, so
+/// a shorter tail could leave nothing to display.
 pub(super) const TAIL: u32 = 128;
 
 /// New data for the console: the list of members, or one member's report.
@@ -24,7 +25,8 @@ pub(super) enum StateUpdate {
 /// State of the cluster that the console shows, combined from the reports of all members.
 #[derive(Default)]
 pub(super) struct ClusterState {
-    /// Address of the server that serves the page, unless the page shows a whole cluster.
+    /// Address of the server that serves the page. `None` if the page is not served by a member, as
+    /// with `raft dev`.
     own: Option<String>,
     view: Option<MembersView>,
     members: Vec<ObservedMember>,
@@ -98,7 +100,8 @@ impl ClusterState {
             .status
             .as_ref()
             .is_some_and(|before| before.stats.uptime_ms > recent.status.stats.uptime_ms);
-        // The response with the lowest latency gives the most accurate start time.
+        // Each report gives an estimate of the start time, which is too late by the response's
+        // latency. The earliest estimate is therefore the most accurate, so keep that one.
         let started = now - i64::try_from(recent.status.stats.uptime_ms).unwrap_or(0);
         let known_start = member.started.filter(|_| !has_restarted);
         let started = known_start.map_or(started, |known| known.min(started));

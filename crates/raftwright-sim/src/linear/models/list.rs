@@ -99,8 +99,8 @@ impl<V: Ord + Clone + Display> Model for List<V> {
         matches!(input, Read)
     }
 
-    /// Removes all appends of the affected values, and removes those values from every list that
-    /// was read.
+    /// Removes the operations in `gone`. If one of them appended a value, also removes all other
+    /// appends of that value, and removes the value from every list that was read.
     ///
     /// Each count is reduced by the number of removed appends that preceded it. If that number is
     /// uncertain, the count is dropped.
@@ -183,6 +183,7 @@ fn count_without<V>(
         }
         less += u64::from(one.answer()?.1.at? < at?);
     }
-    // Saturate, because a count that is too small was already wrong and only needs to stay wrong.
+    // A count below `less` already violates linearizability in the original history. Shrinking a
+    // counterexample does not need its exact value, so saturate at 0.
     Some(count.saturating_sub(less))
 }

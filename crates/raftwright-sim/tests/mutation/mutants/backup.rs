@@ -97,8 +97,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "checkpoint-revives-chunks",
-        what: "a checkpoint reuses chunks that its predecessor dropped, which a delayed deletion \
-               then removes",
+        what: "a backup checkpoint reuses chunks that the previous checkpoint dropped, so a \
+               delayed deletion can remove them",
         escaped: "synthetic",
         caught_by: "backup keeps",
         edits: &[

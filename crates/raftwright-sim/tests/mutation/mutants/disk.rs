@@ -128,7 +128,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "peers-forgotten-at-open",
-        what: "a restart loses the recorded startup history of the peers",
+        what: "after a restart, a member forgets what it needs to detect copies of its peers' data \
+               directories",
         escaped: "restored backups, cloned disks",
         caught_by: "kept on disk",
         edits: &[Edit {

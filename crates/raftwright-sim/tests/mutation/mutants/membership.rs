@@ -147,8 +147,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "copy-let-in",
-        what: "members compare only startup counts, so they accept a copied data directory after \
-               enough restarts",
+        what: "members accept a copy of a peer's data directory once the copy has restarted \
+               often enough",
         escaped: "restored backups, cloned disks",
         caught_by: "unknown peers",
         edits: &[Edit {

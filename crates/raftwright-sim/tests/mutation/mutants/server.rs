@@ -210,7 +210,7 @@ find: "(fits_reserve || is_next)", replace: "(fits_reserve && !MUTATED || is_nex
     },
     Mutant {
         name: "shown-mark-ignored",
-        what: "a server repeats its printed output after a restart",
+        what: "after a restart, a server prints the output of earlier commands again",
         escaped: "synthetic",
         caught_by: "shown once",
         edits: &[Edit {

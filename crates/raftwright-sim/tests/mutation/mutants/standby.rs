@@ -227,8 +227,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "late-hold",
-        what: "a cutover accepts an aborted attempt's report that the standby has bound a source \
-               address",
+        what: "a delayed report that the standby has bound the source's address is accepted after \
+               its cutover was aborted",
         escaped: "synthetic",
         caught_by: "standby alone",
         edits: &[Edit {
@@ -381,7 +381,8 @@ pub(super) const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "abort-overtaken-by-stop",
-        what: "a failed cutover aborts itself even after reaching the `Stopping` phase",
+        what: "a failed cutover aborts itself although another command may already be stopping the \
+               source",
         escaped: "our bug",
         caught_by: "standby pause",
         edits: &[Edit {
