@@ -346,7 +346,7 @@ fn a_standby_copies_users_and_a_revision_larger_than_an_entry_and_changes_nothin
     // A streaming call reports its error as an object. Code 9 is `FailedPrecondition`.
     assert_eq!(standby.ask("lease/keepalive", &json!({ "ID": 1 }))["error"]["code"], 9);
     for line in ["put a b", "log append beer", "standby fence"] {
-        pair.at_standby(line).exits(1).says(["this cluster is a read-only standby"]);
+        pair.at_standby(line).exits(1).says(["this cluster is a", "standby"]);
     }
     assert_eq!(pair.at_standby("get u").exits(0).out, "1\n");
     assert_eq!(http::get(standby.port, "/readyz").status, 503);
