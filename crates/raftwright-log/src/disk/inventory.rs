@@ -25,9 +25,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::RealFile;
+use crate::format::segment::{WAL_DIR, segment_number};
+use crate::snapshot::{SNAPSHOT_DIR, is_snapshot_file};
 
-/// The directories whose files a restart needs.
-pub(super) const DIRECTORIES: [&str; 2] = ["wal", "snap"];
+/// The directories that contain files that a restart needs.
+pub(super) const DIRECTORIES: [&str; 2] = [WAL_DIR, SNAPSHOT_DIR];
 
 /// The only file outside of [`DIRECTORIES`] that a restart needs.
 pub(super) const IDENTITY: &str = "NODE";
@@ -52,14 +54,14 @@ struct Expected {
 }
 
 impl Inventory {
-    /// Adds a file, if a restart needs it.
+    /// Adds a file. Temporary files are listed too, although they are not checked, so that their
+    /// handles are known after a rename.
     pub(super) fn add(&self, name: &str, handles: Vec<Weak<RealFile>>) {
-        let is_needed = match name.split_once('/') {
-            // `snap/db` only keeps etcd out, and every startup creates it.
-            Some((dir, _)) => DIRECTORIES.contains(&dir) && name != "snap/db",
+        let is_listed = match name.split_once('/') {
+            Some((dir, _)) => DIRECTORIES.contains(&dir),
             None => name == IDENTITY,
         };
-        if is_needed {
+        if is_listed {
             let mut files = self.files();
             files.last_number += 1;
             let number = files.last_number;
@@ -99,7 +101,8 @@ impl Inventory {
         if let Some(loss) = compare(root, [directory]) {
             return Some(loss);
         }
-        let expected = self.files().by_name.clone();
+        let mut expected = self.files().by_name.clone();
+        expected.retain(|name, _| is_needed(name));
         expected.into_iter().find_map(|(name, Expected { number, handles })| {
             let open: Vec<_> = handles.iter().filter_map(Weak::upgrade).collect();
             let loss = compare(&root.join(&name), open.iter().map(|open| &open.file))?;
@@ -109,6 +112,15 @@ impl Inventory {
 
     fn files(&self) -> MutexGuard<'_, Files> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns `true` if a restart reads this file. Anyone may remove temporary and foreign files.
+fn is_needed(name: &str) -> bool {
+    match name.split_once('/') {
+        Some((WAL_DIR, file)) => segment_number(file).is_some(),
+        Some((SNAPSHOT_DIR, file)) => is_snapshot_file(file),
+        _ => name == IDENTITY,
     }
 }
 
@@ -168,6 +180,21 @@ mod tests {
             fs::rename(root.join("copy"), root.join("wal/00.seg"))
         });
         assert!(copied.contains("wal/00.seg was replaced"), "{copied}");
+    }
+
+    #[test]
+    fn only_files_that_a_restart_needs_can_be_lost() {
+        let temp = tempfile::tempdir().unwrap();
+        let (disk, _segment) = directory(temp.path());
+        let is_loss = |name: &str| {
+            disk.create(name).unwrap();
+            fs::remove_file(temp.path().join(name)).unwrap();
+            disk.find_loss().is_some()
+        };
+        for name in ["snap/1-1.bak", "snap/2-1.tmp", "snap/2-1-0.recv", "snap/db", "wal/.nfs01"] {
+            assert!(!is_loss(name), "{name}");
+        }
+        assert!(is_loss("snap/00000000000000ab.data"));
     }
 
     #[test]

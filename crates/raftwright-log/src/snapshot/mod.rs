@@ -409,6 +409,12 @@ fn parse_id(name: &str) -> Option<LogId> {
     (id.index.0 > 0 && file_name(id).ends_with(&format!("/{name}"))).then_some(id)
 }
 
+/// Returns `true` if `name`, without its directory, is that of a main file or a state file.
+pub(crate) fn is_snapshot_file(name: &str) -> bool {
+    let is_number = |it: &str| it.len() == 16 && it.bytes().all(|byte| byte.is_ascii_hexdigit());
+    parse_id(name).is_some() || name.strip_suffix(STATE_FILE_SUFFIX).is_some_and(is_number)
+}
+
 /// Parses the log index from the name of a partly received main file, such as
 /// `120-3-0badcafe.recv`.
 fn received_index(name: &str) -> Option<Index> {
