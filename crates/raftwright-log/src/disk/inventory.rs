@@ -18,6 +18,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -124,19 +125,37 @@ fn is_needed(name: &str) -> bool {
     }
 }
 
+/// Describes the loss if `path` now leads to another directory. A path that leads nowhere is not a
+/// loss, because a deployment may have removed a link or the old working directory.
+pub(super) fn find_redirection(path: &Path, directory: impl AsFd) -> Option<String> {
+    // An error does not show that the path leads elsewhere.
+    let Ok(found) = path.metadata() else { return None };
+    find_replacement(path, &found, [directory])
+}
+
 /// Describes the loss if `path` does not exist, or is not the file that `handles` have open.
 fn compare(path: &Path, handles: impl IntoIterator<Item = impl AsFd>) -> Option<String> {
     let found = match path.metadata().map_err(|error| error.kind()) {
-        Ok(found) => (found.dev(), found.ino()),
+        Ok(found) => found,
         Err(ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle) => {
             return Some(format!("{} was deleted, renamed or mounted over", path.display()));
         }
         // Other errors do not show that the file is gone. If the disk fails, so will the next write.
         Err(_) => return None,
     };
+    find_replacement(path, &found, handles)
+}
+
+/// Describes the loss if the file that was `found` at `path` is not the one that `handles` have open.
+fn find_replacement(
+    path: &Path,
+    found: &Metadata,
+    handles: impl IntoIterator<Item = impl AsFd>,
+) -> Option<String> {
+    let found = (found.dev(), found.ino());
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the platform")]
     let is_other = |open: rustix::fs::Stat| (open.st_dev as u64, open.st_ino as u64) != found;
-    // As above, an error does not show that the file was replaced.
+    // An error does not show that the file was replaced.
     let is_replaced = handles.into_iter().any(|open| rustix::fs::fstat(open).is_ok_and(is_other));
     is_replaced.then(|| format!("{} was replaced or mounted over", path.display()))
 }
@@ -144,6 +163,7 @@ fn compare(path: &Path, handles: impl IntoIterator<Item = impl AsFd>) -> Option<
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::symlink;
     use std::path::Path;
     use std::sync::Arc;
 
@@ -195,6 +215,24 @@ mod tests {
             assert!(!is_loss(name), "{name}");
         }
         assert!(is_loss("snap/00000000000000ab.data"));
+    }
+
+    #[test]
+    fn a_broken_path_to_intact_data_is_a_loss_only_if_it_leads_elsewhere() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name: &str| temp.path().join(name);
+        for name in ["release", "data", "other"] {
+            fs::create_dir(at(name)).unwrap();
+        }
+        symlink(at("data"), at("link")).unwrap();
+        let (disk, _segment) = directory(&at("release/../link"));
+        fs::remove_dir(at("release")).unwrap();
+        fs::remove_file(at("link")).unwrap();
+        assert_eq!(disk.find_loss(), None);
+
+        fs::create_dir(at("release")).unwrap();
+        symlink(at("other"), at("link")).unwrap();
+        assert!(disk.find_loss().expect("a loss").contains("link was replaced"));
     }
 
     #[test]

@@ -133,6 +133,8 @@ pub struct RealDisk {
     root: PathBuf,
     /// `root` as it was resolved at first, because the working directory can change.
     absolute_root: PathBuf,
+    /// `absolute_root` without `..` and symbolic links, which can break while the data is intact.
+    canonical_root: PathBuf,
     directory: OwnedFd,
     read_only: bool,
     /// The user and group that own new files, if this process runs as root in another user's
@@ -223,8 +225,12 @@ impl RealDisk {
     fn open_existing(root: PathBuf, read_only: bool) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(&root, flags, Mode::empty())?;
+        let absolute_root = std::path::absolute(&root)?;
+        // This fails if an ancestor is not searchable, which does not make the directory unusable.
+        let canonical_root = fs::canonicalize(&root).unwrap_or_else(|_| absolute_root.clone());
         Ok(Self {
-            absolute_root: std::path::absolute(&root)?,
+            absolute_root,
+            canonical_root,
             root,
             directory,
             read_only,
@@ -552,7 +558,8 @@ impl Disk for RealDisk {
     }
 
     fn find_loss(&self) -> Option<String> {
-        self.inventory.find_loss(&self.absolute_root, &self.directory)
+        let loss = self.inventory.find_loss(&self.canonical_root, &self.directory);
+        loss.or_else(|| inventory::find_redirection(&self.absolute_root, &self.directory))
     }
 }
 
