@@ -432,11 +432,11 @@ impl Builder {
         let holder = LockHolder { pid: std::process::id(), address: address.to_string() };
         layout::settle(&self.dir)?;
         let files = layout::member_dir(&self.dir);
-        let disk = RealDisk::open(&files)
-            .and_then(RealDisk::keeping_owner)
-            .and_then(RealDisk::expecting_present_files)
-            .map_err(|error| Failure::of_directory("use", &self.dir, error))?;
-        let (dir, key) = open_data_dir(Arc::new(disk), holder, state_machine)?;
+        let unusable = |error: std::io::Error| Failure::of_directory("use", &self.dir, error);
+        let disk =
+            Arc::new(RealDisk::open(&files).and_then(RealDisk::keeping_owner).map_err(unusable)?);
+        let (dir, key) = open_data_dir(Arc::clone(&disk), holder, state_machine)?;
+        disk.expect_present_files().map_err(unusable)?;
         if files != self.dir {
             // The guard file stops etcd from creating an empty store here after a rollback to etcd.
             match layout::write_guard(&**dir.disk()) {

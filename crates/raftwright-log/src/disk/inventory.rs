@@ -173,7 +173,8 @@ mod tests {
     fn directory(root: &Path) -> (RealDisk, Arc<dyn DiskFile>) {
         fs::create_dir_all(root.join("snap")).unwrap();
         fs::write(root.join("snap/1-1"), "").unwrap();
-        let disk = RealDisk::open(root).unwrap().expecting_present_files().unwrap();
+        let disk = RealDisk::open(root).unwrap();
+        disk.expect_present_files().unwrap();
         disk.create_dir("wal").unwrap();
         let segment = disk.create("wal/00.tmp").unwrap();
         disk.rename("wal/00.tmp", "wal/00.seg").unwrap();

@@ -242,8 +242,9 @@ impl RealDisk {
     }
 
     /// Makes [`Disk::find_loss`] also check the files that already exist, and not only those that
-    /// this process creates.
-    pub fn expecting_present_files(self) -> io::Result<Self> {
+    /// this process creates. Lock the directory first, because its previous user may still remove
+    /// files.
+    pub fn expect_present_files(&self) -> io::Result<()> {
         if self.list(".")?.iter().any(|name| name == inventory::IDENTITY) {
             self.inventory.add(inventory::IDENTITY, Vec::new());
         }
@@ -253,7 +254,7 @@ impl RealDisk {
                 self.inventory.add(&format!("{dir}/{name}"), Vec::new());
             }
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Opens an existing file, and records the handle in the inventory.
