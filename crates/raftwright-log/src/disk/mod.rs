@@ -274,10 +274,13 @@ impl RealDisk {
     ) -> io::Result<()> {
         self.check_writable()?;
         let handles = self.inventory.remove(name);
-        if let Some(new_name) = new_name {
-            self.inventory.remove(new_name);
-        }
+        let replaced = new_name.and_then(|target| Some((target, self.inventory.remove(target)?)));
         let result = change();
+        if result.is_err()
+            && let Some((target, target_handles)) = replaced
+        {
+            self.inventory.add(target, target_handles);
+        }
         match (result, new_name, handles) {
             (Ok(()), Some(new_name), handles) => {
                 self.inventory.add(new_name, handles.unwrap_or_default());
