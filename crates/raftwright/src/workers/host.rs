@@ -19,8 +19,20 @@ pub(crate) fn start(
     observed: Arc<Observed>,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<()>> {
+    let mut suspected: Vec<String> = Vec::new();
     Worker::start("raft-host", answers, move |(), _| {
         observed.set_resources(memory_usage(), descriptor_usage());
-        disk.find_loss().map(ReactorEvent::FilesLost)
+        let Some(loss) = disk.find_loss() else {
+            suspected.clear();
+            return None;
+        };
+        // The verdict is permanent and a network file system can fail briefly, so the next check
+        // must find the same loss. A deletion in progress may show another file each time, so the
+        // third loss in a row always counts.
+        if suspected.contains(&loss) || suspected.len() >= 2 {
+            return Some(ReactorEvent::FilesLost(loss));
+        }
+        suspected.push(loss);
+        None
     })
 }
