@@ -152,7 +152,7 @@ impl Prober {
                     peer.unanswered = 0;
                     peer.totals.round_trips.record(took);
                     peer.round_trips.add(now, took_ms);
-                    peer.clock_ahead_ms = clock_ahead_ms(theirs, date_ms(), took_ms);
+                    peer.compare_clocks(theirs, date_ms(), took_ms);
                 }
                 false
             }
@@ -193,6 +193,13 @@ impl Prober {
 }
 
 impl Peer {
+    /// Records the peer's date. A peer that has not bound the connection yet sends zero instead.
+    fn compare_clocks(&mut self, theirs: u64, own: u64, round_trip_ms: u64) {
+        if theirs != 0 {
+            self.clock_ahead_ms = clock_ahead_ms(theirs, own, round_trip_ms);
+        }
+    }
+
     /// Returns `None` if the peer has not responded in the window.
     fn link(&self, id: NodeId, now: Time) -> Option<Link> {
         let fastest = *self.round_trips.samples(now).min()?;
@@ -248,6 +255,14 @@ mod tests {
         });
         prober.add_silence(&mut contacts);
         assert_eq!(contacts.map(|contact| contact.silent_ms), [0, 5_000]);
+    }
+
+    #[test]
+    fn a_response_without_a_date_says_nothing_about_the_clock() {
+        let mut peer = Peer::default();
+        peer.compare_clocks(59_000, 50_000, 1);
+        peer.compare_clocks(0, 51_000, 1);
+        assert_eq!(peer.clock_ahead_ms, 9_000);
     }
 
     #[test]
