@@ -35,5 +35,7 @@ pub fn store_problem(
         (Some(first), Some(second)) => format!("{first}. Also, {second}"),
         (first, second) => first.or(second.map(Into::into))?,
     };
-    Some(MemberProblem::new(ProblemKind::Standby, &text, ""))
+    let is_only_behind = of_cutover.is_none() && standby.is_catching_up(date_ms);
+    let kind = if is_only_behind { ProblemKind::StandbyBehind } else { ProblemKind::Standby };
+    Some(MemberProblem::new(kind, &text, ""))
 }

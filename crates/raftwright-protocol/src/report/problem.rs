@@ -83,6 +83,8 @@ pub enum ProblemKind {
     WritesRejected,
     /// The cluster is a standby that is not following its source, or whose cutover is unfinished.
     Standby,
+    /// The cluster is a standby that lags behind its source, or is reimporting it on request.
+    StandbyBehind,
     /// The cluster is fenced, and rejects writes.
     Fenced,
     /// There is no recent report from the server.

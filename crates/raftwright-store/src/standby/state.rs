@@ -204,8 +204,7 @@ impl Standby {
             return Some(why.into());
         }
 
-        let silence_ms = date_ms.saturating_sub(self.seen_ms.max(self.complete_ms));
-        if silence_ms > SILENCE_MS {
+        if self.is_silent(date_ms) {
             let text = "the leader is not following the source; start all servers with --source";
             return Some(text.into());
         }
@@ -216,6 +215,17 @@ impl Standby {
             return Some(text.into());
         }
         None
+    }
+
+    /// Returns `true` if the standby is reimporting or following its source, so that whatever
+    /// [`Self::diagnose`] reports can pass without an operator.
+    #[must_use]
+    pub fn is_catching_up(&self, date_ms: u64) -> bool {
+        self.reimport == Reimport::Running || (self.trouble().is_none() && !self.is_silent(date_ms))
+    }
+
+    fn is_silent(&self, date_ms: u64) -> bool {
+        date_ms.saturating_sub(self.seen_ms.max(self.complete_ms)) > SILENCE_MS
     }
 
     /// Returns the problem that the leader has recorded, if any.
