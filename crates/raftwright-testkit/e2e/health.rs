@@ -7,9 +7,44 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::{Cluster, TIMEOUT, free_ports, raft, run};
+use super::{Cluster, Ended, TIMEOUT, free_ports, raft, run};
 
-/// A cluster whose first member serves HTTP. The methods report on that member.
+/// The kind and the name of each warning that an overloaded machine can cause.
+const LOAD_WARNINGS: [(&str, &str); 7] = [
+    ("slow_disk", "slow disk"),
+    ("starved", "process pauses"),
+    ("slow_state_machine", "slow state machine"),
+    ("bad_link", "bad link"),
+    ("low_memory", "low memory"),
+    ("behind", "behind"),
+    ("not_applied", "slow to apply"),
+];
+
+/// Returns `true` for the kind or the name of a problem that an overloaded machine can cause. Tests
+/// that are about such a problem must not use this.
+pub fn depends_on_load(problem: &str) -> bool {
+    LOAD_WARNINGS.iter().any(|&(kind, name)| problem == kind || problem == name)
+}
+
+fn is_load_warning(finding: &Value) -> bool {
+    finding["severity"] == "warning" && finding["kind"].as_str().is_some_and(depends_on_load)
+}
+
+/// Checks that the JSON output of `raft status` or `raft why` has no findings except warnings that
+/// [depend on load](depends_on_load), and that the exit code matches.
+#[track_caller]
+pub fn assert_healthy_but_for_load(ended: &Ended) {
+    let document: Value =
+        serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"));
+    let all = document["findings"].as_array().expect("a list of findings");
+    // `raft why` also prints statements that are not findings. They have no kind.
+    let findings: Vec<&Value> = all.iter().filter(|it| it["kind"].is_string()).collect();
+    assert!(findings.iter().copied().all(is_load_warning), "{ended:?}");
+    assert_eq!(ended.code, Some(if findings.is_empty() { 0 } else { 3 }), "{ended:?}");
+}
+
+/// A cluster whose first member serves HTTP. The methods report on that member, and leave out the
+/// problems that [depend on load](depends_on_load).
 pub struct Watched {
     pub cluster: Cluster,
     pub http: u16,
@@ -44,7 +79,12 @@ impl Watched {
         let rows = document["members"].as_array().expect("a list of members");
         let row = rows.iter().find(|row| row["address"] == *address).expect("this member");
         let problems = row["problems"].as_array().expect("a list of problems").iter();
-        (code, problems.map(|text| name(text.as_str().expect("a text"))).collect())
+        let findings = document["findings"].as_array().expect("a list of findings");
+        let is_of_load =
+            |text: &Value| findings.iter().any(|it| it["cause"] == *text && is_load_warning(it));
+        let texts = problems.filter(|text| !is_of_load(text));
+        let found = texts.map(|text| name(text.as_str().expect("a text")));
+        (code, found.filter(|it| !depends_on_load(it)).collect())
     }
 
     /// Returns the exit code of `raft why` and the problems that it reports.
@@ -52,13 +92,15 @@ impl Watched {
         let (code, document) = self.ask("why");
         let prefix = format!("{}: ", self.cluster.servers[0].address());
         let findings = document["findings"].as_array().expect("a list of findings").iter();
-        let says = findings.map(|finding| finding["says"].as_str().expect("a text"));
+        let says = findings
+            .filter(|it| !is_load_warning(it))
+            .map(|finding| finding["says"].as_str().expect("a text"));
         let own = |says: &str| {
             says.strip_prefix(&prefix)
                 .map(name)
                 .or_else(|| says.starts_with("no leader").then(|| "no leader".to_owned()))
         };
-        (code, says.filter_map(own).collect())
+        (code, says.filter_map(own).filter(|it| !depends_on_load(it)).collect())
     }
 
     /// Checks that all four reports agree on the member's problems. Returns the problems and the
@@ -68,22 +110,29 @@ impl Watched {
         loop {
             let (code, problems) = self.status();
             let (why_code, why) = self.why();
+            let (_, earlier) = self.readiness();
             let (_, metrics) = get(self.http, "/metrics");
-            let (ready_code, ready) = get(self.http, "/readyz?verbose");
-            if self.status().1 != problems {
+            let (ready_code, mut ready) = self.readiness();
+            if ready != earlier || self.status().1 != problems {
                 assert!(Instant::now() < deadline, "the problems keep changing");
                 continue;
             }
             assert_eq!(why, problems, "raft why");
-            let count = format!("raft_problems {}", problems.len());
+            let count = format!("raft_problems {}", ready.len());
             assert!(metrics.lines().any(|line| line == count), "not {count}: {metrics}");
-            let lines = ready.lines().filter_map(|line| line.strip_prefix("problem: "));
-            assert_eq!(lines.map(name).collect::<BTreeSet<_>>(), problems, "/readyz: {ready}");
+            ready.retain(|it| !depends_on_load(it));
+            assert_eq!(ready, problems, "/readyz");
             if !problems.is_empty() {
                 assert_eq!((code, why_code), (Some(3), Some(3)), "{problems:?}");
             }
             return (problems, ready_code);
         }
+    }
+
+    /// Returns the status code of `/readyz` and all its problems, even those that depend on load.
+    fn readiness(&self) -> (u16, BTreeSet<String>) {
+        let (code, page) = get(self.http, "/readyz?verbose");
+        (code, page.lines().filter_map(|line| line.strip_prefix("problem: ")).map(name).collect())
     }
 
     /// Waits until this problem is reported.

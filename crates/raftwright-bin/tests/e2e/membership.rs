@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use raftwright_testkit::e2e::health::assert_healthy_but_for_load;
 use raftwright_testkit::e2e::{
     Cluster, Load, Process, TIMEOUT, add, agree, append, messages_at_the_end, raft, remove, run,
 };
@@ -162,9 +163,10 @@ fn status_reports_members_with_problems() {
     };
     // A member that has handled a message knows the leader.
     cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
-    // `raft status` also reports slow disks, which can occur on a busy machine.
+    let as_json = raft(["status", "-o", "json", "--timeout", "5s", "--endpoints", &cluster.list]);
+    assert_healthy_but_for_load(&run(&cluster.test_dir, as_json));
     let well = status(&cluster);
-    assert!(well.code == Some(0) || well.out.contains("slow disk"), "{well:?}");
+    assert!(matches!(well.code, Some(0 | 3)), "{well:?}");
     for server in &cluster.servers {
         assert!(well.out.contains(&server.address()), "{well:?}");
     }

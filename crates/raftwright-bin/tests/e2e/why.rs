@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
+use raftwright_testkit::e2e::health::assert_healthy_but_for_load;
 use raftwright_testkit::e2e::{
     Cluster, Ended, Signal, TIMEOUT, address_list, append, raft, remove, run,
 };
@@ -37,13 +38,12 @@ fn why_names_the_leader_of_a_working_cluster() {
     cluster.running().iter().for_each(|&port| drop(append(&cluster.test_dir, "beer", port)));
     let well = why(&cluster);
     let leader = cluster.servers[cluster.leader()].address();
-    // `raft why` also reports slow disks, which can occur on a busy machine.
-    let slow = well.out.contains("slow disk");
-    assert!(
-        slow || first_line(&well).contains(&format!("no problems found: {leader} is the leader")),
-        "{well:?}"
-    );
-    assert!(slow || well.code == Some(0), "{well:?}");
+    let as_json = raft(["why", "-o", "json", "--timeout", "5s", "--endpoints", &cluster.list]);
+    assert_healthy_but_for_load(&run(&cluster.test_dir, as_json));
+    // A warning that depends on load replaces the first line.
+    let names_leader =
+        first_line(&well).contains(&format!("no problems found: {leader} is the leader"));
+    assert_eq!(well.code, Some(if names_leader { 0 } else { 3 }), "{well:?}");
 }
 
 #[test]

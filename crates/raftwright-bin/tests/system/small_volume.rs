@@ -10,7 +10,7 @@ use raftwright::client::{Client, ClientOptions, Reason};
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
 use raftwright_testkit::e2e::backup::wait_for_error;
-use raftwright_testkit::e2e::health::{get, wait_for_metric};
+use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
 use raftwright_testkit::e2e::{
     Cluster, Process, Rng, TIMEOUT, TestDir, append, free_ports, raft, require, run, shell,
 };
@@ -213,6 +213,6 @@ fn a_file_system_that_reports_no_size_is_not_full() {
     append(&test_dir, "and afterwards", port);
     let (_, metrics) = get(http, "/metrics");
     assert!(metrics.contains("\nraft_disk_free_bytes NaN\n"), "{metrics}");
-    let status = run(&test_dir, raft(["status", "--endpoints", &own])).exits(0);
-    assert!(!status.out.contains("disk nearly full"), "{status:?}");
+    let status = run(&test_dir, raft(["status", "-o", "json", "--endpoints", &own]));
+    assert_healthy_but_for_load(&status);
 }

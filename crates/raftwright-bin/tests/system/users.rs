@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
+use raftwright_testkit::e2e::health::assert_healthy_but_for_load;
 use raftwright_testkit::e2e::{
     Ca, Ended, Machines, Process, TIMEOUT, TestDir, binary, require, require_root, run,
 };
@@ -85,7 +86,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     ask(None, &["auth", "user", "set", "cert:spiffe://ca/carol", "--role", "writer"]).exits(0);
     ask(Some(&carol), &["log", "append", "x"]).exits(0);
     ask(Some(&bob), &["log", "append", "x"]).exits(6);
-    ask(None, &["status"]).exits(0);
+    assert_healthy_but_for_load(&ask(None, &["status", "-o", "json"]));
 }
 
 #[test]
