@@ -22,6 +22,9 @@ use super::surfaces;
 /// The position of the member that gets the faults.
 pub(super) const VICTIM: usize = 2;
 
+/// The election timeout of all members.
+pub(super) const ELECTION_TIMEOUT_MS: u64 = 2000;
+
 /// The servers run with this group ID plus their position, by which the firewall recognizes them.
 const FIRST_GROUP: u32 = 7000;
 
@@ -52,7 +55,7 @@ impl Lab {
             let mount = format!("mkdir {0} && mount -t tmpfs -o size=4g none {0}", disk.display());
             run(&cluster.test_dir, shell(&mount)).exits(0);
             let mut server = Server::with_dir(&cluster.list, cluster.port(at), &disk.join("data"));
-            server.set_election_timeout("2s");
+            server.set_election_timeout(&format!("{ELECTION_TIMEOUT_MS}ms"));
             server.add_arguments(&["--health", &format!(":{health}")]);
             cluster.servers[at] = server;
         }

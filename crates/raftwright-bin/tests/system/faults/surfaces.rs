@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use raftwright_protocol::report::host::WINDOW_MS;
+use raftwright_protocol::report::host::{WINDOW_MS, slow_ms};
+use raftwright_testkit::e2e::health::depends_on_load;
 use raftwright_testkit::e2e::{TIMEOUT, raft, run, shell};
 use serde_json::{Value, json};
 
-use super::lab::{Lab, VICTIM};
+use super::lab::{ELECTION_TIMEOUT_MS, Lab, VICTIM};
 
 /// The member and the kind of each finding. The member is empty if the finding is about the cluster.
 type Findings = BTreeSet<(String, String)>;
@@ -59,14 +62,48 @@ pub(super) fn wait_until_healthy(lab: &Lab) {
     });
 }
 
-/// Checks that no member raises an alarm for longer than any measurement needs.
+/// Checks that no member raises an alarm for longer than any measurement needs. A warning about
+/// slowness is accepted only if this test has measured such a stall itself.
 pub(super) fn assert_stays_healthy(lab: &Lab) {
     let end = Instant::now() + Duration::from_millis(WINDOW_MS + 2000);
+    let path = lab.cluster.test_dir.join("stalls");
+    let witness = thread::spawn(move || measure_stalls(&path, end));
+    let mut seen = BTreeSet::new();
     while Instant::now() < end {
-        assert_eq!(of_series(&scrape(lab)), Findings::new());
+        seen.extend(scrape(lab));
         pause(lab);
     }
+    let (delay, fsync) = witness.join().expect("no panic");
+    let slow = Duration::from_millis(slow_ms(ELECTION_TIMEOUT_MS));
+    let is_explained = |kind: &str| match kind {
+        "low_memory" => false,
+        "slow_disk" => fsync > Duration::from_millis(ELECTION_TIMEOUT_MS / 10),
+        "behind" | "not_applied" => delay.max(fsync) >= slow,
+        _ => depends_on_load(kind) && delay >= slow,
+    };
+    assert!(
+        seen.iter().all(|series| series.contains(r#"severity="warning""#))
+            && of_series(&seen).iter().all(|(_, kind)| is_explained(kind)),
+        "{seen:?}, with scheduling delays of up to {delay:?} and fsyncs of up to {fsync:?}"
+    );
     wait_until_healthy(lab);
+}
+
+/// Returns the longest scheduling delay and the longest fsync that this thread sees until `end`.
+fn measure_stalls(path: &Path, end: Instant) -> (Duration, Duration) {
+    const STEP: Duration = Duration::from_millis(50);
+    let mut file = fs::File::create(path).expect("created");
+    let (mut delay, mut fsync) = (Duration::ZERO, Duration::ZERO);
+    while Instant::now() < end {
+        let asleep = Instant::now();
+        thread::sleep(STEP);
+        delay = delay.max(asleep.elapsed().saturating_sub(STEP));
+        let writing = Instant::now();
+        file.write_all(b".").expect("written");
+        file.sync_data().expect("synced");
+        fsync = fsync.max(writing.elapsed());
+    }
+    (delay, fsync)
 }
 
 /// Returns `true` if the metrics contain a finding of this kind about the victim.
