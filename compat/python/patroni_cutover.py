@@ -34,9 +34,9 @@ class Standby(Cluster):
         return [RAFT, *words, "--endpoints", ",".join(url.removeprefix("http://") for url in self.peer_urls())]
 
     def is_following(self):
-        # The command fails until there is a leader.
+        # The command fails until there is a leader. Exit code 3 only means that it has findings, such as warnings.
         status = subprocess.run(self.command("status", "-o", "json"), capture_output=True, check=False)
-        return status.returncode == 0 and json.loads(status.stdout).get("standby", {}).get("phase") == "following"
+        return status.returncode in (0, 3) and json.loads(status.stdout).get("standby", {}).get("phase") == "following"
 
 
 class RestoredEtcd(Cluster):

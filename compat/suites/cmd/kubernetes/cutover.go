@@ -130,11 +130,16 @@ func (t *cutover) startStandby() error {
 		var status struct {
 			Standby struct{ Phase, Problem string }
 		}
-		err := t.ask(&status, t.raft("status", "--endpoints", t.list("%[1]s:2390"), "-o", "json")...)
-		if err == nil && status.Standby.Phase != "following" {
-			err = fmt.Errorf("the standby is %+v", status.Standby)
+		// Rely on the output rather than the exit code, because the command also fails on warnings.
+		command := t.raft("status", "--endpoints", t.list("%[1]s:2390"), "-o", "json")
+		output, runError := t.nodes[0].command(command...).Output()
+		if err := json.Unmarshal(output, &status); err != nil {
+			return fmt.Errorf("raft status: %w", errors.Join(err, runError))
 		}
-		return err
+		if status.Standby.Phase != "following" {
+			return fmt.Errorf("the standby is %+v", status.Standby)
+		}
+		return nil
 	})
 }
 
