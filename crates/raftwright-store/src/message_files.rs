@@ -192,30 +192,50 @@ impl MessageFileWriter {
     }
 }
 
-/// Returns about `bytes_max` bytes of a file's messages from the position `start` on. The file may
-/// be corrupt, and the result then ends before the first message that is not intact.
-pub(crate) fn intact_messages(listed: &ListedFile, start: u64, bytes_max: usize) -> Vec<Bytes> {
-    let (Some(span), Ok(label)) = (listed.span, listed.label[..].try_into()) else {
-        return Vec::new();
-    };
-    let first = u64::from_le_bytes(label);
-    let mut pieces = SnapshotReader::new(BufReader::new(UnverifiedReader(&listed.file, 0)));
-    let (mut messages, mut bytes) = (Vec::new(), 0);
-    for position in first..span.end as u64 {
-        // After a read error or a corrupt length, the remaining messages cannot be found.
-        let Ok(message) = pieces.piece().map(Bytes::copy_from_slice) else { break };
-        let Ok(checksum) = pieces.array() else { break };
-        if position < start {
-            continue;
-        }
-        let is_next = position - start == messages.len() as u64;
-        if !is_next || checksum != checksum_of(position, &message) || bytes >= bytes_max {
-            break;
-        }
-        bytes += message.len() + 4;
-        messages.push(message);
+/// A message as it was read from a file that may be corrupt.
+pub(crate) struct StoredMessage {
+    position: u64,
+    text: Bytes,
+    checksum: [u8; 4],
+}
+
+impl StoredMessage {
+    pub(crate) fn is_intact(&self) -> bool {
+        self.checksum == checksum_of(self.position, &self.text)
     }
-    messages
+
+    /// Returns `true` if the stored checksum or the stored text shows that `copy` is this message.
+    pub(crate) fn confirms(&self, copy: &[u8]) -> bool {
+        // An empty text proves nothing, because that is how a zeroed sector reads.
+        self.checksum == checksum_of(self.position, copy)
+            || !copy.is_empty() && self.text[..] == *copy
+    }
+}
+
+/// Returns a file's messages from the position `start` on, whether they are intact or not.
+pub(crate) fn stored_messages(
+    listed: &ListedFile,
+    start: u64,
+) -> impl Iterator<Item = StoredMessage> {
+    let positions = match (listed.span, <[u8; 8]>::try_from(&listed.label[..])) {
+        (Some(span), Ok(label)) if u64::from_le_bytes(label) <= start => {
+            u64::from_le_bytes(label)..span.end as u64
+        }
+        _ => Range::default(),
+    };
+    let mut pieces = SnapshotReader::new(BufReader::new(UnverifiedReader(&listed.file, 0)));
+    let messages = positions.map_while(move |position| {
+        // After a read error or a corrupt length, the remaining messages cannot be found.
+        let Ok(text) = pieces.piece().map(Bytes::copy_from_slice) else { return None };
+        let Ok(checksum) = pieces.array() else { return None };
+        Some(StoredMessage { position, text, checksum })
+    });
+    messages.skip_while(move |message| message.position < start)
+}
+
+/// Returns a file's messages from the position `start` on, up to the first that is not intact.
+pub(crate) fn intact_messages(listed: &ListedFile, start: u64) -> impl Iterator<Item = Bytes> {
+    stored_messages(listed, start).take_while(StoredMessage::is_intact).map(|message| message.text)
 }
 
 /// Reads a file from the given offset on, without verifying the checksum of the whole file.

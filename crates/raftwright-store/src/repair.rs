@@ -14,7 +14,7 @@ use raftwright_server::{
 };
 
 use crate::lsm::{Fetch, Storage, TreeCheckpoint, is_spool};
-use crate::message_files::{MessageFileWriter, has_messages, intact_messages};
+use crate::message_files::{MessageFileWriter, has_messages, intact_messages, stored_messages};
 use crate::mvcc::open_for_repair;
 use crate::snapshot::CHECKPOINT_FORMAT;
 use crate::snapshot_codec::{SnapshotReader, damage_error};
@@ -54,6 +54,65 @@ pub(crate) fn no_copy(what: &str) -> io::Error {
     io::Error::other(format!("no reachable member has an intact copy of {what}"))
 }
 
+/// Returns the error for data on which the peers disagree.
+pub(crate) fn conflict(what: &str) -> io::Error {
+    io::Error::other(format!("the other members disagree on {what}, so one has a wrong state"))
+}
+
+/// Returns as many of the first messages as fit in one response.
+fn first_batch(messages: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
+    let mut bytes = 0;
+    let fits = |message: &Bytes| {
+        let is_in_batch = bytes < BATCH_BYTES;
+        bytes += message.len() + 4;
+        is_in_batch
+    };
+    messages.take_while(fits).collect()
+}
+
+/// Fetches at least one message from the position `start` on, for the corrupt file `old`.
+///
+/// A peer's state may be wrong without anyone knowing. Its messages are therefore used only if the
+/// old file confirms them, or else if all peers that have them agree.
+async fn fetch_messages(
+    old: &ListedFile,
+    start: u64,
+    peers: &RepairPeers,
+) -> io::Result<Vec<Bytes>> {
+    let mut batches = Vec::new();
+    for peer in 0..peers.count() {
+        let request = [&[MESSAGES][..], &start.to_le_bytes()].concat();
+        let Some(mut response) = peers.ask(peer, request.into()).await else { continue };
+        let mut batch: Vec<Bytes> = std::iter::from_fn(|| take_piece(&mut response)).collect();
+        let confirmed = stored_messages(old, start)
+            .zip(&batch)
+            .take_while(|(own, copy)| own.confirms(copy))
+            .count();
+        if confirmed > 0 {
+            batch.truncate(confirmed);
+            return Ok(batch);
+        }
+        if !batch.is_empty() {
+            batches.push(batch);
+        }
+    }
+
+    let Some(mut agreed) = batches.pop() else { return Err(no_copy(&format!("message {start}"))) };
+    for batch in batches {
+        let equal = agreed.iter().zip(&batch).take_while(|(one, other)| one == other).count();
+        agreed.truncate(equal);
+    }
+    if agreed.is_empty() {
+        return Err(conflict(&format!("message {start}")));
+    }
+    // Return to this member's own messages as soon as possible.
+    let own = stored_messages(old, start).take(agreed.len()).skip(1).position(|it| it.is_intact());
+    if let Some(skipped) = own {
+        agreed.truncate(1 + skipped);
+    }
+    Ok(agreed)
+}
+
 impl Checkpoint {
     /// Reads the beginning of a checkpoint, in the format of `snapshot.rs`.
     pub(crate) fn open(
@@ -83,17 +142,11 @@ impl Checkpoint {
                 it.span.is_some_and(|it| (it.start..it.end).contains(&start.into()))
             };
             return match self.message_files.iter().find(has_start) {
-                Some(listed) => intact_messages(listed, start, BATCH_BYTES),
+                Some(listed) => first_batch(intact_messages(listed, start)),
                 None => Vec::new(),
             };
         };
-        let mut bytes = 0;
-        let fits = |message: &&Bytes| {
-            let has_room = bytes < BATCH_BYTES;
-            bytes += message.len() + 4;
-            has_room
-        };
-        self.newest_messages.iter().skip(skipped as usize).take_while(fits).cloned().collect()
+        first_batch(self.newest_messages.iter().skip(skipped as usize).cloned())
     }
 
     /// Writes a new file with the messages of the corrupt file `old`.
@@ -109,17 +162,8 @@ impl Checkpoint {
         while writer.positions.end < end {
             let next = writer.positions.end;
             let mut messages = self.messages_from(next);
-            for peer in 0..peers.count() {
-                if !messages.is_empty() {
-                    break;
-                }
-                let request = [&[MESSAGES][..], &next.to_le_bytes()].concat();
-                if let Some(mut response) = peers.ask(peer, request.into()).await {
-                    messages.extend(std::iter::from_fn(|| take_piece(&mut response)));
-                }
-            }
             if messages.is_empty() {
-                return Err(no_copy(&format!("message {next}")));
+                messages = fetch_messages(old, next, peers).await?;
             }
             for message in messages.iter().take((end - next) as usize) {
                 writer.push(message)?;

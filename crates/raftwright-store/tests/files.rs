@@ -377,6 +377,45 @@ fn a_rebuilt_index_does_not_bring_back_a_key_whose_tombstone_was_collected() {
     assert!(saved(&member.store) == saved(&peer.store));
 }
 
+/// Returns a member, a peer that has applied a wrong command of the same size, and a correct peer.
+fn members_with_a_wrong_peer(command: impl Fn(&str) -> Bytes) -> [Member; 3] {
+    let mut members = empty_members::<3>();
+    for (member, text) in members.iter_mut().zip(["<right>", "<wrong>", "<right>"]) {
+        member.apply(&command(text));
+        member.checkpoint();
+    }
+    members
+}
+
+#[test]
+fn a_rebuilt_index_does_not_adopt_the_record_of_a_wrong_peer() {
+    let [mut member, wrong, right] = members_with_a_wrong_peer(|text| put("key", text.to_owned()));
+    corrupt(&member, "<right>");
+    remove_index(&member);
+    for peers in [[&wrong, &right], [&right, &wrong]] {
+        let error = member.repair(&peers).unwrap_err();
+        assert!(error.to_string().contains("disagree on a record"), "{error}");
+    }
+    member.repair(&[&right]).unwrap();
+    assert!(saved(&member.store) == saved(&right.store));
+}
+
+#[test]
+fn a_repair_does_not_adopt_the_message_of_a_wrong_peer() {
+    let [mut member, wrong, right] =
+        members_with_a_wrong_peer(|text| message(format!("{text}{:5000}", "").as_bytes()));
+    corrupt(&member, "<right>");
+    member.repair(&[&wrong, &right]).unwrap();
+    assert!(saved(&member.store) == saved(&right.store));
+
+    // Without the old file, nothing shows which peer is right.
+    for name in member.file_names() {
+        member.disk.take_away(&name);
+    }
+    let error = member.repair(&[&wrong, &right]).unwrap_err();
+    assert!(error.to_string().contains("disagree on message"), "{error}");
+}
+
 #[test]
 fn a_rebuilt_index_does_not_undo_a_rewind() {
     let [mut member] = empty_members();

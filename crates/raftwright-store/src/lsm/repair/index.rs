@@ -24,11 +24,12 @@ use std::sync::Arc;
 use raftwright_server::{FileWork, RepairPeers, StateFiles};
 
 use super::value_log::ENTRIES_PER_STEP;
-use super::{Batch, FetchKind, Totals, TreeCheckpoint, decode_batch};
+use super::{Batch, FetchKind, KEY_DELETED, KEY_LIVE, Totals, TreeCheckpoint, decode_batch};
 use crate::Record;
 use crate::lsm::flush::SortedRunWriters;
+use crate::lsm::value_log::ValueLogCursor;
 use crate::lsm::{FileSet, IndexEntry, IndexKind, LsmTree, ReadMode, Revision, checksum_of};
-use crate::repair::{BATCH_BYTES, no_copy};
+use crate::repair::{BATCH_BYTES, conflict, no_copy};
 
 /// Memory for one buffered version, apart from its key, in bytes.
 const VERSION_BYTES: u64 = 256;
@@ -135,15 +136,44 @@ impl TreeCheckpoint {
             Ok(batch) => return Ok(batch),
             Err(error) => error,
         };
+        // The new index takes its checksums from these records, so nothing checks them later.
+        let (mut copies, mut batch_end) = (BTreeMap::new(), None::<Revision>);
         for peer in 0..peers.count() {
             let request = self.request(FetchKind::Scan, [(start, &[][..])]);
-            if let Some(response) = peers.ask(peer, request).await
-                && let Some(batch) = decode_batch(response, start)
-            {
-                return Ok(batch);
+            let Some(response) = peers.ask(peer, request).await else { continue };
+            let Some((mut records, mut end)) = decode_batch(response, start) else { continue };
+            // Return to this member's own records as soon as possible.
+            let is_own = |rev: Revision| rev > start && self.is_readable_at(rev);
+            if let Some(at) = records.iter().position(|(rev, _)| is_own(*rev)) {
+                end = records[at].0;
+                records.truncate(at);
             }
+            if records.iter().any(|(rev, record)| self.contradicts_index(*rev, record)) {
+                continue;
+            }
+            for (rev, record) in records {
+                if *copies.entry(rev).or_insert_with(|| record.clone()) != record {
+                    return Err(conflict(&format!("a record of revision {}", rev.main)));
+                }
+            }
+            batch_end = Some(batch_end.map_or(end, |other| other.min(end)));
         }
-        Err(no_copy(&format!("the records from revision {} ({error})", start.main)))
+        let Some(end) = batch_end else {
+            return Err(no_copy(&format!("the records from revision {} ({error})", start.main)));
+        };
+        Ok((copies.into_iter().filter(|(rev, _)| *rev < end).collect(), end))
+    }
+
+    /// Returns `true` if this member's value log has an intact page at `rev`.
+    fn is_readable_at(&self, rev: Revision) -> bool {
+        let log_files = &self.set.log_files[self.set.log_file_at(rev)..];
+        ValueLogCursor::new(log_files, ReadMode::Streaming).seek(rev).is_ok()
+    }
+
+    /// Returns `true` if the old index is readable for this change, and has another checksum.
+    fn contradicts_index(&self, rev: Revision, record: &Record) -> bool {
+        let found = self.set.get(record.key(), rev.main, ReadMode::Blocking);
+        matches!(found, Ok(Some(it)) if it.rev == rev && it.checksum != checksum_of(record))
     }
 
     /// Asks the peers about the keys in `new` that neither the old index nor the history confirms,
@@ -179,12 +209,17 @@ impl TreeCheckpoint {
 
             let changes = Vec::from_iter(doubtful.iter().map(|(rev, key)| (*rev, &key[..])));
             let request = self.request(FetchKind::Deleted, changes);
+            let mut responses = Vec::new();
             for peer in 0..peers.count() {
-                let Some(response) = peers.ask(peer, request.clone()).await else { continue };
-                for ((_, key), is_deleted) in doubtful.iter().zip(response) {
-                    if is_deleted == 1 {
-                        deleted.insert(key.clone());
+                responses.extend(peers.ask(peer, request.clone()).await);
+            }
+            for (at, (rev, key)) in doubtful.into_iter().enumerate() {
+                let any_says = |what: u8| responses.iter().any(|it| it.get(at) == Some(&what));
+                if any_says(KEY_DELETED) {
+                    if any_says(KEY_LIVE) {
+                        return Err(conflict(&format!("a key of revision {}", rev.main)));
                     }
+                    deleted.insert(key);
                 }
             }
         }

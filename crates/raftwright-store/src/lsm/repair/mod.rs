@@ -67,9 +67,17 @@ enum FetchKind {
     /// piece of each record.
     Scan = 2,
     /// Asks whether the key of each change was deleted later, but no later than the sender's
-    /// revision. The response has one byte for each: 1 for yes, and 0 for no or unknown.
+    /// revision. The response has one byte for each: [`KEY_DELETED`], [`KEY_LIVE`] or
+    /// [`KEY_UNKNOWN`].
     Deleted = 3,
 }
+
+/// The responder cannot tell whether the key was deleted.
+const KEY_UNKNOWN: u8 = 0;
+/// The key was deleted after the change.
+const KEY_DELETED: u8 = 1;
+/// The change is still the newest version of its key at the sender's revision.
+const KEY_LIVE: u8 = 2;
 
 /// Consecutive records of the value log, and the revision at which the next batch starts.
 type Batch = (Vec<(Revision, Record)>, Revision);
@@ -175,12 +183,15 @@ impl TreeCheckpoint {
                     return unavailable();
                 }
                 for (rev, key) in fetch.changes {
-                    // An unreadable index leaves the question open.
-                    let is_absent = match self.set.get(&key, revision, ReadMode::Blocking) {
-                        Ok(found) => found.is_none_or(|entry| entry.is_tombstone()),
-                        Err(_) => false,
-                    };
-                    to.put_u8((is_absent && rev.main <= revision).into());
+                    to.put_u8(match self.set.get(&key, revision, ReadMode::Blocking) {
+                        Ok(Some(entry)) if !entry.is_tombstone() => {
+                            let is_live = entry.rev == rev && revision == fetch.revision;
+                            if is_live { KEY_LIVE } else { KEY_UNKNOWN }
+                        }
+                        Ok(_) if rev.main <= revision => KEY_DELETED,
+                        // This checkpoint is too old, or its index is unreadable.
+                        Ok(_) | Err(_) => KEY_UNKNOWN,
+                    });
                 }
             }
         }
