@@ -73,6 +73,8 @@ pub(super) struct FileRepair {
     wants_checkpoint: bool,
     /// Earliest time at which a blocked leader tries to transfer leadership.
     next_transfer_at: Time,
+    /// The target of the last leadership transfer.
+    last_successor: Option<NodeId>,
     /// The applied index at which this member was last blocked.
     blocked_at: Option<Index>,
     /// Whether a leader's snapshot is being received.
@@ -118,6 +120,14 @@ impl FileRepair {
         };
         // An attempt that is overdue is waiting for an event, which causes a step anyway.
         (deadline > self.last_step).then_some(deadline)
+    }
+
+    /// Picks the voter after the last target, or at first after `me`. `voters` must be ascending.
+    /// Every voter thus gets its turn, even if some cannot take over or pass leadership on.
+    fn next_successor(&mut self, me: NodeId, voters: &[NodeId]) -> Option<NodeId> {
+        let last = self.last_successor.unwrap_or(me);
+        self.last_successor = voters.iter().find(|id| **id > last).or(voters.first()).copied();
+        self.last_successor
     }
 
     /// Shortens the pause before the next attempt, because the new peer may have the missing data.
@@ -206,13 +216,20 @@ impl Replica {
         }
     }
 
-    /// Transfers leadership to the connected voter with the next higher ID, or else the lowest.
-    /// Leadership thus reaches every voter in turn, even if several of them pass it on.
+    /// Transfers leadership to the next connected voter in turn.
     fn transfer_to_next_voter(&mut self, now: Time) {
-        let voters =
-            || self.membership().voters.iter().copied().filter(|id| self.peers.is_linked(*id));
-        let to = voters().find(|id| *id > self.raft.id()).or_else(|| voters().next());
-        if to.is_some() && self.raft.handing_over().is_none() {
+        if self.raft.handing_over().is_some() {
+            return;
+        }
+        let voters: Vec<NodeId> = self
+            .membership()
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| self.peers.is_linked(*id))
+            .collect();
+        let to = self.file_repair.next_successor(self.raft.id(), &voters);
+        if to.is_some() {
             self.step_core(now, Input::TransferLeadership { to });
         }
     }
@@ -479,5 +496,20 @@ impl Replica {
         repair.error = None;
         // If the corruption keeps coming back, do not spend all the time on repairs.
         repair.next_attempt_at = now + repair.election_timeout;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FileRepair, NodeId};
+
+    #[test]
+    fn a_leader_whose_transfers_fail_tries_every_voter_in_turn() {
+        let mut repair = FileRepair::new(10);
+        let voters = [1, 3, 4].map(NodeId);
+        for expected in [3, 4, 1, 3] {
+            assert_eq!(repair.next_successor(NodeId(2), &voters), Some(NodeId(expected)));
+        }
+        assert_eq!(repair.next_successor(NodeId(2), &[]), None);
     }
 }
