@@ -37,6 +37,12 @@ pub(crate) struct Checkpoint {
     newest_messages: Vec<Bytes>,
 }
 
+/// Returns `true` if an item of `item_bytes` may be added to a batch of `batch_bytes`. A large item
+/// gets a batch of its own, because a frame has no room for anything else.
+pub(crate) const fn has_room(batch_bytes: usize, item_bytes: usize) -> bool {
+    batch_bytes == 0 || batch_bytes + item_bytes <= BATCH_BYTES
+}
+
 /// Appends a byte string with its length.
 pub(crate) fn put_piece(to: &mut Vec<u8>, piece: &[u8]) {
     to.put_u32_le(piece.len() as u32);
@@ -63,7 +69,7 @@ pub(crate) fn conflict(what: &str) -> io::Error {
 fn first_batch(messages: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
     let mut bytes = 0;
     let fits = |message: &Bytes| {
-        let is_in_batch = bytes < BATCH_BYTES;
+        let is_in_batch = has_room(bytes, message.len());
         bytes += message.len() + 4;
         is_in_batch
     };

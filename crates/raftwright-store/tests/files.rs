@@ -417,6 +417,22 @@ fn a_repair_does_not_adopt_the_message_of_a_wrong_peer() {
 }
 
 #[test]
+fn a_large_record_or_message_is_fetched_in_a_response_of_its_own() {
+    const LARGE: usize = 1_000_000;
+    let mut members = empty_members::<2>();
+    let (small, large) = (vec![b's'; 100_000], vec![b'l'; LARGE]);
+    let texts = [message(&small[..]), message(&large[..])];
+    apply_to_all(&mut members, [put("small", small), put("large", large)].into_iter().chain(texts));
+    let [mut member, peer] = members;
+    for name in member.file_names() {
+        member.disk.take_away(&name);
+    }
+    member.repair(&[&peer]).unwrap();
+    assert!((LARGE..LARGE + 1000).contains(&member.response_bytes_max));
+    assert!(saved(&member.store) == saved(&peer.store));
+}
+
+#[test]
 fn a_rebuilt_index_does_not_undo_a_rewind() {
     let [mut member] = empty_members();
     member.apply(&put("key", "old"));

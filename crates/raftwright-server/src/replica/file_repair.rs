@@ -31,6 +31,7 @@
 
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Time};
+use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
 use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, UserId};
 
 use super::jobs::Halt;
@@ -296,6 +297,11 @@ impl Replica {
         let step = match done {
             RepairDone::Step(attempt, step) if attempt == self.file_repair.attempt => step,
             RepairDone::Step(..) => return,
+            RepairDone::Response(origin, Ok(data)) if data.len() > RESPONSE_BYTES_MAX => {
+                // An oversized frame would make the peer close the connection.
+                let why = format!("the response is above the limit of {RESPONSE_BYTES_MAX} bytes");
+                return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(why));
+            }
             RepairDone::Response(origin, Ok(data)) => {
                 return self.ready.reply(origin, Answer::Fetched(data));
             }

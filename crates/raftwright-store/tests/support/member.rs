@@ -31,6 +31,8 @@ pub struct Member {
     /// A checkpoint that has been captured but not yet written, with the number of commands that it
     /// covers.
     pub captured: Option<(usize, Box<dyn Snapshot>)>,
+    /// Size of the largest response that a repair has received, in bytes.
+    pub response_bytes_max: usize,
     storage: Arc<Storage>,
     _dir: DataDir,
 }
@@ -67,7 +69,16 @@ impl Member {
         let storage = Storage::new(options);
         let store = empty_store().with_storage(&storage);
         let snapshots = log.snapshots;
-        Self { store, disk, snapshots, applied: 0, captured: None, storage, _dir: dir }
+        Self {
+            store,
+            disk,
+            snapshots,
+            applied: 0,
+            captured: None,
+            response_bytes_max: 0,
+            storage,
+            _dir: dir,
+        }
     }
 
     pub fn use_files(&mut self) {
@@ -175,6 +186,8 @@ impl Member {
                 RepairPoll::Ask(peer, request) => {
                     requests += 1;
                     response = peers[peer].open_checkpoint().1.respond(&request).ok();
+                    let bytes = response.as_ref().map_or(0, Bytes::len);
+                    self.response_bytes_max = self.response_bytes_max.max(bytes);
                 }
                 RepairPoll::Paused => {}
                 RepairPoll::Done(repaired) => break repaired,

@@ -29,7 +29,7 @@ use crate::Record;
 use crate::lsm::flush::SortedRunWriters;
 use crate::lsm::value_log::ValueLogCursor;
 use crate::lsm::{FileSet, IndexEntry, IndexKind, LsmTree, ReadMode, Revision, checksum_of};
-use crate::repair::{BATCH_BYTES, conflict, no_copy};
+use crate::repair::{conflict, has_room, no_copy};
 
 /// Memory for one buffered version, apart from its key, in bytes.
 const VERSION_BYTES: u64 = 256;
@@ -188,7 +188,7 @@ impl TreeCheckpoint {
         while versions.key().is_some() {
             let (mut doubtful, mut bytes) = (Vec::new(), 0);
             for _ in 0..ENTRIES_PER_STEP {
-                if versions.key().is_none() || bytes >= BATCH_BYTES {
+                if versions.key().is_none_or(|key| !has_room(bytes, key.len())) {
                     break;
                 }
                 let Some(entry) = versions.consume_key(u64::MAX)? else { continue };

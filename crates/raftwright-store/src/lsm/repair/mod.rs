@@ -21,7 +21,7 @@ use raftwright_server::{ListedFile, RepairPeers, StateFiles};
 use super::value_log::{ValueLogCursor, key_of};
 use super::{FileSet, IndexKind, ReadMode, Revision, Storage};
 use crate::Record;
-use crate::repair::{BATCH_BYTES, put_piece, take_piece};
+use crate::repair::{BATCH_BYTES, has_room, put_piece, take_piece};
 
 /// The LSM tree of a checkpoint. Any of its files may be corrupt.
 pub(crate) struct TreeCheckpoint {
@@ -156,10 +156,12 @@ impl TreeCheckpoint {
         match fetch.kind {
             FetchKind::Records => {
                 for copy in self.copies(fetch.changes.iter().map(|(rev, _)| *rev)) {
-                    put_piece(&mut to, copy.as_deref().unwrap_or(&[]));
-                    if to.len() > 2 * BATCH_BYTES {
+                    let copy = copy.unwrap_or_default();
+                    // The sender has sized its batch without the framing, hence the margin.
+                    if !to.is_empty() && to.len() + copy.len() > 2 * BATCH_BYTES {
                         break;
                     }
+                    put_piece(&mut to, &copy);
                 }
             }
             FetchKind::Scan => {
@@ -233,6 +235,9 @@ impl TreeCheckpoint {
                 Err(error) if records.is_empty() => return Err(error),
                 Err(_) => break,
             };
+            if !has_room(bytes, entry.value.len()) {
+                break;
+            }
             let rev = entry.key.rev;
             if rev.next() == rev {
                 return Err(log_file.missing(rev));

@@ -14,7 +14,7 @@ use crate::Record;
 use crate::lsm::sstable::{Entry, SsTableWriter, TableKind};
 use crate::lsm::value_log::{ValueLogFile, key_of};
 use crate::lsm::{IndexKind, ReadMode, Revision, checksum_of};
-use crate::repair::{BATCH_BYTES, no_copy, take_piece};
+use crate::repair::{has_room, no_copy, take_piece};
 
 /// Number of index entries that are visited between two pauses.
 pub(super) const ENTRIES_PER_STEP: u64 = 1 << 16;
@@ -57,7 +57,7 @@ impl TreeCheckpoint {
         let mut rest = &wanted[..];
         while !rest.is_empty() {
             let (mut count, mut bytes) = (0, 0);
-            while count < rest.len() && bytes < BATCH_BYTES {
+            while count < rest.len() && has_room(bytes, rest[count].size as usize) {
                 bytes += rest[count].size as usize;
                 count += 1;
             }
