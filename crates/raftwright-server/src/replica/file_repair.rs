@@ -72,8 +72,10 @@ pub(super) struct FileRepair {
     next_attempt_at: Time,
     /// Whether to take a new checkpoint before the next attempt.
     wants_checkpoint: bool,
-    /// Earliest time at which a blocked leader tries to transfer leadership.
+    /// Earliest time at which a leader that cannot apply entries tries to transfer leadership.
     next_transfer_at: Time,
+    /// When the new state began to replay the log, if it is doing so.
+    replaying_since: Option<Time>,
     /// The target of the last leadership transfer.
     last_successor: Option<NodeId>,
     /// The applied index at which this member was last blocked.
@@ -170,7 +172,10 @@ impl Replica {
 
     /// Advances the repair, or starts an attempt if one is due.
     pub(super) fn continue_file_repair(&mut self, now: Time) {
-        self.file_repair.last_step = now;
+        let repair = &mut self.file_repair;
+        repair.last_step = now;
+        repair.replaying_since =
+            repair.is_replaying().then_some(repair.replaying_since.unwrap_or(now));
         if self.jobs.has_halted() || self.diverged_at.is_some() {
             return self.cancel_attempt();
         }
@@ -181,6 +186,11 @@ impl Replica {
         }
         if self.machine.is_blocked() {
             self.step_aside(now);
+        } else if let Some(since) = self.file_repair.replaying_since
+            && since + self.file_repair.election_timeout <= now
+        {
+            // Nothing is applied during the replay, so a leader would stall all writes.
+            self.give_up_leadership(now);
         }
 
         match self.file_repair.phase {
@@ -211,6 +221,11 @@ impl Replica {
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
         self.step_core(now, Input::Applied(self.log.bound));
+        self.give_up_leadership(now);
+    }
+
+    /// Starts a leadership transfer if this member is the leader, unless it has just tried one.
+    fn give_up_leadership(&mut self, now: Time) {
         if self.raft.is_leader() && self.file_repair.next_transfer_at <= now {
             self.file_repair.next_transfer_at = now + 2 * self.file_repair.election_timeout;
             self.transfer_to_next_voter(now);
