@@ -380,6 +380,21 @@ impl StateFile {
         Ok(())
     }
 
+    /// Returns `true` if this is a stand-in for a missing file.
+    pub(super) const fn is_missing(&self) -> bool {
+        self.file.is_none()
+    }
+
+    /// Returns what exists of the chunk at `offset`, at which [`Self::read_all`] found corruption.
+    pub(super) fn read_unverified_chunk(&self, offset: u64) -> Result<Vec<u8>, SnapshotError> {
+        let Some(file) = &self.file else { return Err(self.damaged(offset, MISSING)) };
+        let mut bytes = vec![0; (self.id.bytes - offset).min(SECTION_BYTES_MAX as u64) as usize];
+        let failed = |source| SnapshotError::Io { doing: "read", path: self.path.clone(), source };
+        let length = file.read_at(&mut bytes, self.base + offset).map_err(failed)?;
+        bytes.truncate(length);
+        Ok(bytes)
+    }
+
     /// Frees the space of a scratch file after a snapshot has copied it, so that a restore does not
     /// need twice the disk space.
     pub(super) fn discard_if_scratch(&self) {

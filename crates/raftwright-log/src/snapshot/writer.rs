@@ -100,7 +100,19 @@ fn copy_into(
     let failed = |source| store.error(&temporary.name, "write", source);
     let copy = store.disk.create(&temporary.name).map_err(failed)?;
     let mut copy = StreamedFile::new(copy, Writing::Cached);
-    file.read_all(|bytes| copy.append(bytes).map_err(failed))?;
+    let mut offset = 0;
+    let read = file.read_all(|bytes| {
+        offset += bytes.len() as u64;
+        copy.append(bytes).map_err(failed)
+    });
+    match read {
+        // A corrupt file of this directory was pruned while it was in use. A repair opens files by
+        // name, and needs the intact parts.
+        Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) && !file.is_missing() => {
+            copy.append(&file.read_unverified_chunk(offset)?).map_err(failed)?;
+        }
+        read => read?,
+    }
     copy.finish().map_err(failed)?;
     store.rename(&temporary.name, &file.id.file_name())
 }
