@@ -388,6 +388,13 @@ impl Replica {
     fn continue_replay(&mut self, now: Time) {
         let Phase::Replaying(slot) = &mut self.file_repair.phase else { return };
         let Some(machine) = slot.take() else { return };
+        let base = machine.restored_snapshot().map_or(Index(0), |base| base.at.index);
+        if base < self.snapshots.newest.index {
+            // A checkpoint that was already under way has overtaken a leader's snapshot, and the
+            // log that the new state needs may be gone.
+            self.needs_step = true;
+            return self.cancel_attempt();
+        }
         let (replayed, applied) = (machine.applied(), self.machine.applied());
         if replayed < applied {
             let bytes_max = self.limits.apply_bytes_max;
@@ -407,7 +414,6 @@ impl Replica {
         } else if !self.snapshots.is_changing() {
             // The old checkpoint is about to be deleted, so the new one must be usable after a
             // crash. That requires its last entry to be durable in the log.
-            let base = machine.restored_snapshot().map_or(Index(0), |base| base.at.index);
             if base <= self.raft.durable_index() {
                 return self.switch_to(now, machine);
             }
