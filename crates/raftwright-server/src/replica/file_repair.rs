@@ -370,6 +370,12 @@ impl Replica {
 
     /// Handles the request of a peer that is repairing its checkpoint at the index `checkpoint`.
     pub(super) fn serve_fetch(&mut self, origin: Origin, checkpoint: Index, request: Bytes) {
+        // A response can contain deleted values. A client's fetch is never forwarded, so a
+        // forwarded one is a member's own.
+        if !origin.forwarded {
+            let what = "only a member of the cluster may fetch data for a repair".into();
+            return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));
+        }
         if self.persistence() != Persistence::Files || !self.trusts_own_files() {
             let what = "this member has no files that are known to be correct".into();
             return self.ready.refuse(origin, Outcome::NotApplied, Reason::Invalid(what));

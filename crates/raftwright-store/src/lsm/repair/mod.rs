@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use raftwright_server::{ListedFile, RepairPeers, StateFiles};
 
+use self::value_log::ENTRIES_PER_STEP;
 use super::value_log::{ValueLogCursor, key_of};
 use super::{FileSet, IndexKind, ReadMode, Revision, Storage};
 use crate::Record;
@@ -100,6 +101,9 @@ impl Fetch {
             changes: Vec::new(),
         };
         while !from.is_empty() {
+            if fetch.changes.len() as u64 == ENTRIES_PER_STEP {
+                return None;
+            }
             fetch.changes.push((take_revision(&mut from)?, take_piece(&mut from)?));
         }
         Some(fetch)

@@ -16,7 +16,8 @@ use crate::lsm::value_log::{ValueLogFile, key_of};
 use crate::lsm::{IndexKind, ReadMode, Revision, checksum_of};
 use crate::repair::{has_room, no_copy, take_piece};
 
-/// Number of index entries that are visited between two pauses.
+/// Number of index entries that are visited between two pauses. It also limits the number of
+/// changes in a request.
 pub(super) const ENTRIES_PER_STEP: u64 = 1 << 16;
 
 /// What the index knows about a live record.
@@ -57,7 +58,9 @@ impl TreeCheckpoint {
         let mut rest = &wanted[..];
         while !rest.is_empty() {
             let (mut count, mut bytes) = (0, 0);
-            while count < rest.len() && has_room(bytes, rest[count].size as usize) {
+            while count < rest.len().min(ENTRIES_PER_STEP as usize)
+                && has_room(bytes, rest[count].size as usize)
+            {
                 bytes += rest[count].size as usize;
                 count += 1;
             }
