@@ -205,7 +205,7 @@ const FAULTS: &[Fault] = &[
     Fault {
         name: "replaced log",
         kinds: &["files_lost"],
-        inject: |lab| lab.shell("cd $DIR/member && cp -r wal copy && mv wal old && mv copy wal"),
+        inject: |lab| lab.shell("cd $DIR/member && mv wal old && mkdir wal && cp old/*.seg wal"),
         repair: |lab| {
             lab.kill();
             lab.shell("cd $DIR/member && rm -r wal && mv old wal");
