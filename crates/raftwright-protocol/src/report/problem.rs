@@ -224,7 +224,9 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         _ => {}
     }
 
-    if status.signals.apply_wait_ms > status.signals.patience_ms() && !status.is_out_of_service() {
+    // A member that is out of service or waits for its disk already reports the cause.
+    let is_explained = status.is_out_of_service() || stats.log_write_ms > election_timeout;
+    if status.signals.apply_wait_ms > status.signals.patience_ms() && !is_explained {
         let details = format!(
             "it has not applied entry {}, which was committed at least {} ago",
             status.applied_index.next(),
