@@ -190,7 +190,7 @@ impl Replica {
             && since + self.file_repair.election_timeout <= now
         {
             // Nothing is applied during the replay, so a leader would stall all writes.
-            self.give_up_leadership(now);
+            self.transfer_if_due(now);
         }
 
         match self.file_repair.phase {
@@ -221,11 +221,11 @@ impl Replica {
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
         self.step_core(now, Input::Applied(self.log.bound));
-        self.give_up_leadership(now);
+        self.transfer_if_due(now);
     }
 
     /// Starts a leadership transfer if this member is the leader, unless it has just tried one.
-    fn give_up_leadership(&mut self, now: Time) {
+    fn transfer_if_due(&mut self, now: Time) {
         if self.raft.is_leader() && self.file_repair.next_transfer_at <= now {
             self.file_repair.next_transfer_at = now + 2 * self.file_repair.election_timeout;
             self.transfer_to_next_voter(now);
