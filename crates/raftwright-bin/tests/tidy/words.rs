@@ -11,6 +11,7 @@ const SLEEPERS: &[(&str, &str)] = &[
     ("crates/raftwright-testkit/e2e/leases.rs", "its clients renew their leases at intervals"),
     ("crates/raftwright-log/examples/floor.rs", "it measures for a given time"),
     ("crates/raftwright-bin/tests/system/faults/lab.rs", "its proxy imitates a slow link"),
+    ("crates/raftwright-bin/tests/system/faults/surfaces.rs", "it measures scheduling delays"),
     ("crates/raftwright/src/net/connection.rs", "it tests the order of events after a deadline"),
 ];
 
