@@ -111,6 +111,10 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("sync {dir}"), self.disk.sync_dir(dir))
     }
 
+    fn find_loss(&self) -> Option<String> {
+        self.disk.find_loss()
+    }
+
     fn free_space(&self) -> io::Result<Space> {
         self.recorder.record(format_args!("free"), self.disk.free_space())
     }
