@@ -193,6 +193,7 @@ pub mod report {
         RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,
     };
     pub use raftwright_protocol::report::backup::BackupStatus;
+    pub use raftwright_protocol::report::host::{Host, Link, Resource};
     pub use raftwright_protocol::report::signals::{Contact, Signals};
     pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
     pub use raftwright_protocol::stats::{BUCKETS_US, Counters, Durations, Probes, Stats};
