@@ -114,6 +114,7 @@ impl Admission for Store {
         if let Some(txn) = scanning_txn(command) {
             self.map.check_scans(&txn, ahead)?;
         }
+        self.map.check_deletions(command)?;
         self.check_alarms(command)?;
         self.check_memory_for_leases(command)?;
         self.admit_by_size(command, ahead)

@@ -92,8 +92,9 @@ pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView, RECORD_BYTES,
-    ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress, SalvageSummary, SizeOf,
+    BATCH_BYTES, BATCH_KEYS, Batch, FileStats, KeyChange, Lease, Loss, MapImport, MapView,
+    RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
+    SalvageSummary, SizeOf,
 };
 pub use permissions::permits_txn;
 pub use retention::Retention;
@@ -225,8 +226,35 @@ impl Store {
 
     /// Returns `true` if the key-value store keeps all records in memory until they are compacted.
     #[must_use]
-    pub const fn is_in_memory(&self) -> bool {
+    pub fn is_in_memory(&self) -> bool {
         self.map.is_in_memory()
+    }
+
+    /// Returns measurements of the files and the cache, without reading the disk.
+    #[must_use]
+    pub fn file_stats(&self) -> FileStats {
+        self.map.file_stats()
+    }
+
+    /// Starts to remove all compacted history from this member's files. The work runs through
+    /// [`FileStorage::file_needs`], like all background work, and commands continue meanwhile.
+    pub fn defragment(&self) {
+        self.map.defragment();
+    }
+
+    /// Returns `true` until the work of [`Self::defragment`] is done, and a checkpoint has been
+    /// captured that releases the old files.
+    #[must_use]
+    pub fn is_defragmenting(&self) -> bool {
+        self.map.is_defragmenting()
+    }
+
+    /// Starts reading the index pages that `command` will need, without waiting for the disk. Does
+    /// nothing if the whole index fits in the cache.
+    pub fn prefetch(&self, command: &Bytes) {
+        if self.map.is_index_cold() {
+            self.map.prefetch(command);
+        }
     }
 
     /// Returns a view of the current state of the key-value store. Records are shared, not copied.
@@ -539,7 +567,7 @@ impl StateMachine for Store {
 }
 
 impl FileStorage for Store {
-    // A restore loads a small store into memory, which would double the configured cache size.
+    // A restore loads all messages and the keys of all leases, which would double their memory.
     // The simulator restores checkpoints at every restart instead.
     const CHECKS_CHECKPOINTS: bool = false;
 

@@ -22,7 +22,6 @@ fn options(chance: &mut Chance) -> StorageOptions {
     let mut one_of = |choices: &[u64]| choices[chance.below(choices.len() as u64) as usize];
     StorageOptions {
         cache_bytes: one_of(&[0, 2000, 1 << 20]),
-        in_memory_bytes: one_of(&[0, 0, 10_000, 40_000]),
         memtable_bytes: one_of(&[300, 2000, 8000]),
         page_bytes: one_of(&[1, 200, 1000]) as usize,
         compresses: one_of(&[0, 1]) == 1,

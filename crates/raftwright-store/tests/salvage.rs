@@ -141,7 +141,7 @@ impl Original {
             disk.damage(name, &mut corrupt);
         }
 
-        let mut member = Member::new(2, StorageOptions { in_memory_bytes: 1 << 20, ..SMALL });
+        let mut member = Member::new(2, SMALL);
         let mut salvage = Salvage::new(SMALL, Arc::new(|_, _, _| {}));
         salvage.use_files(member.snapshots.state_files());
         let reader = snapshots.open(snapshots.list().expect("a list")[0]).expect("intact");

@@ -13,9 +13,10 @@
 //!
 //! | budget | fraction | of |
 //! |---|---|---|
-//! | [`default_quota`](DiskBudget::default_quota) | 1/3 | the volume |
-//! | [`keys_and_history`](DiskBudget::keys_and_history) | 1/3 | free space + state files - reserve |
+//! | [`default_quota`](DiskBudget::default_quota) | 3/4 | the volume |
+//! | [`keys_and_history`](DiskBudget::keys_and_history) | 1/2 | free space + state files - reserve |
 //! | [`history_min`](DiskBudget::history_min) | 1/32 | free space + state files - reserve |
+//! | [`deletion_reserve`](DiskBudget::deletion_reserve) | 1/6 | free space + state files |
 //! | [`memtable`](DiskBudget::memtable) | 1/64 | free space + state files |
 //! | [`log_segment`](DiskBudget::log_segment) | 1/32 | free space + log |
 //! | [`log_below_snapshot`](DiskBudget::log_below_snapshot) | 1/16 | free space + log |
@@ -23,23 +24,15 @@
 //! | [`log_for_peers`](DiskBudget::log_for_peers) | 1/2 | free space + log |
 //! | [`log_between_checkpoints`](DiskBudget::log_between_checkpoints) | 1/8 | free space |
 //!
-//! In the worst case, the budgets add up to slightly less than the whole volume:
-//!
-//! - 2/3 for the state files. Including dead records and the index, they take up to twice the size
-//!   of the keys and their history.
-//! - 1/64 for the next memtable flush.
-//! - 1/16 + 1/8 for the log.
-//! - 1/8 for the log's four spare (preallocated) segments.
-//!
-//! Log entries that are retained for a backup or a lagging peer are not part of this sum, because
-//! they are released when free space runs low.
+//! The budgets need not add up to the volume. The log shrinks as the state files grow, and the
+//! state files tolerate less garbage as the free space runs low.
 //!
 //! The *reserve* is the free space that writes of new data must leave, so that data can still be
 //! deleted from a full volume:
 //!
 //! | reserve for | bytes |
 //! |---|---|
-//! | [deleting all keys](reserve_for_deletion) | 6 times the index, plus one value-log file |
+//! | the state files | what the state machine asks for |
 //! | [a standby's import](reserve_for_import) | 1.5 times the staged records |
 //! | [the spare segments of the log](reserve_with_spares) | a quarter on top of the above, plus four small segments |
 
@@ -87,12 +80,15 @@ pub struct DiskUsage {
 pub struct DiskBudget {
     /// Quota for keys and history if the operator does not set one. Depends on `size`.
     pub default_quota: u64,
-    /// Combined size of keys and history above which the history is compacted. Depends on `free`,
+    /// Disk space of keys and history above which the history is compacted. Depends on `free`,
     /// `file_bytes` and `reserved_bytes`.
     pub keys_and_history: u64,
     /// Amount of history that is kept even if the keys alone exceed `keys_and_history`. Depends on
     /// `free`, `file_bytes` and `reserved_bytes`.
     pub history_min: u64,
+    /// Free space that may be reserved for the tombstones of keys. Depends on `free` and
+    /// `file_bytes`.
+    pub deletion_reserve: u64,
     /// Size of a memtable, which also determines how much garbage is tolerated in the state files.
     /// Depends on `free` and `file_bytes`.
     pub memtable: u64,
@@ -180,9 +176,10 @@ impl DiskBudget {
         let for_files = usage.free.plus(usage.file_bytes);
         let for_records = for_files.minus(usage.reserved_bytes);
         Self {
-            default_quota: usage.size.fraction(3),
-            keys_and_history: for_records.fraction(3),
+            default_quota: usage.size.minus(usage.size.fraction(4)).as_limit(),
+            keys_and_history: for_records.fraction(2),
             history_min: for_records.fraction(32),
+            deletion_reserve: for_files.fraction(6),
             memtable: for_files.fraction(64),
             log_segment: for_log.fraction(32),
             log_below_snapshot: for_log.fraction(16),
@@ -191,16 +188,6 @@ impl DiskBudget {
             log_between_checkpoints: usage.free.fraction(8),
         }
     }
-}
-
-/// Returns the free bytes that an LSM tree needs to delete all its keys and reclaim their space.
-/// `index_bytes` is the size of its sorted runs. `gc_bytes` is the size of the one value-log file
-/// that its GC rewrites at a time.
-#[must_use]
-pub const fn reserve_for_deletion(index_bytes: u64, gc_bytes: u64) -> u64 {
-    // The index is compressed, so the deletion records in the value log take about 3 times its
-    // size. The tombstones take its size once, and compacting all sorted runs takes it twice.
-    6 * index_bytes + gc_bytes
 }
 
 /// Returns the free bytes that a standby cluster needs to build a new value log and index during an
@@ -234,19 +221,6 @@ mod tests {
     /// Returns the maximum number of spares: the log keeps up to twice the configured number.
     fn spares_max() -> u64 {
         2 * Options::default().spares as u64
-    }
-
-    #[test]
-    fn the_shares_fit_into_the_volume() {
-        for bytes in SIZES {
-            let space = Space::Bytes(bytes);
-            let budget =
-                DiskBudget::of(DiskUsage { size: space, free: space, ..DiskUsage::default() });
-            let files = 2 * budget.default_quota.max(budget.keys_and_history) + budget.memtable;
-            let log = budget.log_below_snapshot + budget.log_between_checkpoints;
-            assert!(files + log + spares_max() * budget.log_segment <= bytes, "{budget:?}");
-            assert!(budget.history_min <= budget.keys_and_history, "{budget:?}");
-        }
     }
 
     #[test]

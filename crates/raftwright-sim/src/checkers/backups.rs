@@ -33,13 +33,8 @@ use crate::host::observed_store::{StoreLimits, StoreObserver};
 
 /// Storage options for a restore. The sizes are tiny, so that a restore has to flush memtables and
 /// run LSM compactions.
-const STORAGE: StorageOptions = StorageOptions {
-    cache_bytes: 0,
-    in_memory_bytes: 0,
-    memtable_bytes: 500,
-    page_bytes: 200,
-    compresses: false,
-};
+const STORAGE: StorageOptions =
+    StorageOptions { cache_bytes: 0, memtable_bytes: 500, page_bytes: 200, compresses: false };
 
 #[derive(Debug, Default)]
 pub(crate) struct BackupChecker {

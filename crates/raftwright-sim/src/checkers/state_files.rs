@@ -140,11 +140,7 @@ impl Checkers {
             format!("host {host} cannot restore checkpoint {}: {error}", info.id)
         };
 
-        // Cover both modes: load half of the checkpoints into memory, and read the others from
-        // their files.
-        let in_memory_bytes = if info.id.index.0.is_multiple_of(2) { 0 } else { u64::MAX };
-        let storage =
-            Storage::new(StorageOptions { in_memory_bytes, ..StorageOptions::for_cache(1 << 20) });
+        let storage = Storage::new(StorageOptions::for_cache(1 << 20));
         let limits = StoreLimits { storage: Some(storage), ..StoreLimits::default() };
         let (mut machine, observer) = self.snapshots.empty_machine(limits);
         restore_from_reader(&reader, &mut machine).map_err(failed)?;

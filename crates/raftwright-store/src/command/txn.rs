@@ -118,6 +118,9 @@ pub enum Op {
 }
 
 impl Keys {
+    /// Selects all keys.
+    pub const ALL: Self = Self::From(Bytes::new());
+
     /// Selects all keys that start with `prefix`. An empty prefix selects all keys.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {

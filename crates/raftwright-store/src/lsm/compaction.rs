@@ -1,95 +1,169 @@
-//! LSM compaction: merges adjacent sorted runs into one, and drops the versions that no read can
-//! see any more.
+//! LSM compaction: merges index files into the next level, and drops the versions that no read can
+//! see any more. `planner.rs` chooses the files.
 //!
-//! Every flush adds a sorted run to the index, and a lookup may have to search all of them. LSM
-//! compaction keeps their number small. It is size-tiered: only runs of comparable size are merged,
-//! so a large run is rarely rewritten.
+//! # Example
 //!
-//! For example, suppose the runs have 1000, 100, 100, 100 and 100 entries, oldest first. The first
-//! run is larger than all newer runs combined, so it is left alone. The other four are merged into
-//! one run of at most 400 entries.
+//! The file `[c..r]` overlaps three files of the next level. If a task could merge only two, it
+//! would write the keys from `p` on back to the upper level:
+//!
+//! ```text
+//!           before                            after
+//! upper         [c ............ r]                            [p..r]
+//! lower     [a..f]  [g..m]  [p..z]            [a..e] [f..n]   [p..z]
+//! ```
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use raftwright_server::{StateFiles, Writing};
+use raftwright_server::StateFiles;
 
-use super::sorted_run::SortedRun;
-use super::sstable::SsTableWriter;
-use super::{IndexKind, LsmTree, MergeIterator, ReadMode};
+use super::index::BOTTOM;
+use super::index_file::bound_of;
+use super::sorted_run::{SortedRun, SortedRunWriter};
+use super::sstable::Summary;
+use super::{FileSet, IndexEntry, LsmTree, MergeIterator, ReadMode, Revision};
+use crate::Keys;
 
-/// Minimum number of sorted runs that are merged because of their sizes. A lower number would
-/// increase write amplification.
-const RUNS_MIN: usize = 4;
+/// Merging one entry takes about as long as copying this many bytes of the value log.
+const ENTRY_COST: u64 = 256;
+
+/// The files of an LSM compaction. Levels are positions in `Index::levels`.
+#[derive(Debug)]
+pub(super) struct CompactionPlan {
+    /// Parts of adjacent sorted runs.
+    pub(super) inputs: Vec<SortedRun>,
+    /// The level that receives the merged files.
+    pub(super) level: usize,
+    /// The keys from this bound on overlap files that are not inputs, so they return to this level.
+    pub(super) remainder: Option<(Box<[u8]>, usize)>,
+}
 
 /// An LSM compaction in progress.
 #[derive(Debug)]
 pub(super) struct Compaction {
-    /// The input runs, oldest first.
-    pub(super) index: IndexKind,
-    pub(super) runs: Vec<SortedRun>,
+    plan: CompactionPlan,
     gc_watermark: u64,
     versions: MergeIterator,
-    writer: SsTableWriter,
+    merged: SortedRunWriter,
+    remainder: SortedRunWriter,
+    dead: DeadBytes,
 }
 
-/// Returns the sorted runs that should be merged, if any. `runs` is ordered oldest first.
-///
-/// The result starts at the oldest run that is no larger than all newer runs combined, and includes
-/// those newer runs. With this rule, run sizes shrink geometrically from old to new, so an index of
-/// n entries has about log n runs.
-pub(super) fn due_for_compaction(runs: &[SortedRun]) -> Option<&[SortedRun]> {
-    let mut newer: u64 = runs.iter().map(SortedRun::entries).sum();
-    for (first, run) in runs.iter().enumerate() {
-        newer -= run.entries();
-        if run.entries() <= newer {
-            let due = &runs[first..];
-            return (due.len() >= RUNS_MIN).then_some(due);
-        }
-    }
-    None
+/// Sums the sizes of the records that a compaction drops from the index, by value-log file.
+#[derive(Debug)]
+struct DeadBytes {
+    /// For the end of each file's span: the file's `measured_at`, and the bytes so far.
+    by_end: BTreeMap<Revision, (u64, u64)>,
 }
 
 impl Compaction {
-    /// Starts merging `runs`, which must be adjacent in the index.
     pub(super) fn begin(
+        plan: CompactionPlan,
+        set: &FileSet,
         tree: &LsmTree,
         dir: &StateFiles,
-        index: IndexKind,
-        runs: &[SortedRun],
-        gc_watermark: u64,
     ) -> io::Result<Self> {
-        let versions = MergeIterator::new(runs, b"", ReadMode::Streaming)?;
-        // Every put reads the index, so write the new run through the page cache to keep it warm.
-        let writer = SsTableWriter::new(index.kind(), dir, Writing::Cached, &tree.storage);
-        Ok(Self { index, runs: runs.to_vec(), gc_watermark, versions, writer })
+        let gc_watermark = set.point.gc_watermark;
+        let file_bytes = set.file_sizes(&tree.storage).index;
+        let mut merged = SortedRunWriter::new(dir, &tree.storage, file_bytes);
+        if plan.level == BOTTOM {
+            merged.merged_through = gc_watermark;
+        }
+        let by_end = set.log_files.iter().map(|it| (it.end, (it.measured_at, 0))).collect();
+        Ok(Self {
+            versions: MergeIterator::new(
+                &plan.inputs,
+                &Keys::ALL,
+                Summary::ANY,
+                ReadMode::Streaming,
+            )?,
+            plan,
+            gc_watermark,
+            merged,
+            remainder: SortedRunWriter::new(dir, &tree.storage, file_bytes),
+            dead: DeadBytes { by_end },
+        })
     }
 
-    /// Merges up to `entries` more entries. Returns `true` once the input is exhausted.
-    pub(super) fn advance(&mut self, entries: usize) -> io::Result<bool> {
-        for _ in 0..entries {
-            if self.versions.key().is_none() {
-                return Ok(true);
+    /// Does work that is equivalent to copying `bytes`. Returns `true` once the input is exhausted.
+    pub(super) fn advance(&mut self, bytes: u64) -> io::Result<bool> {
+        let mut cost = 0;
+        while self.versions.key().is_some() {
+            if cost >= bytes {
+                return Ok(false);
             }
-            if let Some((entry, key_count_delta)) = self.versions.next_live(self.gc_watermark)? {
-                entry.encode(self.versions.consumed_key(), key_count_delta, |entry| {
-                    self.writer.push(entry)
-                })?;
+            let live = self.versions.next_live(self.gc_watermark, |dropped, died_at| {
+                self.dead.add(dropped, died_at);
+                cost += ENTRY_COST;
+            })?;
+            let key = self.versions.consumed_key();
+            if let Some((entry, weight)) = live {
+                let to = match &self.plan.remainder {
+                    Some((from, _)) if *bound_of(key) >= **from => &mut self.remainder,
+                    _ => &mut self.merged,
+                };
+                to.push(key, &entry, weight)?;
+                cost += ENTRY_COST.max(key.len() as u64);
             }
         }
-        Ok(false)
+        Ok(true)
     }
 
-    /// Makes the merged run durable and publishes it in place of the input runs.
+    /// Makes the new files durable and publishes them in place of the inputs.
     pub(super) fn finish(self, tree: &LsmTree) -> io::Result<()> {
-        let Self { index, runs: old, writer, .. } = self;
-        let merged = writer.finish()?.map(SortedRun);
-        tree.publish(old.iter().map(|run| run.0.file.bytes()).sum(), |set| {
-            let runs = set.runs_mut(index);
-            let first = runs.iter().position(|run| Arc::ptr_eq(&run.0, &old[0].0));
-            let first = first.expect("no other compaction replaces the input runs");
-            runs.splice(first..first + old.len(), merged);
+        let Self { plan, dead, .. } = self;
+        let (merged, remainder) = (self.merged.finish()?, self.remainder.finish()?);
+        let levels = &tree.newest().index.levels;
+        check_place(&plan, &merged, &levels[plan.level])?;
+        if let Some((_, level)) = plan.remainder {
+            check_place(&plan, &remainder, &levels[level])?;
+        }
+
+        let replaced_bytes = plan.inputs.iter().map(SortedRun::bytes).sum();
+        tree.storage.counters.count_rewritten(merged.bytes() + remainder.bytes());
+        tree.publish(replaced_bytes, |set| {
+            for input in &plan.inputs {
+                set.index.remove(input);
+            }
+            set.index.levels[plan.level].insert(merged);
+            if let Some((_, level)) = plan.remainder {
+                set.index.levels[level].insert(remainder);
+            }
+            for log_file in &mut set.log_files {
+                // If the GC has measured the file in the meantime, its counter is exact already.
+                if let Some(&(measured_at, bytes)) = dead.by_end.get(&log_file.end)
+                    && measured_at == log_file.measured_at
+                {
+                    log_file.dead_bytes = log_file.record_bytes().min(log_file.dead_bytes + bytes);
+                }
+            }
         });
         Ok(())
+    }
+}
+
+/// Checks that the files of `new` overlap only inputs in `level`. Otherwise, the checkpoint has
+/// described an input wrongly.
+fn check_place(plan: &CompactionPlan, new: &SortedRun, level: &SortedRun) -> io::Result<()> {
+    let (Some(first), Some(last)) = (new.files.first(), new.files.last()) else { return Ok(()) };
+    let inputs = || plan.inputs.iter().flat_map(|run| &run.files);
+    for file in &level.files[level.overlapping(&first.first, &last.last)] {
+        if !inputs().any(|input| Arc::ptr_eq(input, file)) {
+            return Err(file.table.damage("the keys of two index files overlap"));
+        }
+    }
+    Ok(())
+}
+
+impl DeadBytes {
+    /// Counts the record of a dropped entry, which has been dead since the revision `died_at`.
+    fn add(&mut self, entry: &IndexEntry, died_at: u64) {
+        // The last measurement of the file has already counted or removed what was dead by then.
+        if let Some((_, (measured_at, bytes))) = self.by_end.range_mut(entry.rev.next()..).next()
+            && died_at > *measured_at
+        {
+            *bytes += u64::from(entry.size);
+        }
     }
 }

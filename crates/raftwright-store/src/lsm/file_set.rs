@@ -1,7 +1,7 @@
 //! An immutable list of the LSM tree's files, and the reads that combine several of those files.
 //!
-//! A [`FileSet`] lists the value-log files, which hold the records, and the sorted runs, which
-//! index the records by key. Flushes and background work never modify a published set. They publish
+//! A [`FileSet`] lists the value-log files, which hold the records, and the files of the
+//! index, which finds the records by key. Flushes and background work never modify a published set. They publish
 //! a new set instead, so a reader can keep using the old set without a lock.
 
 use std::io;
@@ -10,44 +10,34 @@ use std::sync::Arc;
 
 use raftwright_server::{ListedFile, Span};
 
-use super::sorted_run::{IndexEntry, SortedRun};
-use super::sstable::{KeyHash, SsTable, TableKind, TableMetadata};
+use super::index::Index;
+use super::sstable::{SsTable, TableKind, TableMetadata};
 use super::value_log::{ValueLogCursor, ValueLogFile, key_of};
-use super::{FlushPoint, MergeIterator, ReadMode, Revision, Storage};
+use super::{FlushPoint, IndexEntry, ReadMode, Revision, Storage};
 use crate::snapshot_codec::damage_error;
 use crate::{Keys, Record};
 
-/// Selects one of the two indexes. Each index is a list of sorted runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IndexKind {
-    /// The main index, which covers all keys.
-    Keys,
-    /// The index of the keys that are attached to a lease. In this index, attaching a key to a
-    /// lease counts as creating the key, and detaching it counts as deleting it.
-    Leased,
-}
+/// The files of a large store are larger, so that there are about this many of each kind.
+const FILES_OF_LARGE_STORE: u64 = 1024;
+
+/// Lower bound for the size of an index file, in bytes. Only tiny memtables reach it.
+const INDEX_FILE_BYTES_MIN: u64 = 256;
 
 /// The files that together contain all changes up to a [`FlushPoint`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileSet {
     /// The value-log files, in revision order.
     pub(super) log_files: Vec<ValueLogFile>,
-    /// The sorted runs of each [`IndexKind`], oldest first.
-    runs: [Vec<SortedRun>; 2],
+    pub(crate) index: Index,
     /// The state of the store at the last flush that these files include.
     pub(crate) point: FlushPoint,
 }
 
-impl IndexKind {
-    pub(super) const ALL: [Self; 2] = [Self::Keys, Self::Leased];
-
-    /// Returns the kind of SSTable that stores this index.
-    pub(super) const fn kind(self) -> TableKind {
-        match self {
-            Self::Keys => TableKind::Keys,
-            Self::Leased => TableKind::Leased,
-        }
-    }
+/// The sizes in bytes at which new files are full.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FileSizes {
+    pub(super) value_log: u64,
+    pub(super) index: u64,
 }
 
 impl FileSet {
@@ -58,21 +48,21 @@ impl FileSet {
         storage: &Arc<Storage>,
     ) -> io::Result<Self> {
         let mut set = Self { point, ..Self::default() };
+        let malformed = || damage_error("the metadata of an SSTable is malformed");
         for ListedFile { file, span, label } in files {
-            let metadata = TableMetadata::decode(&label)
-                .ok_or_else(|| damage_error("the metadata of an SSTable is malformed"))?;
+            let (metadata, label) = TableMetadata::decode(&label).ok_or_else(malformed)?;
             let table = SsTable::open(file, metadata, storage);
             match (metadata.kind, span.map(|span| Revision::from_number(span.end))) {
-                (TableKind::ValueLog, Some(end))
-                    if set.log_files.last().map_or(Revision::default(), |last| last.end) < end =>
-                {
-                    set.log_files.push(ValueLogFile { table, end });
+                (TableKind::ValueLog, Some(end)) if set.span_start(set.log_files.len()) < end => {
+                    set.log_files
+                        .push(ValueLogFile::open(table, end, label).ok_or_else(malformed)?);
                 }
                 (TableKind::ValueLog, _) => {
                     return Err(damage_error("the value-log files are not in revision order"));
                 }
-                (TableKind::Keys, _) => set.runs_mut(IndexKind::Keys).push(SortedRun(table)),
-                (TableKind::Leased, _) => set.runs_mut(IndexKind::Leased).push(SortedRun(table)),
+                (TableKind::Index, _) => {
+                    set.index.push_listed(table, label).ok_or_else(malformed)?
+                }
                 (TableKind::Spool, _) => {
                     return Err(damage_error("unexpected spool file among the key-value files"));
                 }
@@ -92,9 +82,9 @@ impl FileSet {
     pub(crate) fn list(&self, sequence: u64) -> Vec<ListedFile> {
         let log_files = self.spans().map(|(start, log_file)| {
             let span = Span { sequence, start: start.to_number(), end: log_file.end.to_number() };
-            log_file.table.listed(Some(span))
+            log_file.listed(span)
         });
-        log_files.chain(self.runs.iter().flatten().map(|run| run.0.listed(None))).collect()
+        log_files.chain(self.index.list()).collect()
     }
 
     /// Returns each value-log file together with the start of its span, the revision range that it
@@ -104,64 +94,31 @@ impl FileSet {
         iter::once(Revision::default()).chain(ends).zip(&self.log_files)
     }
 
-    pub(super) fn runs(&self, index: IndexKind) -> &[SortedRun] {
-        &self.runs[index as usize]
+    /// Returns the start of the span of the value-log file at `position`.
+    pub(super) fn span_start(&self, position: usize) -> Revision {
+        self.log_files[..position].last().map_or(Revision::default(), |previous| previous.end)
     }
 
-    pub(super) const fn runs_mut(&mut self, index: IndexKind) -> &mut Vec<SortedRun> {
-        &mut self.runs[index as usize]
+    /// Returns the total size of the records in the value log, live or dead.
+    pub(super) fn record_bytes(&self) -> u64 {
+        self.log_files.iter().map(ValueLogFile::record_bytes).sum()
     }
 
-    /// Returns the number of entries in the main index, including dead versions that LSM compaction
-    /// has not dropped yet.
-    pub(crate) fn entries(&self) -> u64 {
-        self.runs(IndexKind::Keys).iter().map(SortedRun::entries).sum()
-    }
-
-    /// Returns the newest version of `key` at or before `revision`. The result may be a tombstone.
-    pub(crate) fn get(
-        &self,
-        key: &[u8],
-        revision: u64,
-        mode: ReadMode,
-    ) -> io::Result<Option<IndexEntry>> {
-        let hash = KeyHash::of(key);
-        for run in self.runs(IndexKind::Keys).iter().rev() {
-            if let Some(entry) = run.get(key, hash, revision, mode)? {
-                return Ok(Some(entry));
-            }
+    /// Returns the total size of the records that are dead at the GC watermark.
+    pub(super) fn dead_bytes(&self) -> u64 {
+        match self.point.needed_bytes {
+            Some(needed_bytes) => self.record_bytes().saturating_sub(needed_bytes),
+            None => self.log_files.iter().map(|log_file| log_file.dead_bytes).sum(),
         }
-        Ok(None)
     }
 
-    /// Counts the keys in `keys` that exist at `revision`.
-    pub(crate) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<i64> {
-        let mut sum = 0_i64;
-        for run in self.runs(IndexKind::Keys) {
-            sum = sum.wrapping_add(run.count(keys, revision, mode)?);
+    pub(super) fn file_sizes(&self, storage: &Storage) -> FileSizes {
+        let memtable_bytes = storage.fitted_options().memtable_bytes;
+        let index = (memtable_bytes / 8).max(INDEX_FILE_BYTES_MIN);
+        FileSizes {
+            value_log: memtable_bytes.max(self.record_bytes() / FILES_OF_LARGE_STORE),
+            index: index.max(self.index.bytes() / FILES_OF_LARGE_STORE),
         }
-        Ok(sum)
-    }
-
-    /// Estimates how many of the keys in `keys` exist, without reading the disk.
-    pub(crate) fn estimate_count(&self, keys: &Keys) -> i64 {
-        self.runs(IndexKind::Keys)
-            .iter()
-            .map(|run| run.estimate_count(keys))
-            .fold(0, i64::wrapping_add)
-    }
-
-    /// Returns an iterator over the versions in an index, starting at the key `first`. Versions
-    /// newer than `revision` may be omitted.
-    pub(crate) fn versions(
-        &self,
-        index: IndexKind,
-        first: &[u8],
-        revision: u64,
-        mode: ReadMode,
-    ) -> io::Result<MergeIterator> {
-        let runs = self.runs(index).iter().filter(|run| run.first_revision() <= revision);
-        MergeIterator::new(runs, first, mode)
     }
 
     /// Returns the position of the value-log file whose span contains `rev`, or the number of
@@ -179,28 +136,38 @@ impl FileSet {
 
     /// Reports corruption that cannot be traced to a single file.
     ///
-    /// The newest sorted run is marked as corrupt. Any run would do, because the repair then
-    /// replaces all sorted runs.
+    /// The newest index file is marked as corrupt. Any would do, because the repair then replaces
+    /// the whole index.
     fn damage(&self, what: &str) -> io::Error {
-        match self.runs(IndexKind::Keys).last() {
-            Some(run) => run.0.damage(what),
+        match self.index.files().last() {
+            Some(file) => file.table.damage(what),
             None => damage_error(what),
         }
     }
 
-    /// Reads the record that an index entry refers to.
-    pub(crate) fn record(&self, entry: &IndexEntry, mode: ReadMode) -> io::Result<Record> {
-        self.log_file_of(entry.rev)?.record(entry, mode)
+    /// Reads the record that an index entry of `key` refers to. A tombstone needs no read.
+    pub(crate) fn record(
+        &self,
+        key: &[u8],
+        entry: &IndexEntry,
+        mode: ReadMode,
+    ) -> io::Result<Record> {
+        if entry.is_tombstone() {
+            return Ok(Record::deleted(key, entry.rev.main));
+        }
+        self.log_file_of(entry.rev)?.record(entry.rev, entry.checksum(key), mode)
     }
 
-    /// Starts reading a record from disk in the background, unless it is cached. Prefetching
-    /// several records lets their disk reads overlap.
+    /// Returns the record of the change `rev` if it is in the cache.
+    pub(crate) fn cached_record(&self, rev: Revision) -> Option<Record> {
+        self.log_files.get(self.log_file_at(rev))?.cached(rev)
+    }
+
+    /// Starts reading a record from disk in the background. Prefetching several records lets their
+    /// disk reads overlap.
     pub(crate) fn prefetch(&self, entry: &IndexEntry, mode: ReadMode) -> io::Result<()> {
-        let log_file = self.log_file_of(entry.rev)?;
-        if log_file.cached(entry.rev).is_some() {
-            return Ok(());
-        }
-        log_file.table.prefetch(key_of(entry.rev), mode)
+        self.log_file_of(entry.rev)?.table.prefetch(key_of(entry.rev), None, mode)?;
+        Ok(())
     }
 
     /// Reads the records at the given revisions, which must be in ascending order. Each record is

@@ -20,38 +20,44 @@
 
 use std::io;
 
-use super::ReadMode;
-use super::sorted_run::{IndexEntry, SortedRun, beyond, newest_at, revision_of};
-use super::sstable::{Cursor, Entry};
+use super::index_entry::{beyond, newest_at, revision_of};
+use super::sorted_run::{RunCursor, SortedRun};
+use super::sstable::{Entry, Summary};
+use super::{IndexEntry, ReadMode};
+use crate::Keys;
 
 /// A forward-only iterator over several sorted runs. It must not be used after an error.
 #[derive(Debug)]
 pub(crate) struct MergeIterator {
     /// One cursor per run, in descending order of their current entries, so the last cursor has the
     /// next version. Exhausted cursors are removed.
-    cursors: Vec<Cursor>,
+    cursors: Vec<RunCursor>,
     /// The key whose versions are being consumed.
     key: Vec<u8>,
 }
 
 impl MergeIterator {
-    /// Creates an iterator that starts at the newest version of the first key at or after `first`.
+    /// Creates an iterator that starts at the first version of `keys`. It may omit versions that
+    /// are not `wanted`, and may run past the end of `keys`.
     pub(super) fn new<'a>(
         runs: impl IntoIterator<Item = &'a SortedRun>,
-        first: &[u8],
+        keys: &Keys,
+        wanted: Summary,
         mode: ReadMode,
     ) -> io::Result<Self> {
         let mut merged = Self { cursors: Vec::new(), key: Vec::new() };
         for run in runs {
-            merged.cursors.push(Cursor::new(&run.0, newest_at(first, u64::MAX), mode)?);
-            merged.sort_last();
+            if let Some(cursor) = run.cursor(keys, wanted, mode)? {
+                merged.cursors.push(cursor);
+                merged.sort_last();
+            }
         }
         Ok(merged)
     }
 
     /// Returns the key of the next version, or `None` if the iterator is exhausted.
     pub(crate) fn key(&self) -> Option<&[u8]> {
-        self.entry().map(|entry| entry.key.bytes)
+        Some(self.cursors.last()?.current.key()?.bytes)
     }
 
     /// Returns the key of the versions that were consumed last, for example by
@@ -61,36 +67,34 @@ impl MergeIterator {
     }
 
     fn entry(&self) -> Option<Entry<'_>> {
-        self.cursors.last()?.entry()
+        self.cursors.last()?.current.entry()
     }
 
     /// Returns the next version and its weight without consuming it, or `None` if it does not
     /// belong to `self.key`.
     fn version(&self) -> io::Result<Option<(IndexEntry, i64)>> {
-        let Some(cursor) = self.cursors.last() else { return Ok(None) };
+        let Some(RunCursor { current: cursor, .. }) = self.cursors.last() else { return Ok(None) };
         let Some(entry) = cursor.entry().filter(|entry| entry.key.bytes == self.key) else {
             return Ok(None);
         };
         Ok(Some((cursor.table().decode_index_entry(entry)?, entry.weight)))
     }
 
-    /// Sets `self.key` to the key of the next version. Returns `false` if the iterator is
-    /// exhausted.
-    fn begin_key(&mut self) -> bool {
-        let Some(entry) = self.cursors.last().and_then(Cursor::entry) else { return false };
+    /// Sets `self.key` to the key of the next version, if there is one.
+    fn begin_key(&mut self) {
+        let Some(key) = self.cursors.last().and_then(|it| it.current.key()) else { return };
         self.key.clear();
-        self.key.extend_from_slice(entry.key.bytes);
-        true
+        self.key.extend_from_slice(key.bytes);
     }
 
     /// Restores the order of `cursors` after the last cursor has moved. Removes that cursor if it
     /// is exhausted.
     fn sort_last(&mut self) {
-        if self.cursors.pop_if(|cursor| cursor.entry().is_none()).is_some() {
+        if self.cursors.pop_if(|cursor| cursor.current.key().is_none()).is_some() {
             return;
         }
         for at in (1..self.cursors.len()).rev() {
-            let key = |at: usize| self.cursors[at].entry().map(|entry| entry.key);
+            let key = |at: usize| self.cursors[at].current.key();
             if key(at) <= key(at - 1) {
                 break;
             }
@@ -113,9 +117,9 @@ impl MergeIterator {
     pub(crate) fn consume_key(&mut self, revision: u64) -> io::Result<Option<IndexEntry>> {
         let mut found = None;
         self.begin_key();
-        while let Some((version, _)) = self.version()? {
-            if version.rev.main <= revision {
-                found.get_or_insert(version);
+        while self.key() == Some(&self.key) {
+            if found.is_none() && self.entry().is_some_and(|it| revision_of(it) <= revision) {
+                found = self.version()?.map(|(version, _)| version);
             }
             let next =
                 if found.is_some() { beyond(&self.key) } else { newest_at(&self.key, revision) };
@@ -127,12 +131,18 @@ impl MergeIterator {
         Ok(found)
     }
 
+    /// Consumes the next version and returns it.
+    pub(crate) fn next_version(&mut self) -> io::Result<Option<IndexEntry>> {
+        self.begin_key();
+        let Some((version, _)) = self.version()? else { return Ok(None) };
+        self.advance()?;
+        Ok(Some(version))
+    }
+
     /// Consumes the next version. Returns it together with the size of the record that it replaced,
     /// or 0 if the key did not exist before.
     pub(crate) fn next_change(&mut self) -> io::Result<Option<(IndexEntry, u32)>> {
-        self.begin_key();
-        let Some((change, _)) = self.version()? else { return Ok(None) };
-        self.advance()?;
+        let Some(change) = self.next_version()? else { return Ok(None) };
         let replaced = self.version()?.filter(|(before, _)| !before.is_tombstone());
         Ok(Some((change, replaced.map_or(0, |(before, _)| before.size))))
     }
@@ -141,8 +151,13 @@ impl MergeIterator {
     /// `gc_watermark` can see. Returns that version with the summed weight of everything consumed.
     ///
     /// Returns `None` if the version is a tombstone that can be dropped too, or if the iterator is
-    /// exhausted.
-    pub(super) fn next_live(&mut self, gc_watermark: u64) -> io::Result<Option<(IndexEntry, i64)>> {
+    /// exhausted. Calls `dropped` for each version that is not returned, with the revision since
+    /// which its record has been dead.
+    pub(super) fn next_live(
+        &mut self,
+        gc_watermark: u64,
+        mut dropped: impl FnMut(&IndexEntry, u64),
+    ) -> io::Result<Option<(IndexEntry, i64)>> {
         let is_history = self.entry().is_some_and(|entry| revision_of(entry) > gc_watermark);
         self.begin_key();
         let Some((newest, mut sum)) = self.version()? else { return Ok(None) };
@@ -152,13 +167,19 @@ impl MergeIterator {
         }
 
         // This is the newest version at or before the watermark, so it hides all older versions.
-        while let Some((_, weight)) = self.version()? {
+        let mut replaced_at = newest.rev.main;
+        while let Some((older, weight)) = self.version()? {
+            dropped(&older, if older.is_tombstone() { older.rev.main } else { replaced_at });
+            replaced_at = older.rev.main;
             sum = sum.wrapping_add(weight);
             self.advance()?;
         }
         // A sum of 0 means that the key did not exist before these runs either. Its tombstone then
         // hides nothing in older runs and can be dropped.
-        let is_needed = !newest.is_tombstone() || sum != 0;
-        Ok(is_needed.then_some((newest, sum)))
+        if newest.is_tombstone() && sum == 0 {
+            dropped(&newest, newest.rev.main);
+            return Ok(None);
+        }
+        Ok(Some((newest, sum)))
     }
 }

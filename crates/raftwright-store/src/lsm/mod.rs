@@ -11,8 +11,9 @@
 //! kinds:
 //!
 //! - A *value-log file* (`value_log.rs`) contains whole records, sorted by [`Revision`].
-//! - A *sorted run* (`sorted_run.rs`) is an index that maps each version of a key to the revision
-//!   of its record.
+//! - An *index file* (`index_file.rs`) maps each version of some keys to the revision of its
+//!   record. Index files whose keys do not overlap form a *sorted run*, and the sorted runs form
+//!   the levels of the index (`index.rs`).
 //!
 //! # Example
 //!
@@ -45,7 +46,7 @@
 //!
 //! - [`FileSet`] is an immutable list of files, and implements the reads that span them.
 //! - [`LsmTree`] owns the newest set. A flush (`flush.rs`) adds files to it, and background work
-//!   replaces files.
+//!   (`planner.rs`) replaces files.
 //! - [`Storage`] holds the settings and the cache.
 //! - [`Spool`] buffers the records that a standby (a cluster that replicates a running etcd) has
 //!   received but not yet added to the store.
@@ -53,7 +54,11 @@
 mod compaction;
 mod file_set;
 mod flush;
+mod index;
+mod index_entry;
+mod index_file;
 mod merge_iterator;
+mod planner;
 mod repair;
 mod salvage;
 mod sorted_run;
@@ -63,17 +68,18 @@ mod storage;
 mod tree;
 mod value_log;
 mod value_log_gc;
+mod varint;
 
-pub(crate) use file_set::{FileSet, IndexKind};
+pub(crate) use file_set::FileSet;
 pub(crate) use flush::{Change, FlushPoint};
+pub(crate) use index_entry::{IndexEntry, checksum_of};
 pub(crate) use merge_iterator::MergeIterator;
 pub(crate) use repair::{Fetch, Totals, TreeCheckpoint};
 pub(crate) use salvage::{Logged, Remains};
-pub(crate) use sorted_run::{IndexEntry, checksum_of};
 pub(crate) use spool::{Spool, is_spool};
-pub(crate) use sstable::read_unverified;
+pub(crate) use sstable::{Summary, read_unverified};
 pub use storage::{ReadMode, Storage, StorageOptions};
-pub(crate) use tree::LsmTree;
+pub(crate) use tree::{FileStatus, LsmTree};
 
 /// The position of a change in the history, as in etcd. It is the same on all members, regardless
 /// of how their files are laid out.
@@ -108,7 +114,7 @@ impl Revision {
         Self { sub: self.sub.saturating_add(1), ..self }
     }
 
-    /// Flips all bits, which reverses the sort order. Sorted runs use this to store the newest
+    /// Flips all bits, which reverses the sort order. The index uses this to store the newest
     /// version first.
     const fn inverted(self) -> Self {
         Self { main: !self.main, sub: !self.sub }

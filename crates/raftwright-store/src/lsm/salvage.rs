@@ -1,20 +1,20 @@
 //! Reads what remains of a checkpoint's corrupt files, and describes what is unreadable.
 //!
-//! A gap in the value log is a range of revisions. A gap in a sorted run is a range of keys, within
-//! the revisions that the run covers. `mvcc/salvage/` draws the conclusions from them.
+//! A gap in the value log is a range of revisions. A gap in an index file is a range of keys,
+//! within the revisions that the file covers. `mvcc/salvage/` draws the conclusions from them.
 
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use raftwright_server::{ListedFile, StateFiles, Writing};
+use raftwright_server::{ListedFile, StateFiles};
 
-use super::sorted_run::SortedRun;
-use super::sstable::{CorruptTable, Found, Gap, SsTableWriter, TableKind, TableMetadata};
-use super::{
-    FileSet, IndexEntry, IndexKind, MergeIterator, ReadMode, Revision, Storage, checksum_of,
-};
+use super::index::Index;
+use super::index_file::{IndexFile, bound_of};
+use super::sorted_run::SortedRunWriter;
+use super::sstable::{CorruptTable, Found, Gap, SsTable, TableKind, TableMetadata};
+use super::{IndexEntry, MergeIterator, ReadMode, Revision, Storage, checksum_of};
 use crate::snapshot_codec::damage_error;
 use crate::{Keys, RECORD_BYTES, Record};
 
@@ -24,14 +24,23 @@ type Progress<'a> = &'a dyn Fn(u64, u64);
 /// The readable parts of a checkpoint's index and value log.
 #[derive(Debug, Default)]
 pub(crate) struct Remains {
-    /// Copies of the sorted runs, with only their readable entries.
-    index: FileSet,
-    /// The gaps of each sorted run that has any, in key order, with the revisions of that run.
-    index_gaps: Vec<(Range<Revision>, Vec<Gap>)>,
+    /// A copy of the index, with only its readable entries.
+    index: Index,
+    index_gaps: Vec<IndexGaps>,
     /// The value-log files, each with the revisions for which it can have records.
     log_files: Vec<(Range<Revision>, CorruptTable)>,
     /// The number of keys at the checkpoint. It comes from the checkpoint itself, so it is exact.
     pub(crate) key_count: i64,
+}
+
+/// The gaps of one index file.
+#[derive(Debug)]
+struct IndexGaps {
+    file: Arc<IndexFile>,
+    /// The revisions of the file's entries.
+    revisions: Range<Revision>,
+    /// The gaps in key order.
+    gaps: Vec<Gap>,
 }
 
 /// What [`Remains::read_value_log`] finds.
@@ -50,50 +59,70 @@ impl Remains {
         progress: Progress<'_>,
     ) -> io::Result<Self> {
         let mut remains = Self::default();
-        let mut runs = Vec::new();
+        let mut old = Index::default();
         for ListedFile { file, span, label } in files {
             let malformed = || damage_error("the metadata of an SSTable is malformed");
-            let metadata = TableMetadata::decode(&label).ok_or_else(malformed)?;
-            let table = CorruptTable::new(file, metadata, storage);
+            let (metadata, label) = TableMetadata::decode(&label).ok_or_else(malformed)?;
             match metadata.kind {
                 TableKind::ValueLog => {
                     let span = span.ok_or_else(malformed)?;
                     let start = Revision::from_number(span.start).max(metadata.lowest);
                     let end = Revision::from_number(span.end).min(metadata.highest.next());
-                    remains.log_files.push((start..end, table));
+                    remains
+                        .log_files
+                        .push((start..end, CorruptTable::new(file, metadata, storage)));
                 }
-                TableKind::Keys => runs.push((metadata, table)),
-                // The index of leased keys repeats a part of the main index.
-                TableKind::Leased | TableKind::Spool => {}
+                TableKind::Index => {
+                    let table = SsTable::open(file, metadata, storage);
+                    old.push_listed(table, label).ok_or_else(malformed)?;
+                }
+                TableKind::Spool => {}
             }
         }
 
-        let total = runs.iter().map(|(_, table)| table.bytes()).sum();
+        let total = old.bytes();
         let mut done = 0;
-        for (metadata, table) in runs {
-            let mut copy = SsTableWriter::new(TableKind::Keys, dir, Writing::Cached, storage);
-            let mut gaps = Vec::new();
-            table.walk(&|read| progress(done + read, total), &mut |found| {
-                match found {
-                    Found::Entry(entry) => copy.push(entry)?,
-                    Found::Gap(gap) => gaps.push(gap),
-                }
-                Ok(())
-            })?;
-            done += table.bytes();
-            remains.index.runs_mut(IndexKind::Keys).extend(copy.finish()?.map(SortedRun));
-            remains.key_count += metadata.weight;
-            if !gaps.is_empty() {
-                let revisions = metadata.highest.inverted()..metadata.lowest.inverted().next();
-                remains.index_gaps.push((revisions, gaps));
+        for run in old.runs() {
+            let mut copy = SortedRunWriter::new(dir, storage, u64::MAX);
+            for file in &run.files {
+                remains.copy_index_file(file, &mut copy, &|read| progress(done + read, total))?;
+                done += file.bytes();
             }
+            remains.index.push_flushed(copy.finish()?);
         }
         Ok(remains)
     }
 
+    /// Adds the readable entries of `file` to `copy`, and notes its gaps.
+    fn copy_index_file(
+        &mut self,
+        file: &Arc<IndexFile>,
+        copy: &mut SortedRunWriter,
+        progress: &dyn Fn(u64),
+    ) -> io::Result<()> {
+        let SsTable { metadata, storage, .. } = &*file.table;
+        let table = CorruptTable::new(Arc::clone(&file.table.file), *metadata, storage);
+        let mut gaps = Vec::new();
+        table.walk(progress, &mut |found| match found {
+            Found::Entry(entry) => {
+                copy.push(entry.key.bytes, &file.table.decode_index_entry(entry)?, entry.weight)
+            }
+            Found::Gap(gap) => {
+                gaps.push(gap);
+                Ok(())
+            }
+        })?;
+        self.key_count += metadata.weight;
+        if !gaps.is_empty() {
+            let revisions = metadata.highest.inverted()..metadata.lowest.inverted().next();
+            self.index_gaps.push(IndexGaps { file: Arc::clone(file), revisions, gaps });
+        }
+        Ok(())
+    }
+
     /// Returns an iterator over the readable index entries.
     pub(crate) fn versions(&self) -> io::Result<MergeIterator> {
-        self.index.versions(IndexKind::Keys, b"", u64::MAX, ReadMode::Streaming)
+        self.index.all_versions()
     }
 
     /// Returns the newest readable index entry of `key`.
@@ -105,9 +134,12 @@ impl Remains {
     /// newer than its readable versions. If there are none, the index is right about the key.
     pub(crate) fn hidden_versions(&self, key: &[u8]) -> io::Result<Vec<Range<Revision>>> {
         let mut hidden = Vec::new();
-        for (revisions, gaps) in &self.index_gaps {
+        for IndexGaps { file, revisions, gaps } in &self.index_gaps {
+            if !(&*file.first..=&*file.last).contains(&bound_of(key)) {
+                continue;
+            }
             let ends_before = |gap: &Gap| gap.before.as_ref().is_some_and(|(end, _)| **end < *key);
-            // A run has the newest version of a key first. A gap that follows a readable version of
+            // A file has the newest version of a key first. A gap that follows a readable version of
             // the key can therefore only hide older versions.
             if let Some(gap) = gaps.get(gaps.partition_point(ends_before))
                 && gap.after.as_ref().is_none_or(|(start, _)| **start < *key)
@@ -129,16 +161,17 @@ impl Remains {
 
     /// Returns the keys and the revisions that each gap of the index may have covered.
     pub(crate) fn index_gaps(&self) -> impl Iterator<Item = (Keys, &Range<Revision>)> {
-        let keys = |gap: &Gap| {
-            let first = gap.after.as_ref().map_or_else(Bytes::new, |(key, _)| key.clone().into());
+        let keys = |file: &IndexFile, gap: &Gap| {
+            let first = gap.after.as_ref().map_or(&file.first[..], |(key, _)| key);
+            let first = Bytes::copy_from_slice(first);
             match &gap.before {
                 Some((last, _)) => Keys::Between(first, [&last[..], b"\0"].concat().into()),
-                None => Keys::From(first),
+                None => file.keys_from(first),
             }
         };
-        self.index_gaps
-            .iter()
-            .flat_map(move |(revisions, gaps)| gaps.iter().map(move |gap| (keys(gap), revisions)))
+        self.index_gaps.iter().flat_map(move |IndexGaps { file, revisions, gaps }| {
+            gaps.iter().map(move |gap| (keys(file, gap), revisions))
+        })
     }
 
     /// Passes the intact records and the gaps of the value log to `visit`, in revision order.
@@ -189,7 +222,7 @@ impl Remains {
                 && revisions.contains(&entry.rev)
                 && let Some((record, rest)) = bytes.split_at_checked(entry.size as usize)
                 && let Some(record) = Record::from_bytes(record)
-                && checksum_of(&record) == entry.checksum
+                && checksum_of(&record) == entry.checksum(key)
                 && record.meta() == entry.meta
             {
                 visit(Logged::Record(entry.rev, record))?;

@@ -1,206 +1,153 @@
-//! A sorted run: an SSTable that indexes records by key. It has one entry per version of a key,
-//! newest version first.
-//!
-//! The fields of an entry are used as follows:
-//!
-//! - The *key* is the record's key plus its revision. The revision is inverted so that newer
-//!   versions sort first.
-//! - The *weight* is the change in the number of keys: +1 if the version creates the key, -1 if it
-//!   is a tombstone, and 0 otherwise. Summing the weights of a range counts its keys.
-//! - The *value* is the record's metadata:
-//!
-//! ```text
-//! create_revision u64 | version u64 | lease u64 | record size u32 | record checksum u32
-//! ```
+//! A sorted run: a list of [index files](super::index_file) whose key ranges do not overlap, in key
+//! order.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut};
-use xxhash_rust::xxh3::xxh3_64;
+use raftwright_server::StateFiles;
 
-use super::sstable::{Cursor, Entry, Key, KeyHash, SsTable};
-use super::{ReadMode, Revision};
-use crate::{Keys, Record, RecordMeta};
+use super::index_entry::newest_at;
+use super::index_file::{IndexFile, IndexFileWriter, bound_of};
+use super::sstable::{Cursor, Key, Summary};
+use super::{IndexEntry, ReadMode, Storage};
+use crate::Keys;
 
-const VALUE_BYTES: usize = 32;
-
-/// Maximum number of entries that a count may visit in [`ReadMode::Fast`].
-const FAST_ENTRIES_MAX: usize = 4096;
-
-/// The index's description of one version of a key: everything except the key and the value.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct IndexEntry {
-    /// Revision of the change, which also locates the record in the value log.
-    pub(crate) rev: Revision,
-    pub(crate) meta: RecordMeta,
-    /// Size of the record in bytes.
-    pub(crate) size: u32,
-    /// Checksum of the record, from [`checksum_of`].
-    pub(crate) checksum: u32,
+#[derive(Clone, Debug, Default)]
+pub(super) struct SortedRun {
+    pub(super) files: Vec<Arc<IndexFile>>,
 }
 
-/// An SSTable that is part of an index.
-#[derive(Clone, Debug)]
-pub(super) struct SortedRun(pub(super) Arc<SsTable>);
-
-/// Returns the record checksum that is stored in the index.
-///
-/// It proves that a record is the one that an index entry refers to, even if the index and the
-/// value-log file were written by different members.
-pub(crate) fn checksum_of(record: &Record) -> u32 {
-    xxh3_64(record.as_bytes()) as u32
+/// A forward-only position in a sorted run. It must not be used after an error.
+#[derive(Debug)]
+pub(super) struct RunCursor {
+    /// The position in the current file. It is past the last entry only if no file is left.
+    pub(super) current: Cursor,
+    /// The remaining files, in reverse order.
+    later: Vec<Arc<IndexFile>>,
+    wanted: Summary,
+    mode: ReadMode,
 }
 
-/// Returns the search key that finds the newest version of the key `bytes` at or before `revision`.
-pub(super) const fn newest_at(bytes: &[u8], revision: u64) -> Key<'_> {
-    Key { bytes, rev: Revision { main: revision, sub: u32::MAX }.inverted() }
-}
-
-/// Returns a search key that sorts after all versions of the key `bytes`. This works because no
-/// change has revision 0.
-pub(super) const fn beyond(bytes: &[u8]) -> Key<'_> {
-    newest_at(bytes, 0)
-}
-
-/// Returns the main revision of a sorted-run entry.
-pub(super) const fn revision_of(entry: Entry<'_>) -> u64 {
-    entry.key.rev.inverted().main
-}
-
-impl IndexEntry {
-    pub(crate) const fn is_tombstone(&self) -> bool {
-        self.meta.version == 0
-    }
-
-    /// Decodes a sorted-run entry. Returns `None` if it is malformed.
-    pub(super) fn decode(entry: Entry<'_>) -> Option<Self> {
-        if entry.value.len() != VALUE_BYTES {
-            return None;
-        }
-        let mut value = entry.value;
-        let rev = entry.key.rev.inverted();
-        let meta = RecordMeta {
-            create_revision: value.get_u64_le(),
-            mod_revision: rev.main,
-            version: value.get_u64_le(),
-            lease: value.get_u64_le(),
-        };
-        let decoded = Self { rev, meta, size: value.get_u32_le(), checksum: value.get_u32_le() };
-        // Each put uses up a revision, so the version cannot exceed the revision. The upper bound
-        // ensures that the next put can increment the version without overflow.
-        let is_plausible = (1..1 << 63).contains(&rev.main) && meta.version <= rev.main;
-        is_plausible.then_some(decoded)
-    }
-
-    /// Encodes this version of `key` as a sorted-run entry and passes the entry to `push`.
-    pub(super) fn encode<T>(
-        &self,
-        key: &[u8],
-        weight: i64,
-        push: impl FnOnce(Entry<'_>) -> T,
-    ) -> T {
-        let mut value = [0; VALUE_BYTES];
-        let mut to = &mut value[..];
-        to.put_u64_le(self.meta.create_revision);
-        to.put_u64_le(self.meta.version);
-        to.put_u64_le(self.meta.lease);
-        to.put_u32_le(self.size);
-        to.put_u32_le(self.checksum);
-        push(Entry { key: Key { bytes: key, rev: self.rev.inverted() }, weight, value: &value })
-    }
-}
-
-impl SsTable {
-    pub(super) fn decode_index_entry(&self, entry: Entry<'_>) -> io::Result<IndexEntry> {
-        IndexEntry::decode(entry).ok_or_else(|| self.damage("an index entry is malformed"))
-    }
+/// Writes a sorted run. Versions must be pushed by key, and newest first within a key.
+#[derive(Debug)]
+pub(super) struct SortedRunWriter {
+    dir: StateFiles,
+    storage: Arc<Storage>,
+    file_bytes: u64,
+    /// See [`IndexFileWriter::new`].
+    pub(super) merged_through: u64,
+    current: Option<IndexFileWriter>,
+    run: SortedRun,
 }
 
 impl SortedRun {
-    pub(super) fn entries(&self) -> u64 {
-        self.0.metadata.entries
+    /// Returns the total size of the files in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes()).sum()
     }
 
-    /// Returns the oldest revision in this run. Revisions are stored inverted, so it is the highest
-    /// stored value.
-    pub(super) fn first_revision(&self) -> u64 {
-        self.0.metadata.highest.inverted().main
+    /// Returns the positions of the files that overlap the bounds `first..=last`. If there is no
+    /// such file, the range is empty and starts where one would be inserted.
+    pub(super) fn overlapping(&self, first: &[u8], last: &[u8]) -> Range<usize> {
+        let start = self.files.partition_point(|file| *file.last < *first);
+        start..start + self.files[start..].partition_point(|file| *file.first <= *last)
     }
 
-    /// Returns the newest revision in this run.
-    pub(super) fn last_revision(&self) -> u64 {
-        self.0.metadata.lowest.inverted().main
+    /// Returns the file that may contain `key`.
+    pub(super) fn file_of(&self, key: &[u8]) -> Option<&IndexFile> {
+        let bound = bound_of(key);
+        let file = self.files.get(self.files.partition_point(|file| *file.last < *bound))?;
+        (*file.first <= *bound).then_some(file)
     }
 
-    /// Returns the newest version of `key` at or before `revision`. The result may be a tombstone.
-    pub(super) fn get(
-        &self,
-        key: &[u8],
-        hash: KeyHash,
-        revision: u64,
-        mode: ReadMode,
-    ) -> io::Result<Option<IndexEntry>> {
-        if revision < self.first_revision() {
-            return Ok(None);
-        }
-        let read =
-            |entry: Entry<'_>| (entry.key.bytes == key).then(|| self.0.decode_index_entry(entry));
-        self.0.read_first(newest_at(key, revision), Some(hash), mode, read)?.transpose()
+    /// Returns the files that may contain some of `keys`.
+    pub(super) fn files_of(&self, keys: &Keys) -> &[Arc<IndexFile>] {
+        let first = bound_of(keys.first());
+        let later = &self.files[self.files.partition_point(|file| *file.last < *first)..];
+        &later[..later.partition_point(|file| !keys.is_before(&file.first))]
     }
 
-    /// Returns the net number of keys in `keys` that this run's changes up to `revision` have
-    /// added. The result is negative if they deleted more keys than they created.
-    pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<i64> {
-        if revision < self.first_revision() {
-            return Ok(0);
-        }
-        if revision >= self.last_revision() {
-            return self.sum_between(keys, |key| self.0.weight_before(key, mode));
-        }
-
-        // Only some of the run's changes count, so the precomputed sums are of no use and every
-        // entry in the range must be visited.
-        let mut cursor = Cursor::new(&self.0, newest_at(keys.first(), u64::MAX), mode)?;
-        let mut sum = 0_i64;
-        for visited in 0.. {
-            let Some(entry) = cursor.entry().filter(|entry| !keys.is_before(entry.key.bytes))
-            else {
-                break;
-            };
-            if visited == FAST_ENTRIES_MAX {
-                mode.allow_waiting()?;
-            }
-            if revision_of(entry) <= revision {
-                sum = sum.wrapping_add(entry.weight);
-            }
-            cursor.advance()?;
-        }
-        Ok(sum)
+    /// Adds the files of `other`, which must all fit between the same two files of this run.
+    pub(super) fn insert(&mut self, other: Self) {
+        let (Some(first), Some(last)) = (other.files.first(), other.files.last()) else { return };
+        let place = self.overlapping(&first.first, &last.last);
+        assert!(place.is_empty(), "the files of a sorted run must not overlap");
+        self.files.splice(place, other.files);
     }
 
-    /// Estimates [`Self::count`] at the newest revision, using only the pages that are in memory.
-    pub(super) fn estimate_count(&self, keys: &Keys) -> i64 {
-        // This cannot fail, because the closure never returns an error.
-        self.sum_between(keys, |key| Ok(self.0.estimate_weight_before(key))).unwrap_or(0)
-    }
-
-    /// Sums the weights of the entries in `keys`. `before` returns the sum of the weights of all
-    /// entries before a search key.
-    fn sum_between(
+    /// Returns a cursor at the first version of `keys`, or `None` if no file can have a `wanted`
+    /// version of these keys. The cursor may run past the end of `keys`.
+    pub(super) fn cursor(
         &self,
         keys: &Keys,
-        before: impl Fn(Key<'_>) -> io::Result<i64>,
-    ) -> io::Result<i64> {
-        let end = match keys {
-            Keys::One(key) => before(beyond(key))?,
-            Keys::From(_) => self.0.metadata.weight,
-            Keys::Between(first, end) if end <= first => return Ok(0),
-            Keys::Between(_, end) => before(newest_at(end, u64::MAX))?,
+        wanted: Summary,
+        mode: ReadMode,
+    ) -> io::Result<Option<RunCursor>> {
+        let files = self.files_of(keys).iter().filter(|file| file.summary.may_contain(wanted));
+        let mut later: Vec<_> = files.rev().cloned().collect();
+        let Some(first) = later.pop() else { return Ok(None) };
+        let start = newest_at(keys.first(), u64::MAX);
+        let current = Cursor::searching(&first.table, start, wanted, mode)?;
+        let mut cursor = RunCursor { current, later, wanted, mode };
+        cursor.leave_finished_file(start)?;
+        Ok(Some(cursor))
+    }
+}
+
+impl RunCursor {
+    pub(super) fn advance(&mut self) -> io::Result<()> {
+        self.current.advance()?;
+        self.leave_finished_file(Key::default())
+    }
+
+    /// Moves to the first entry at or after `key`.
+    pub(super) fn seek(&mut self, key: Key<'_>) -> io::Result<()> {
+        self.current.seek(key)?;
+        self.leave_finished_file(key)
+    }
+
+    /// If the current file has no more entries, continues at `key` in the next one.
+    fn leave_finished_file(&mut self, key: Key<'_>) -> io::Result<()> {
+        while self.current.key().is_none()
+            && let Some(next) = self.later.pop()
+        {
+            self.current = Cursor::searching(&next.table, key, self.wanted, self.mode)?;
+        }
+        Ok(())
+    }
+}
+
+impl SortedRunWriter {
+    /// Creates a writer that starts a new file after about `file_bytes`.
+    pub(super) fn new(dir: &StateFiles, storage: &Arc<Storage>, file_bytes: u64) -> Self {
+        Self {
+            dir: dir.clone(),
+            storage: Arc::clone(storage),
+            file_bytes,
+            merged_through: 0,
+            current: None,
+            run: SortedRun::default(),
+        }
+    }
+
+    /// Adds a version of a key. `weight` is the change in the number of keys.
+    pub(super) fn push(&mut self, key: &[u8], entry: &IndexEntry, weight: i64) -> io::Result<()> {
+        let ends_here = |file: &mut IndexFileWriter| {
+            file.bytes() >= self.file_bytes && file.may_end_before(key)
         };
-        // Counting all keys is common. With this shortcut, it reads no page.
-        let start =
-            if keys.first().is_empty() { 0 } else { before(newest_at(keys.first(), u64::MAX))? };
-        Ok(end.wrapping_sub(start))
+        if let Some(full) = self.current.take_if(ends_here) {
+            self.run.files.push(full.finish()?);
+        }
+        let new = || IndexFileWriter::new(&self.dir, &self.storage, key, self.merged_through);
+        self.current.get_or_insert_with(new).push(key, entry, weight)
+    }
+
+    /// Makes the files durable and returns the run, which may be empty.
+    pub(super) fn finish(mut self) -> io::Result<SortedRun> {
+        if let Some(last) = self.current {
+            self.run.files.push(last.finish()?);
+        }
+        Ok(self.run)
     }
 }

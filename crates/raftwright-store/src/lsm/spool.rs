@@ -27,7 +27,7 @@ pub(crate) struct Spool {
 
 /// Returns `true` if a file that a checkpoint lists is a spool file.
 pub(crate) fn is_spool(listed: &ListedFile) -> bool {
-    TableMetadata::decode(&listed.label).is_some_and(|metadata| metadata.kind == TableKind::Spool)
+    TableMetadata::decode(&listed.label).is_some_and(|(it, _)| it.kind == TableKind::Spool)
 }
 
 impl Spool {
@@ -38,9 +38,11 @@ impl Spool {
         let mut others = Vec::new();
         for listed in files {
             match TableMetadata::decode(&listed.label)
-                .filter(|metadata| metadata.kind == TableKind::Spool)
+                .filter(|(metadata, _)| metadata.kind == TableKind::Spool)
             {
-                Some(metadata) => spool.tables.push(SsTable::open(listed.file, metadata, storage)),
+                Some((metadata, _)) => {
+                    spool.tables.push(SsTable::open(listed.file, metadata, storage))
+                }
                 None => others.push(listed),
             }
         }
@@ -50,7 +52,7 @@ impl Spool {
     /// Returns the files to list in a checkpoint. The checkpoint must also store the
     /// [recent](Self::recent) strings.
     pub(crate) fn list(&self) -> impl Iterator<Item = ListedFile> {
-        self.tables.iter().map(|table| table.listed(None))
+        self.tables.iter().map(|table| table.listed(None, |_| {}))
     }
 
     /// Returns the strings that have not been written to a file yet.

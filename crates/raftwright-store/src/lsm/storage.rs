@@ -22,6 +22,9 @@ const ITEM_BYTES: u64 = 128;
 const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 16;
 
+/// The cache may always use this many bytes, so that a large record fits into each shard.
+const CACHE_BYTES_MIN: u64 = 2 * SHARD_BYTES;
+
 /// Lower bound for a memtable size that is derived from the cache size or the disk size. Explicit
 /// options may set a smaller size.
 const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
@@ -32,15 +35,12 @@ const MEMTABLE_BYTES_MIN: u64 = 64 << 10;
 pub struct StorageOptions {
     /// Capacity of the cache of pages and records, in bytes.
     pub cache_bytes: u64,
-    /// Memory size in bytes up to which the whole store is kept in memory, so that no read uses the
-    /// files.
-    pub in_memory_bytes: u64,
     /// Size in bytes at which the changes in memory are flushed to files. If flushing falls behind,
     /// up to four times this amount may accumulate.
     pub memtable_bytes: u64,
-    /// Size in bytes at which a file page is full.
+    /// Size in bytes at which a page of a file is full, measured after decoding.
     pub page_bytes: usize,
-    /// Whether the records in new files are compressed with lz4. The index is always compressed.
+    /// Whether the pages of new files are compressed with lz4.
     pub compresses: bool,
 }
 
@@ -66,9 +66,35 @@ pub struct Storage {
     quota: AtomicU64,
     /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
-    /// Created lazily by the first read from a file. A store that fits in memory may never need it.
+    pub(crate) counters: Counters,
+    /// Created on first use. A store without files never needs it.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
+}
+
+/// Counts events since the server started.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) cache_hits: AtomicU64,
+    pub(crate) cache_misses: AtomicU64,
+    /// Bytes that LSM compaction and value-log GC have written.
+    pub(crate) rewritten_bytes: AtomicU64,
+    /// Steps of background work that the applying thread has run.
+    pub(crate) helped_steps: AtomicU64,
+}
+
+impl Counters {
+    pub(super) fn count_cache_miss(&self) {
+        self.cache_misses.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_rewritten(&self, bytes: u64) {
+        self.rewritten_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_helped_step(&self) {
+        self.helped_steps.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 /// Identifies a cached item by the name of its file and its position in that file.
@@ -103,8 +129,6 @@ impl StorageOptions {
     pub fn for_cache(cache_bytes: u64) -> Self {
         Self {
             cache_bytes,
-            // Startup loads this much in about a second.
-            in_memory_bytes: cache_bytes.min(256 << 20),
             // Startup replays one or two memtables' worth of changes, and reads the index for each
             // change.
             memtable_bytes: (cache_bytes / 8).clamp(MEMTABLE_BYTES_MIN, 32 << 20),
@@ -120,9 +144,10 @@ impl StorageOptions {
         files.saturating_mul(self.memtable_bytes / 2)
     }
 
-    /// Returns the total record size in bytes at which a value-log file is full.
-    pub(super) const fn value_log_file_bytes(&self) -> u64 {
-        4 * self.memtable_bytes
+    /// Returns how many bytes one step of background work copies. A step then takes a few
+    /// milliseconds.
+    pub(crate) fn step_bytes(&self) -> u64 {
+        (self.memtable_bytes / 16).max(1024)
     }
 
     /// Returns how many revisions one pass over the index may collect in memory. Together they take
@@ -183,13 +208,50 @@ impl Storage {
         StorageOptions { memtable_bytes: self.options.memtable_bytes.min(fitting), ..self.options }
     }
 
+    /// Returns the last measurement of the free disk space and of the size of the files.
+    pub(crate) fn disk_usage(&self) -> DiskUsage {
+        *locked(&self.disk)
+    }
+
     pub(super) fn cached(&self, key: CacheKey) -> Option<Cached> {
-        self.cache.get()?.get(&key)
+        let item = self.cache.get()?.get(&key)?;
+        self.counters.cache_hits.fetch_add(1, Ordering::Relaxed);
+        Some(item)
+    }
+
+    pub(super) fn is_cached(&self, key: CacheKey) -> bool {
+        self.cache.get().is_some_and(|cache| cache.contains_key(&key))
+    }
+
+    /// Returns the size of the items in the cache, in bytes.
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cache.get().map_or(0, Cache::weight)
     }
 
     pub(super) fn add_to_cache(&self, key: CacheKey, item: Cached) {
-        let bytes = self.options.cache_bytes;
-        let create = || {
+        if self.options.cache_bytes > 0 {
+            self.cache().insert(key, item);
+        }
+    }
+
+    /// Limits the cache to twice the memory that all `keys`, with their `record_bytes` and their
+    /// `index_entries`, would take in it. A larger cache would only fill up with replaced records.
+    pub(crate) fn fit_cache(&self, keys: u64, record_bytes: u64, index_entries: u64) {
+        let items_bytes = keys.saturating_add(index_entries).saturating_mul(ITEM_BYTES);
+        let useful = record_bytes.saturating_add(items_bytes).saturating_mul(2);
+        if self.options.cache_bytes > CACHE_BYTES_MIN {
+            self.cache().set_capacity(useful.clamp(CACHE_BYTES_MIN, self.options.cache_bytes));
+        }
+    }
+
+    /// Returns `true` if an index with this many entries takes at most half of the cache.
+    pub(crate) const fn caches_index(&self, entries: u64) -> bool {
+        entries <= self.options.cache_bytes / 2 / ITEM_BYTES
+    }
+
+    fn cache(&self) -> &Cache<CacheKey, Cached, ByBytes, FixedState> {
+        self.cache.get_or_init(|| {
+            let bytes = self.options.cache_bytes;
             let mut options = OptionsBuilder::new();
             options
                 .weight_capacity(bytes)
@@ -202,10 +264,7 @@ impl Storage {
                 FixedState::default(),
                 DefaultLifecycle::default(),
             )
-        };
-        if bytes > 0 {
-            self.cache.get_or_init(create).insert(key, item);
-        }
+        })
     }
 }
 

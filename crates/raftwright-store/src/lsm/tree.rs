@@ -1,24 +1,33 @@
-//! [`LsmTree`] owns the newest set of files and schedules the background work on them.
+//! [`LsmTree`] owns the newest set of files and runs the background work on them.
 //!
 //! Three threads share the tree: one applies commands, one flushes, and one runs the background
-//! work, which is LSM compaction and value-log GC. The background work is split into short steps.
-//! Each step advances an LSM compaction if one is due, and otherwise the value-log GC.
+//! work, which is LSM compaction and value-log GC. At most one task of each kind is in progress,
+//! and the two take turns in short steps.
+//!
+//! If the background thread falls behind, the applying thread runs steps too. This is the
+//! *backpressure*: for each byte that it writes, it owes [`FileStatus::backpressure`] bytes of
+//! background work.
 
 use std::io;
 use std::mem;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raftwright_server::disk_budget::{DiskUsage, Space, reserve_for_deletion};
-use raftwright_server::{FileWork, StateFiles};
+use raftwright_server::disk_budget::{DiskUsage, Space};
+use raftwright_server::{FileWork, StateFiles, is_full};
 
-use super::compaction::{Compaction, due_for_compaction};
+use super::compaction::{Compaction, CompactionPlan};
+use super::planner::{FLUSHED_RUNS, Goal, OVERLAP_MAX, Planner};
 use super::sorted_run::SortedRun;
-use super::value_log_gc::{Progress, ValueLogGc, is_wasteful};
-use super::{FileSet, FlushPoint, IndexKind, Storage};
+use super::value_log::ValueLogFile;
+use super::value_log_gc::ValueLogGc;
+use super::{FileSet, Storage};
+use crate::Keys;
 
-/// A step of background work visits one index entry for every this many bytes of the configured
-/// memtable size. A step then takes a few dozen milliseconds.
-const BYTES_PER_STEP_ENTRY: u64 = 256;
+/// The tolerated percentage of garbage, for each [degree of shortage](Shared::shortage) of disk
+/// space. At 33% and with uniformly distributed updates, the value-log GC rewrites less than one
+/// byte for each byte that clients write.
+const GARBAGE_PERCENT: [u64; 5] = [33, 20, 10, 5, 3];
 
 /// Maximum number of [`LsmTree::drop_later`] calls whose memtables may be waiting to be freed.
 const GARBAGE_MAX: usize = 2;
@@ -39,9 +48,14 @@ struct Shared {
     dir: Option<StateFiles>,
     newest: Arc<FileSet>,
     status: FileStatus,
-    /// The flush point at which the last value-log GC started, if that GC changed nothing. Running
-    /// another GC at the same point would be just as useless.
-    last_futile_gc: Option<FlushPoint>,
+    /// How close the free disk space is to the reserve. It is a position in [`GARBAGE_PERCENT`],
+    /// and 0 if there is plenty of space.
+    shortage: usize,
+    /// Size of the records that were flushed since the value log last met its goal.
+    overdue_bytes: u64,
+    is_compaction_due: bool,
+    is_gc_due: bool,
+    is_task_running: bool,
     /// Memory for the background thread to free. Freeing it would stall the thread that applies
     /// commands.
     garbage: Vec<Box<dyn Send>>,
@@ -51,26 +65,46 @@ struct Shared {
 /// applied commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FileStatus {
-    /// Total size of the records in the value-log files, live or dead.
-    record_bytes: u64,
+    pub(crate) value_log_files: u64,
+    pub(crate) index_files: u64,
+    pub(crate) index_entries: u64,
     /// Size of the value-log files on disk.
-    value_log_bytes: u64,
-    /// Size of the sorted runs on disk.
-    run_bytes: u64,
+    pub(crate) value_log_bytes: u64,
+    /// Size of the index files on disk.
+    pub(crate) index_bytes: u64,
+    /// Total size of the records in the value-log files, live or dead.
+    pub(crate) record_bytes: u64,
+    /// Total size of the dead records in the value-log files.
+    pub(crate) dead_bytes: u64,
+    /// Size of the index files and the dead records that background work has yet to process.
+    pub(crate) debt_bytes: u64,
+    /// Bytes of background work that the applying thread owes for each byte that it writes.
+    pub(crate) backpressure: u64,
+    /// Disk space for the tombstones of all keys.
+    pub(crate) deletion_bytes: u64,
+    /// Disk space for the output of one task of each kind, and for the files that they replace.
+    pub(crate) work_bytes: u64,
     /// Size of the files that were replaced since the last checkpoint. They are not deleted until
     /// the next checkpoint.
     replaced_bytes: u64,
+    /// Whether the replaced files justify a checkpoint, which would delete them.
+    pub(crate) has_space_to_free: bool,
+    /// If a defragmentation is running, the revision up to which it removes all garbage.
+    pub(crate) defragments_through: Option<u64>,
+    /// Whether a defragmentation has ended, but the files that it replaced still exist.
+    pub(crate) has_defragmented: bool,
     /// Whether background work is due or in progress.
     pub(crate) has_work: bool,
+    /// The goal for the value log, apart from a defragmentation.
+    goal: Option<Goal>,
 }
 
 /// Background work in progress.
 #[derive(Default)]
 struct Tasks {
-    /// The LSM compactions in progress, as a stack. Only the last one advances: it merges newer and
-    /// smaller runs than the earlier ones, and must not have to wait for them.
-    compactions: Vec<Compaction>,
+    compaction: Option<Compaction>,
     gc: Option<ValueLogGc>,
+    is_turn_of_gc: bool,
 }
 
 /// Locks a mutex, ignoring poisoning.
@@ -80,13 +114,10 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl LsmTree {
     pub(crate) fn new(storage: &Arc<Storage>, set: FileSet) -> Arc<Self> {
-        let tree = Self {
-            storage: Arc::clone(storage),
-            shared: Mutex::default(),
-            tasks: Mutex::default(),
-        };
-        tree.publish(0, |empty| *empty = set);
-        Arc::new(tree)
+        let mut shared = Shared { newest: Arc::new(set), ..Shared::default() };
+        shared.refresh(storage);
+        let (shared, tasks) = (Mutex::new(shared), Mutex::default());
+        Arc::new(Self { storage: Arc::clone(storage), shared, tasks })
     }
 
     /// Returns the directory for new files, or `None` if none was set, as when an offline tool has
@@ -108,20 +139,41 @@ impl LsmTree {
     }
 
     /// Reports the free disk space and the size of the files to the [`Storage`], which derives its
-    /// limits from them.
-    pub(crate) fn measure_disk(&self) {
-        let Shared { dir, status, .. } = &*locked(&self.shared);
-        self.storage.set_disk_usage(DiskUsage {
-            free: dir.as_ref().map_or(Space::Unknown, StateFiles::free_space),
-            file_bytes: status.value_log_bytes + status.run_bytes + status.replaced_bytes,
-            ..DiskUsage::default()
+    /// limits from them. The background work gets more aggressive as the free space approaches
+    /// `reserved_bytes`.
+    pub(crate) fn measure_disk(&self, reserved_bytes: u64) {
+        let shared = &mut *locked(&self.shared);
+        let free = shared.dir.as_ref().map_or(Space::Unknown, StateFiles::free_space);
+        let FileStatus { value_log_bytes, index_bytes, replaced_bytes, .. } = shared.status;
+        let file_bytes = value_log_bytes + index_bytes + replaced_bytes;
+        self.storage.set_disk_usage(DiskUsage { free, file_bytes, ..DiskUsage::default() });
+
+        // The shortage grows by one degree for each 1/32 of the space.
+        let degrees = GARBAGE_PERCENT.len() - 1;
+        let shortage = free.known().map_or(0, |free| {
+            let degree_bytes = free.saturating_add(file_bytes) / 32 + 1;
+            degrees.saturating_sub((free.saturating_sub(reserved_bytes) / degree_bytes) as usize)
         });
+        if mem::replace(&mut shared.shortage, shortage) != shortage {
+            shared.refresh(&self.storage);
+        }
     }
 
-    /// Records that a checkpoint is being taken. It will list the current files or newer ones,
-    /// which releases the files replaced so far.
-    pub(crate) fn note_checkpoint(&self) {
-        locked(&self.shared).status.replaced_bytes = 0;
+    /// Records that the files replaced so far are about to be deleted, usually because a checkpoint
+    /// is being taken. It will list the current files or newer ones.
+    pub(crate) fn release_replaced_files(&self) {
+        let shared = &mut *locked(&self.shared);
+        shared.status.replaced_bytes = 0;
+        shared.status.has_defragmented = false;
+        shared.refresh(&self.storage);
+    }
+
+    /// Starts to remove everything that is dead at the revision `through`. The work waits for a
+    /// flush that raises the GC watermark that far.
+    pub(crate) fn defragment(&self, through: u64) {
+        let shared = &mut *locked(&self.shared);
+        shared.status.defragments_through = Some(through);
+        shared.refresh(&self.storage);
     }
 
     /// Drops `garbage` in the next step of background work. If the background work is falling
@@ -149,98 +201,171 @@ impl LsmTree {
         let mut shared = locked(&self.shared);
         let mut set = FileSet::clone(&shared.newest);
         change(&mut set);
-        let runs = IndexKind::ALL.iter().flat_map(|index| set.runs(*index));
-        shared.status = FileStatus {
-            record_bytes: set.record_bytes(),
-            value_log_bytes: set.log_files.iter().map(|log_file| log_file.table.file.bytes()).sum(),
-            run_bytes: runs.map(|run| run.0.file.bytes()).sum(),
-            replaced_bytes: shared.status.replaced_bytes + replaced_bytes,
-            has_work: shared.status.has_work || self.is_work_due(&set, shared.last_futile_gc),
-        };
+        shared.overdue_bytes += set.record_bytes().saturating_sub(shared.status.record_bytes);
+        shared.status.replaced_bytes += replaced_bytes;
         let set = Arc::new(set);
         let old = mem::replace(&mut shared.newest, Arc::clone(&set));
+        shared.refresh(&self.storage);
         // Dropping the old set may close or delete files, which is slow, so release the lock first.
         drop(shared);
         drop(old);
         set
     }
 
-    fn is_work_due(&self, set: &FileSet, last_futile_gc: Option<FlushPoint>) -> bool {
-        IndexKind::ALL.iter().any(|index| due_for_compaction(set.runs(*index)).is_some())
-            || self.is_gc_due(set, last_futile_gc)
+    /// Abandons the tasks in progress, which deletes their unfinished files.
+    pub(super) fn abandon_tasks(&self) {
+        *locked(&self.tasks) = Tasks::default();
     }
 
-    fn is_gc_due(&self, set: &FileSet, last_futile_gc: Option<FlushPoint>) -> bool {
-        last_futile_gc != Some(set.point) && set.is_due_for_gc(&self.storage.fitted_options())
+    /// Runs a step for the applying thread. Returns `false` if more steps would be useless for now.
+    pub(crate) fn help(&self) -> io::Result<bool> {
+        let Some(dir) = self.dir().filter(|_| self.status().has_work) else { return Ok(false) };
+        self.storage.counters.count_helped_step();
+        match self.step() {
+            Ok(()) => Ok(true),
+            // The command is not affected. The background thread retries the task, and reports it.
+            Err(error) if is_full(&error) || dir.damage().is_some() => {
+                locked(&self.shared).status.backpressure = 0;
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    /// Starts any background work that is due, and performs one step of the most urgent task.
+    /// Starts any task that is due, and performs one step of a task.
     fn advance(&self, tasks: &mut Tasks, dir: &StateFiles) -> io::Result<()> {
-        let set = self.newest();
-        let gc_watermark = set.point.gc_watermark;
-        let entries = (self.storage.options.memtable_bytes / BYTES_PER_STEP_ENTRY).max(1) as usize;
+        let shared = locked(&self.shared);
+        let (set, goals) = (Arc::clone(&shared.newest), shared.goals());
+        let starts_compaction = shared.is_compaction_due && tasks.compaction.is_none();
+        let starts_gc = shared.is_gc_due && tasks.gc.is_none();
+        drop(shared);
 
-        // LSM compaction takes priority over value-log GC.
-        for index in IndexKind::ALL {
-            if let Some(runs) = due_for_compaction(tasks.unclaimed(index, set.runs(index))) {
-                tasks.compactions.push(Compaction::begin(self, dir, index, runs, gc_watermark)?);
-            }
+        let planner = Planner { set: &set, sizes: set.file_sizes(&self.storage) };
+        if starts_compaction && let Some(plan) = next_compaction(&planner, &goals) {
+            tasks.compaction = Some(Compaction::begin(plan, &set, self, dir)?);
         }
-        if let Some(mut compaction) = tasks.compactions.pop() {
-            let is_done = compaction.advance(entries)?;
-            if is_done {
-                return compaction.finish(self);
-            }
-            tasks.compactions.push(compaction);
-            return Ok(());
+        if starts_gc && let Some((positions, goal)) = next_gc(&planner, &goals) {
+            tasks.gc = Some(ValueLogGc::begin(positions, &set, goal));
         }
 
-        let last_futile_gc = locked(&self.shared).last_futile_gc;
-        if tasks.gc.is_none() && self.is_gc_due(&set, last_futile_gc) {
-            tasks.gc = Some(ValueLogGc::begin(Arc::clone(&set))?);
-        }
-        let Some(gc) = &mut tasks.gc else { return Ok(()) };
-        match gc.advance(self, dir, entries)? {
-            Progress::Continues => {}
-            Progress::IndexIsWasteful if set.runs(IndexKind::Keys).is_empty() => {}
-            // Most index entries are dead, so merge all runs regardless of their sizes.
-            Progress::IndexIsWasteful => {
-                tasks.compactions.push(Compaction::begin(
-                    self,
-                    dir,
-                    IndexKind::Keys,
-                    set.runs(IndexKind::Keys),
-                    gc_watermark,
-                )?);
-            }
-            Progress::Done => {
-                locked(&self.shared).last_futile_gc = gc.point_if_futile();
-                tasks.gc = None;
+        let bytes = self.storage.options.step_bytes();
+        tasks.is_turn_of_gc = !tasks.is_turn_of_gc || tasks.compaction.is_none();
+        if let Some(gc) = tasks.gc.take_if(|_| tasks.is_turn_of_gc) {
+            tasks.gc = gc.advance(bytes, self, dir)?;
+        } else if let Some(mut compaction) = tasks.compaction.take() {
+            if compaction.advance(bytes)? {
+                compaction.finish(self)?;
+            } else {
+                tasks.compaction = Some(compaction);
             }
         }
         Ok(())
     }
 }
 
-impl Tasks {
-    /// Returns the sorted runs that are newer than every run that an LSM compaction is already
-    /// merging.
-    fn unclaimed<'a>(&self, index: IndexKind, runs: &'a [SortedRun]) -> &'a [SortedRun] {
-        let compaction = self.compactions.iter().rfind(|compaction| compaction.index == index);
-        let Some(newest_claimed) = compaction.and_then(|it| it.runs.last()) else { return runs };
-        match runs.iter().position(|run| Arc::ptr_eq(&run.0, &newest_claimed.0)) {
-            Some(at) => &runs[at + 1..],
-            None => runs,
+fn next_compaction(planner: &Planner<'_>, goals: &[Goal]) -> Option<CompactionPlan> {
+    let of_garbage = || goals.iter().find_map(|goal| planner.compaction_of_garbage(*goal));
+    planner.compaction_by_size().or_else(of_garbage)
+}
+
+fn next_gc(planner: &Planner<'_>, goals: &[Goal]) -> Option<(Range<usize>, Goal)> {
+    let of_garbage = goals.iter().find_map(|goal| Some((planner.value_log_gc(*goal)?, *goal)));
+    of_garbage.or_else(|| Some((planner.small_log_files()?, *goals.first()?)))
+}
+
+impl Shared {
+    /// Returns the usual goal, followed by that of a defragmentation that is ready to run.
+    fn goals(&self) -> Vec<Goal> {
+        let mut goals = Vec::from_iter(self.status.goal);
+        if let Some(through) = self.status.defragments_through
+            && through <= self.newest.point.gc_watermark
+        {
+            goals.push(Goal { garbage_percent: 0, garbage_bytes: 0, through });
         }
+        goals
+    }
+
+    /// Recomputes the status, and which tasks are due.
+    fn refresh(&mut self, storage: &Storage) {
+        let set = Arc::clone(&self.newest);
+        let planner = Planner { set: &set, sizes: set.file_sizes(storage) };
+        let memtable_bytes = storage.fitted_options().memtable_bytes;
+        let garbage_percent = GARBAGE_PERCENT[self.shortage];
+        let goal = Goal { garbage_percent, garbage_bytes: memtable_bytes / 8, through: u64::MAX };
+        self.status.goal = Some(goal);
+        self.measure_files(&planner, memtable_bytes);
+
+        if let [_, defragmentation] = self.goals()[..]
+            && planner.compaction_of_garbage(defragmentation).is_none()
+            && planner.value_log_gc(defragmentation).is_none()
+        {
+            self.status.defragments_through = None;
+            self.status.has_defragmented = self.status.replaced_bytes > 0;
+        }
+
+        // On a nearly full disk, more tasks could use up the space that the next checkpoint needs
+        // before it can delete the replaced files.
+        let waits = self.shortage > 0 && self.status.replaced_bytes >= memtable_bytes;
+        let goals = self.goals();
+        self.is_compaction_due = !waits && next_compaction(&planner, &goals).is_some();
+        self.is_gc_due = !waits && next_gc(&planner, &goals).is_some();
+
+        let status = &mut self.status;
+        let excess_bytes = goal.excess_bytes(status.dead_bytes, status.record_bytes);
+        // History compaction makes many records dead at once. The GC is behind only if much has
+        // been written since.
+        self.overdue_bytes = self.overdue_bytes.min(excess_bytes);
+        let live_bytes = status.record_bytes.saturating_sub(status.dead_bytes);
+        let debts = [
+            set.index.flushed.len().saturating_sub(2 * FLUSHED_RUNS) as u64,
+            self.overdue_bytes / (2 * memtable_bytes).max(live_bytes / 8).max(1),
+            self.shortage.saturating_sub(1) as u64,
+        ];
+        // Squaring makes the first degrees gentle, and still lets the work catch up with any load.
+        let is_due = self.is_compaction_due || self.is_gc_due;
+        status.backpressure =
+            if is_due { debts.into_iter().fold(0, u64::max).min(32).pow(2) } else { 0 };
+        status.debt_bytes = planner.compaction_debt() + excess_bytes;
+
+        // Every checkpoint lists all files, which is expensive for a large store. While background
+        // work is still replacing files, such a store waits until more space can be freed.
+        let enough = if is_due && self.shortage == 0 { status.value_log_bytes / 64 } else { 0 };
+        status.has_space_to_free = status.replaced_bytes > enough.max(memtable_bytes / 8);
+        self.update_has_work();
+    }
+
+    fn measure_files(&mut self, planner: &Planner<'_>, memtable_bytes: u64) {
+        let Planner { set, sizes } = planner;
+        let status = &mut self.status;
+        status.value_log_files = set.log_files.len() as u64;
+        status.value_log_bytes = set.log_files.iter().map(ValueLogFile::bytes).sum();
+        status.record_bytes = set.record_bytes();
+        status.dead_bytes = set.dead_bytes();
+        status.index_files = set.index.files().count() as u64;
+        status.index_entries = set.index.entries();
+        status.index_bytes = set.index.bytes();
+        status.deletion_bytes = set.index.deletion_bytes(&Keys::ALL);
+
+        let flushed_bytes: u64 = set.index.flushed.iter().map(SortedRun::bytes).sum();
+        let compaction_bytes = flushed_bytes.max((OVERLAP_MAX as u64 + 2) * sizes.index);
+        let gc_bytes =
+            set.log_files.iter().map(ValueLogFile::bytes).fold(sizes.value_log, u64::max);
+        status.work_bytes = compaction_bytes.min(status.index_bytes)
+            + (gc_bytes + memtable_bytes).min(status.value_log_bytes);
+    }
+
+    fn update_has_work(&mut self) {
+        let is_due = self.is_compaction_due || self.is_gc_due;
+        self.status.has_work = is_due || self.is_task_running || !self.garbage.is_empty();
     }
 }
 
 impl FileWork for LsmTree {
     fn step(&self) -> io::Result<()> {
-        let mut tasks = locked(&self.tasks);
         let garbage = mem::take(&mut locked(&self.shared).garbage);
         drop(garbage);
 
+        let mut tasks = locked(&self.tasks);
         let result = match self.dir() {
             Some(dir) => self.advance(&mut tasks, &dir),
             None => Ok(()),
@@ -251,35 +376,21 @@ impl FileWork for LsmTree {
             *tasks = Tasks::default();
         }
 
-        let is_busy = !tasks.compactions.is_empty() || tasks.gc.is_some();
         let mut shared = locked(&self.shared);
-        let is_due = is_busy || self.is_work_due(&shared.newest, shared.last_futile_gc);
-        shared.status.has_work = is_due || !shared.garbage.is_empty();
+        shared.is_task_running = tasks.compaction.is_some() || tasks.gc.is_some();
+        shared.update_has_work();
         result
     }
 }
 
 impl FileStatus {
-    /// Returns `true` if the replaced files take enough space to justify a checkpoint, which would
-    /// delete them.
-    pub(crate) fn has_space_to_free(&self, storage: &Storage) -> bool {
-        // Every checkpoint lists all files, which is expensive for a large store. While background
-        // work is still replacing files, such a store waits until more space can be freed.
-        let enough = if self.has_work { self.value_log_bytes / 64 } else { 0 };
-        self.replaced_bytes >= enough.max(storage.fitted_options().memtable_bytes)
-    }
-
-    /// Returns `true` if no background work is pending now, but value-log GC would become due if a
-    /// flush reported that only `needed_bytes` are live.
-    pub(crate) fn would_need_gc(&self, needed_bytes: u64, storage: &Storage) -> bool {
-        !self.has_work && is_wasteful(self.record_bytes, needed_bytes, &storage.fitted_options())
-    }
-
-    /// Returns the disk space that must stay free to delete all keys and reclaim their space. It
-    /// covers the deletions, an LSM compaction of all sorted runs, and one rewritten value-log
-    /// file.
-    pub(crate) fn reserved_bytes(&self, storage: &Storage) -> u64 {
-        let gc_bytes = self.value_log_bytes.min(storage.fitted_options().value_log_file_bytes());
-        reserve_for_deletion(self.run_bytes, gc_bytes)
+    /// Returns `true` if no value-log GC is under way, but one would be due if a flush reported
+    /// that only `needed_bytes` are live.
+    pub(crate) fn would_need_gc(&self, needed_bytes: u64) -> bool {
+        let exceeds = |dead_bytes| {
+            self.goal.is_some_and(|goal| goal.excess_bytes(dead_bytes, self.record_bytes) > 0)
+        };
+        let is_busy = self.has_work && exceeds(self.dead_bytes);
+        !is_busy && exceeds(self.record_bytes.saturating_sub(needed_bytes))
     }
 }

@@ -10,10 +10,12 @@
 use std::io;
 use std::sync::Arc;
 
-use super::sorted_run::{IndexEntry, checksum_of};
+use raftwright_server::{ListedFile, Span};
+
 use super::sstable::{Cursor, Entry, Key, SsTable};
 use super::storage::{CacheKey, Cached};
-use super::{ReadMode, Revision};
+use super::varint::{put_varint, take_varint};
+use super::{ReadMode, Revision, checksum_of};
 use crate::Record;
 
 /// One file in the list of value-log files.
@@ -25,6 +27,11 @@ pub(super) struct ValueLogFile {
     pub(super) table: Arc<SsTable>,
     /// The first revision after the span.
     pub(super) end: Revision,
+    /// Size of the records that are known to be dead. It only guides the choice of files for the
+    /// GC, and may be wrong in either direction.
+    pub(super) dead_bytes: u64,
+    /// The GC watermark at which the GC last looked up all records, or 0 if it never has.
+    pub(super) measured_at: u64,
 }
 
 /// Returns the SSTable key of the record at `rev`.
@@ -33,6 +40,37 @@ pub(super) const fn key_of(rev: Revision) -> Key<'static> {
 }
 
 impl ValueLogFile {
+    /// Describes a file whose records are all live at the revision `measured_at`.
+    pub(super) const fn new(table: Arc<SsTable>, end: Revision, measured_at: u64) -> Self {
+        Self { table, end, dead_bytes: 0, measured_at }
+    }
+
+    /// Combines an SSTable with the rest of its label, which consists of the varints `dead_bytes`
+    /// and `measured_at`. Returns `None` if that is malformed.
+    pub(super) fn open(table: Arc<SsTable>, end: Revision, mut label: &[u8]) -> Option<Self> {
+        let (dead_bytes, measured_at) = (take_varint(&mut label)?, take_varint(&mut label)?);
+        let is_valid = label.is_empty() && dead_bytes <= table.metadata.value_bytes;
+        is_valid.then_some(Self { table, end, dead_bytes, measured_at })
+    }
+
+    /// Returns the entry for this file in a checkpoint's file list.
+    pub(super) fn listed(&self, span: Span) -> ListedFile {
+        self.table.listed(Some(span), |label| {
+            put_varint(label, self.dead_bytes);
+            put_varint(label, self.measured_at);
+        })
+    }
+
+    /// Returns the size of the file on disk.
+    pub(super) fn bytes(&self) -> u64 {
+        self.table.file.bytes()
+    }
+
+    /// Returns the size of the records that are not known to be dead.
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.record_bytes() - self.dead_bytes
+    }
+
     /// Returns the total size of the records in the file, live or dead.
     pub(super) fn record_bytes(&self) -> u64 {
         self.table.metadata.value_bytes
@@ -49,18 +87,25 @@ impl ValueLogFile {
         }
     }
 
-    /// Reads the record that an index entry refers to, from the cache if possible.
-    pub(super) fn record(&self, wanted: &IndexEntry, mode: ReadMode) -> io::Result<Record> {
-        if let Some(record) = self.cached(wanted.rev) {
+    pub(super) fn add_to_cache(&self, rev: Revision, record: &Record) {
+        self.table.storage.add_to_cache(self.cache_key(rev), Cached::Record(record.clone()));
+    }
+
+    /// Reads the record of the change `rev`, from the cache if possible. It must have `checksum`.
+    pub(super) fn record(
+        &self,
+        rev: Revision,
+        checksum: u32,
+        mode: ReadMode,
+    ) -> io::Result<Record> {
+        if let Some(record) = self.cached(rev) {
             return Ok(record);
         }
         let read = |entry: Entry<'_>| Record::from_bytes(entry.value);
-        let found = self.table.read_first(key_of(wanted.rev), None, mode, read)?;
-        let record = self.verified(found, wanted.rev, Some(wanted.checksum))?;
+        let found = self.table.read_first(key_of(rev), None, mode, read)?;
+        let record = self.verified(found, rev, Some(checksum))?;
         if mode == ReadMode::Blocking {
-            self.table
-                .storage
-                .add_to_cache(self.cache_key(wanted.rev), Cached::Record(record.clone()));
+            self.add_to_cache(rev, &record);
         }
         Ok(record)
     }

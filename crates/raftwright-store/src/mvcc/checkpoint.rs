@@ -14,12 +14,13 @@ use std::sync::Arc;
 
 use raftwright_server::ListedFile;
 
+use crate::Keys;
 use crate::lsm::{
-    FileSet, FlushPoint, IndexKind, ReadMode, Revision, Storage, Totals, TreeCheckpoint,
+    FileSet, FlushPoint, ReadMode, Revision, Storage, Summary, Totals, TreeCheckpoint,
 };
 use crate::snapshot_codec::{SnapshotReader, damage_error};
 
-use super::flusher::{CheckpointFiles, Flusher, RECORD_OVERHEAD};
+use super::flusher::{CheckpointFiles, Flusher};
 use super::layers::{Layers, NEWEST};
 use super::memtable::Memtable;
 use super::record::NO_LEASE;
@@ -34,10 +35,10 @@ pub(crate) fn open_for_repair(
 ) -> io::Result<TreeCheckpoint> {
     let MvccMap { revision, oldest, end, .. } = MvccMap::read_revisions(from)?;
     let [sequence, bytes, history_bytes] = [from.u64()?, from.u64()?, from.u64()?];
-    let needed_bytes = bytes.saturating_add(history_bytes);
+    let needed_bytes = Some(bytes.saturating_add(history_bytes));
     let set =
         FileSet::open(files, FlushPoint { end, gc_watermark: oldest, needed_bytes }, storage)?;
-    let totals = Totals { keys: set.estimate_count(&super::whole::ALL), bytes, history_bytes };
+    let totals = Totals { keys: set.index.estimate_count(&Keys::ALL), bytes, history_bytes };
     Ok(TreeCheckpoint { set, storage: Arc::clone(storage), sequence, oldest, revision, totals })
 }
 
@@ -56,8 +57,7 @@ impl MapView {
 }
 
 impl MvccMap {
-    /// Opens the store from a checkpoint and its files. A store that is small enough is loaded into
-    /// memory, unless one of its files is corrupt.
+    /// Opens the store from a checkpoint and its files.
     pub(crate) fn read_checkpoint(
         from: &mut SnapshotReader<impl Read>,
         files: Vec<ListedFile>,
@@ -76,68 +76,35 @@ impl MvccMap {
         // or later can see. The member that wrote the checkpoint may have collected that far, and
         // the checkpoint does not record its GC watermark.
         let end = Revision::after(map.revision);
-        let point =
-            FlushPoint { end, gc_watermark: map.oldest, needed_bytes: bytes + history_bytes };
-        let listed = files.clone();
-        let set = FileSet::open(files, point, storage)?;
-        let memory_bytes =
-            point.needed_bytes.saturating_add(set.entries().saturating_mul(RECORD_OVERHEAD));
-        let flusher = Flusher::new(storage, set, sequence);
-        let files = Some(flusher.tree.newest());
-        let on_disk = Layers { active: Memtable::starting_at(end), sealed: Vec::new(), files };
-
-        let mut loaded = None;
-        if memory_bytes <= storage.options.in_memory_bytes {
-            let Self { revision, oldest, released_through, end, .. } = map;
-            let leases = map.leases.clone();
-            let mut copy =
-                Self { revision, oldest, released_through, end, leases, ..Self::default() };
-            match copy.load(&on_disk, storage) {
-                Ok(()) => loaded = Some(copy),
-                // On disk, only the reads that need the corrupt data fail.
-                Err(_) if listed.iter().any(|listed| listed.file.is_damaged()) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        if let Some(loaded) = loaded {
-            map = loaded;
-            if [map.bytes, map.history_bytes] != [bytes, history_bytes] {
-                return Err(damage_error(&format!(
-                    "the files contain {} bytes of keys and {} bytes of history, but the \
-                     checkpoint expects {bytes} and {history_bytes}",
-                    map.bytes, map.history_bytes
-                )));
-            }
-        } else {
-            map = Self { layers: on_disk, bytes, history_bytes, ..map };
-            map.find_keys_of_leases()?;
-        }
-        Ok(Self { end, flusher: Some(flusher), ..map })
+        let needed_bytes = Some(bytes + history_bytes);
+        let point = FlushPoint { end, gc_watermark: map.oldest, needed_bytes };
+        let flusher = Flusher::new(storage, FileSet::open(files, point, storage)?, sequence);
+        let files = flusher.tree.newest();
+        let layers = Layers { active: Memtable::starting_at(end), sealed: Vec::new(), files };
+        let mut map = Self { layers, end, bytes, history_bytes, flusher: Some(flusher), ..map };
+        map.find_keys_of_leases()?;
+        Ok(map)
     }
 
-    /// Loads all keys and their history from the files into the active memtable.
-    fn load(&mut self, from: &Layers, storage: &Storage) -> io::Result<()> {
-        for record in from.all_records(self.oldest, self.revision, storage.options.revs_max()) {
-            let record = record?;
-            let is_history = record.mod_revision() > self.oldest;
-            self.copy_change(record, is_history)?;
-        }
-        Ok(())
-    }
-
-    /// Attaches keys to their leases, by scanning the index of leased keys.
+    /// Attaches keys to their leases. Only the index pages that mention a lease are scanned.
     fn find_keys_of_leases(&mut self) -> io::Result<()> {
-        let mut versions =
-            self.layers.file_set().versions(IndexKind::Leased, b"", NEWEST, ReadMode::Streaming)?;
+        let index = &self.layers.files.index;
+        let leased = Summary { has_lease: true, ..Summary::ANY };
+        let mut versions = index.versions(&Keys::ALL, leased, ReadMode::Streaming)?;
         while versions.key().is_some() {
-            let Some(entry) = versions.consume_key(NEWEST)?.filter(|entry| !entry.is_tombstone())
-            else {
+            let Some(entry) = versions.consume_key(NEWEST)? else { continue };
+            if entry.meta.lease == NO_LEASE {
                 continue;
-            };
+            }
+            // A newer version without a lease may be in a page that the scan has skipped.
+            let key = versions.consumed_key();
+            if index.get(key, NEWEST, ReadMode::Blocking)?.is_none_or(|it| it.rev != entry.rev) {
+                continue;
+            }
             if self.leases.get(entry.meta.lease).is_none() {
                 return Err(damage_error("a key refers to a lease that does not exist"));
             }
-            self.leases.move_key(versions.consumed_key(), NO_LEASE, entry.meta.lease);
+            self.leases.move_key(key, NO_LEASE, entry.meta.lease);
         }
         Ok(())
     }
@@ -145,11 +112,8 @@ impl MvccMap {
     /// Switches to `set`, a file set whose index was rebuilt by a rewind. It holds `bytes` of
     /// current records and no history.
     pub(super) fn continue_with(&mut self, set: Arc<FileSet>, bytes: u64) -> io::Result<()> {
-        self.layers = Layers {
-            active: Memtable::starting_at(self.end),
-            sealed: Vec::new(),
-            files: Some(set),
-        };
+        self.layers =
+            Layers { active: Memtable::starting_at(self.end), sealed: Vec::new(), files: set };
         self.bytes = bytes;
         self.history_bytes = 0;
         self.leases.forget_keys();

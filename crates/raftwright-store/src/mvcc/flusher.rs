@@ -19,16 +19,15 @@ use std::io;
 use std::mem;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use raftwright_server::{FileNeeds, FileWork, ListedFile, StateFiles, Writing, is_full};
+use raftwright_server::{ListedFile, StateFiles, is_full};
 
 use crate::lsm::{FileSet, FlushPoint, LsmTree, Revision, Storage};
 
 use super::MvccMap;
-use super::history::ChangeHistory;
 use super::memtable::Memtable;
 
 /// Memory overhead of each record in a memtable, in bytes.
-pub(super) const RECORD_OVERHEAD: u64 = 128;
+const RECORD_OVERHEAD: u64 = 128;
 
 /// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
 /// uses 0, and a standby's copy of its source uses a higher number.
@@ -47,29 +46,28 @@ pub(super) struct Flusher {
     pub(super) sequence: u64,
     /// Flushes that are not yet known to be complete, oldest first.
     queued: Vec<Arc<Flush>>,
-    /// The end of the most recently queued flush, where the next flush will start.
-    queued_end: Revision,
     /// Memory used by the changes since the last flush was queued, in bytes.
     new_bytes: u64,
     /// Memory used by the changes since the last checkpoint, in bytes.
-    bytes_since_checkpoint: u64,
+    pub(super) bytes_since_checkpoint: u64,
     /// The GC watermark of the last checkpoint.
-    checkpoint_gc_watermark: u64,
+    pub(super) checkpoint_gc_watermark: u64,
+    /// The [backpressure](crate::lsm::FileStatus::backpressure) when the files were last adopted.
+    backpressure: u64,
+    /// Bytes of background work that the applying thread owes because of the backpressure.
+    owed_bytes: u64,
 }
 
-/// A queued flush of the changes from `start` up to, but not including, `point.end`.
+/// A queued flush of one memtable.
 #[derive(Debug)]
 struct Flush {
     tree: Arc<LsmTree>,
-    /// A copy of the memtable history that contains the changes.
-    history: ChangeHistory,
-    /// The first position of that memtable, from which sub revisions are counted.
-    memtable_start: Revision,
-    start: Revision,
+    memtable: Arc<Memtable>,
     point: FlushPoint,
     /// Memory used by the changes, in bytes.
     bytes: u64,
-    writing: Writing,
+    /// The number of keys in the store, and the size of their records.
+    store_size: (u64, u64),
     /// Held while the flush runs, so that only one thread writes the files.
     running: Mutex<()>,
     /// The file set that ends at `point`, once the flush is complete.
@@ -86,35 +84,41 @@ pub(crate) struct CheckpointFiles {
 impl Flusher {
     /// Creates the flush state for a store whose changes up to `set.point` are already in `set`.
     pub(super) fn new(storage: &Arc<Storage>, set: FileSet, sequence: u64) -> Self {
-        let FlushPoint { end, gc_watermark, .. } = set.point;
+        let gc_watermark = set.point.gc_watermark;
         Self {
             tree: LsmTree::new(storage, set),
             sequence,
             queued: Vec::new(),
-            queued_end: end,
             new_bytes: 0,
             bytes_since_checkpoint: 0,
             checkpoint_gc_watermark: gc_watermark,
+            backpressure: 0,
+            owed_bytes: 0,
         }
     }
 
     pub(super) const fn count_change(&mut self, record_bytes: u64) {
         self.new_bytes += record_bytes + RECORD_OVERHEAD;
         self.bytes_since_checkpoint += record_bytes + RECORD_OVERHEAD;
+        self.owed_bytes += self.backpressure * (record_bytes + RECORD_OVERHEAD);
     }
 
-    /// Returns the revision up to which all changes have been queued for a flush. Queued flushes
-    /// have their own copy of the history, so the memtable may free those changes.
-    pub(super) const fn queued_through(&self) -> u64 {
-        self.queued_end.main.saturating_sub(1)
+    /// Runs the steps of background work that the changes so far have cost.
+    fn pay_for_changes(&mut self) -> io::Result<()> {
+        let step_bytes = self.tree.storage.options.step_bytes();
+        while self.owed_bytes >= step_bytes {
+            self.owed_bytes = if self.tree.help()? { self.owed_bytes - step_bytes } else { 0 };
+            self.backpressure = self.tree.status().backpressure;
+        }
+        Ok(())
     }
 
-    fn memtable_bytes(&self) -> u64 {
+    pub(super) fn memtable_bytes(&self) -> u64 {
         self.tree.storage.fitted_options().memtable_bytes
     }
 
     /// Returns the memory used by the changes that have not been written to a file yet, in bytes.
-    fn waiting_bytes(&self) -> u64 {
+    pub(super) fn waiting_bytes(&self) -> u64 {
         let queued = self.queued.iter().filter(|flush| flush.result.get().is_none());
         self.new_bytes + queued.map(|flush| flush.bytes).sum::<u64>()
     }
@@ -128,8 +132,11 @@ impl Flush {
         if let Some(result) = self.result.get() {
             return Ok(result);
         }
-        let changes = Vec::from_iter(self.history.flushed_changes(self.memtable_start, self.start));
-        let set = self.tree.flush(dir, &changes, self.point, self.writing)?;
+        let (keys, bytes) = self.store_size;
+        self.tree.storage.fit_cache(keys, bytes, self.tree.status().index_entries);
+        let Memtable { history, start, .. } = &*self.memtable;
+        let changes = Vec::from_iter(history.flushed_changes(*start, *start));
+        let set = self.tree.flush(dir, &changes, self.point)?;
         Ok(self.result.get_or_init(|| set))
     }
 }
@@ -160,8 +167,7 @@ impl MvccMap {
     pub(crate) fn use_files(&mut self, dir: StateFiles, storage: &Arc<Storage>) {
         if self.flusher.is_none() && self.revision == 1 && self.bytes == 0 {
             self.end = Revision::after(self.revision);
-            let flusher = Flusher::new(storage, FileSet::default(), FIRST_SEQUENCE);
-            self.flusher = Some(Flusher { queued_end: self.end, ..flusher });
+            self.flusher = Some(Flusher::new(storage, FileSet::default(), FIRST_SEQUENCE));
         }
         if let Some(flusher) = &self.flusher {
             flusher.tree.set_dir(dir);
@@ -178,61 +184,35 @@ impl MvccMap {
         self.flusher.as_ref()?.tree.dir()
     }
 
-    /// Returns how many bytes of history the disk has room for. This limit keeps the history from
-    /// filling the disk if the quota is larger than the disk.
-    pub(crate) fn history_room_on_disk(&self) -> u64 {
-        let Some(Flusher { tree, .. }) = &self.flusher else { return u64::MAX };
-        let budget = tree.storage.disk_budget(tree.status().reserved_bytes(&tree.storage));
-        budget.keys_and_history.saturating_sub(self.bytes).max(budget.history_min)
-    }
-
     /// Returns the memory used by the changes that are waiting for a flush, in bytes.
     pub(super) fn unflushed_bytes(&self) -> u64 {
         self.flusher.as_ref().map_or(0, Flusher::waiting_bytes)
     }
 
-    /// Returns the store's memory usage in bytes, assuming that everything is in the active
-    /// memtable.
-    fn memory_bytes(&self) -> u64 {
-        let Memtable { current, history, .. } = &self.layers.active;
-        let records = current.len() as u64 + history.count_after(self.oldest);
-        self.bytes + self.history_bytes + records * RECORD_OVERHEAD
-    }
-
-    /// Queues a flush of all changes since the previous flush.
+    /// Seals the active memtable (makes it read-only), queues its flush, and starts a new one.
     ///
-    /// Unless the whole store stays in memory, the active memtable is also sealed (made read-only),
-    /// and a new one is started.
+    /// Without changes, the flush writes nothing, but it still advances the GC watermark.
     fn queue_flush(&mut self) {
-        let memory_bytes = self.memory_bytes();
+        let store_size = (self.key_count(), self.bytes);
         let Some(flusher) = &mut self.flusher else { return };
-        let active = &self.layers.active;
-        let stays_in_memory = self.layers.is_in_memory()
-            && memory_bytes <= flusher.tree.storage.options.in_memory_bytes;
-        // Seal the memtable if the store has just outgrown memory, or if the memtable has any
-        // changes.
-        let seals = !stays_in_memory && (self.layers.is_in_memory() || active.start < self.end);
+        let mut memtable = Arc::default();
+        if self.layers.active.start < self.end {
+            let active = mem::replace(&mut self.layers.active, Memtable::starting_at(self.end));
+            memtable = Arc::new(active);
+            self.layers.sealed.push(Arc::clone(&memtable));
+        }
 
-        let needed_bytes = self.bytes + self.history_bytes;
-        let flush = Flush {
+        let is_released = self.released_through >= self.oldest;
+        let needed_bytes = is_released.then_some(self.bytes + self.history_bytes);
+        flusher.queued.push(Arc::new(Flush {
             tree: Arc::clone(&flusher.tree),
-            history: active.history.copy_after(flusher.queued_through()),
-            memtable_start: active.start,
-            start: mem::replace(&mut flusher.queued_end, self.end),
+            memtable,
             point: FlushPoint { end: self.end, gc_watermark: self.released_through, needed_bytes },
             bytes: mem::take(&mut flusher.new_bytes),
-            // Recent records are the most likely to be read, so keep them in the page cache, unless
-            // reads do not use the files at all.
-            writing: if stays_in_memory { Writing::Uncached } else { Writing::Cached },
+            store_size,
             running: Mutex::default(),
             result: OnceLock::new(),
-        };
-        flusher.queued.push(Arc::new(flush));
-
-        if seals {
-            let sealed = mem::replace(&mut self.layers.active, Memtable::starting_at(self.end));
-            self.layers.sealed.push(Arc::new(sealed));
-        }
+        }));
     }
 
     /// Queues a flush and returns the files for a checkpoint of the current state. Returns `None`
@@ -240,20 +220,21 @@ impl MvccMap {
     pub(crate) fn checkpoint(&mut self) -> Option<CheckpointFiles> {
         self.queue_flush();
         let flusher = self.flusher.as_mut()?;
-        flusher.tree.note_checkpoint();
+        flusher.tree.release_replaced_files();
         flusher.bytes_since_checkpoint = 0;
         flusher.checkpoint_gc_watermark = self.released_through;
         Some(CheckpointFiles { sequence: flusher.sequence, flushes: flusher.queued.clone() })
     }
 
-    /// Flushes on the calling thread if too many changes are waiting in memory. Returns `true` if
-    /// it flushed.
+    /// Helps with the background work if that is behind, and flushes on the calling thread if too
+    /// many changes are waiting in memory. Returns `true` if it flushed.
     ///
     /// This is backpressure: it slows writes down to the speed of the disk. If the disk is full,
     /// the changes stay in memory. They cannot grow much further, because the Raft log is then out
     /// of space too.
     pub(super) fn limit_memory(&mut self) -> io::Result<bool> {
-        let Some(flusher) = &self.flusher else { return Ok(false) };
+        let Some(flusher) = &mut self.flusher else { return Ok(false) };
+        flusher.pay_for_changes()?;
         let is_due = flusher.new_bytes >= flusher.memtable_bytes()
             && flusher.waiting_bytes() >= WAITING_MAX * flusher.memtable_bytes();
         if !is_due {
@@ -287,6 +268,8 @@ impl MvccMap {
                 Err(error) if is_full(&error) => break,
                 Err(error) => return Err(error),
             }
+            // No checkpoint lists the replaced files, so this deletes them.
+            self.adopt_files();
         }
         self.adopt_files();
         Ok(())
@@ -298,19 +281,15 @@ impl MvccMap {
         let Some(flusher) = &mut self.flusher else { return Vec::new() };
         let done = flusher.queued.iter().take_while(|flush| flush.result.get().is_some()).count();
         flusher.queued.drain(..done);
-        let layers = &mut self.layers;
-        if layers.is_in_memory() {
-            return Vec::new();
-        }
+        flusher.backpressure = flusher.tree.status().backpressure;
 
+        let layers = &mut self.layers;
         let set = flusher.tree.newest();
         // A memtable ends where the next one starts, so it is flushed once the files reach the
         // start of the next one.
         let flushed =
             layers.memtables().skip(1).take_while(|next| next.start <= set.point.end).count();
-        if flushed > 0 || layers.files.is_some() {
-            layers.files = Some(set);
-        }
+        layers.files = set;
         layers.sealed.drain(..flushed).collect()
     }
 
@@ -319,28 +298,9 @@ impl MvccMap {
     pub(super) fn adopt_files_quickly(&mut self) {
         let replaced = self.adopt_files();
         let Some(flusher) = &self.flusher else { return };
-        flusher.tree.measure_disk();
+        flusher.tree.measure_disk(self.reserved_bytes());
         if !replaced.is_empty() {
             flusher.tree.drop_later(replaced);
-        }
-    }
-
-    /// Tells the server whether the store wants a checkpoint, how much disk space must stay free,
-    /// and whether background work is due.
-    pub(crate) fn file_needs(&self) -> FileNeeds {
-        let Some(flusher) = &self.flusher else { return FileNeeds::default() };
-        let storage = &*flusher.tree.storage;
-        let status = flusher.tree.status();
-        // Value-log GC only learns of a history compaction through a flush. Ask for a checkpoint if
-        // its flush would make a GC due.
-        let has_garbage = flusher.checkpoint_gc_watermark < self.released_through
-            && status.would_need_gc(self.bytes + self.history_bytes, storage);
-        FileNeeds {
-            wants_checkpoint: flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
-                || status.has_space_to_free(storage)
-                || has_garbage,
-            reserved_bytes: flusher.waiting_bytes() + status.reserved_bytes(storage),
-            work: status.has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
         }
     }
 }

@@ -37,7 +37,7 @@ use crate::command::txn::Keys;
 
 use crate::lsm::{Change, Revision};
 
-use super::record::{NO_LEASE, Record};
+use super::record::Record;
 use super::tree::{LeafRecord, Tree};
 
 /// A chunk is full when it has `CHUNK_CHANGES` changes or adds `CHUNK_BYTES` bytes to the history.
@@ -93,8 +93,6 @@ struct ChangeSummary {
     bytes: u32,
     /// Whether the key existed before this change.
     existed: bool,
-    /// Whether the key had a lease before this change.
-    had_lease: bool,
 }
 
 /// Identifies a change in the history. IDs start at 1. The default value, 0, stands for any change
@@ -278,8 +276,8 @@ impl ChangeHistory {
             chunks.flat_map(|chunk| chunk.iter()).scan(start, |free, (summary, change)| {
                 let rev = free.claim(summary.revision);
                 *free = rev.next();
-                let ChangeSummary { existed, had_lease, bytes: history_bytes, .. } = *summary;
-                Some(Change { rev, record: &change.record, existed, had_lease, history_bytes })
+                let ChangeSummary { existed, bytes: history_bytes, .. } = *summary;
+                Some(Change { rev, record: &change.record, existed, history_bytes })
             });
         changes.skip_while(move |change| change.rev < from)
     }
@@ -376,7 +374,6 @@ impl HistoryChunk {
             hash: hash_key(record.key()),
             bytes: bytes as u32,
             existed: replaced.is_some(),
-            had_lease: replaced.is_some_and(|replaced| replaced.lease != NO_LEASE),
         });
         self.changes.push(change);
         self.bytes += bytes;

@@ -22,8 +22,10 @@ use std::io;
 use std::iter;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::command::txn::Keys;
-use crate::lsm::{FileSet, IndexEntry, IndexKind, MergeIterator, ReadMode, Revision, checksum_of};
+use crate::lsm::{FileSet, IndexEntry, MergeIterator, ReadMode, Revision, Summary, checksum_of};
 
 use super::history::{KeyChange, Lookup, Replaced};
 use super::memtable::{Memtable, MemtableScan};
@@ -33,6 +35,10 @@ use super::record::{Record, RecordMeta};
 /// applied.
 pub(super) const NEWEST: u64 = u64::MAX;
 
+/// Number of consecutive deleted keys after which a scan searches for the next existing key. The
+/// search costs about as much as visiting this many keys.
+const DELETED_BEFORE_SEARCH: usize = 512;
+
 /// All records of the store, in memory and on disk.
 #[derive(Debug, Default)]
 pub(super) struct Layers {
@@ -40,9 +46,8 @@ pub(super) struct Layers {
     pub(super) active: Memtable,
     /// Read-only memtables that are waiting to be flushed, oldest first.
     pub(super) sealed: Vec<Arc<Memtable>>,
-    /// The files with all changes that are older than the memtables. `None` if the oldest memtable
-    /// contains all keys.
-    pub(super) files: Option<Arc<FileSet>>,
+    /// The files with all changes that are older than the memtables.
+    pub(super) files: Arc<FileSet>,
 }
 
 /// A version of a key that a read has found.
@@ -58,7 +63,8 @@ pub(super) enum Version<'a> {
 /// error.
 ///
 /// A key that did not exist at that revision is yielded as `Ok(None)` rather than skipped. This
-/// bounds the work of each step, so the caller can pause even in a long stretch of deleted keys.
+/// bounds the work of each step, so the caller can pause even in a long stretch of deleted keys. At
+/// the newest revision, most of such a stretch is skipped at once.
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
     keys: &'a Keys,
@@ -66,7 +72,12 @@ pub(super) struct Scan<'a> {
     active: MemtableScan<'a>,
     /// Scans of the sealed memtables, newest first.
     sealed: Vec<MemtableScan<'a>>,
+    /// `None` if the files have no part in the scan.
     runs: Option<MergeIterator>,
+    /// If the scan may skip deleted keys: the layers to search, and how to read them.
+    skips: Option<(&'a Layers, ReadMode)>,
+    /// Number of deleted keys since the last existing key or the last search.
+    deleted_in_a_row: usize,
 }
 
 impl Version<'_> {
@@ -95,7 +106,7 @@ impl Version<'_> {
     pub(super) fn checksum(&self) -> u32 {
         match self {
             Self::InMemory(record) => checksum_of(record),
-            Self::InFile(_, entry) => entry.checksum,
+            Self::InFile(key, entry) => entry.checksum(key),
         }
     }
 
@@ -112,8 +123,8 @@ impl Version<'_> {
 
 impl Layers {
     /// Returns `true` if the active memtable contains all keys, so that reads need no other layer.
-    pub(super) const fn is_in_memory(&self) -> bool {
-        self.sealed.is_empty() && self.files.is_none()
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.sealed.is_empty() && self.files.index.is_empty()
     }
 
     /// Returns a copy that can be read at `revision` or later, and is not affected by further
@@ -122,7 +133,7 @@ impl Layers {
         Self {
             active: self.active.copy_after(revision),
             sealed: self.sealed.clone(),
-            files: self.files.clone(),
+            files: Arc::clone(&self.files),
         }
     }
 
@@ -158,8 +169,8 @@ impl Layers {
                 Lookup::Below => {}
             }
         }
-        let Some(files) = &self.files else { return Ok(None) };
-        let entry = files.get(key, revision, mode)?.filter(|entry| !entry.is_tombstone());
+        let entry =
+            self.files.index.get(key, revision, mode)?.filter(|entry| !entry.is_tombstone());
         Ok(entry.map(|entry| Version::InFile(key.into(), entry)))
     }
 
@@ -179,8 +190,7 @@ impl Layers {
         if let Some(newest) = self.memtables().rev().find_map(|memtable| memtable.newest(key)) {
             return Ok(Some(newest.record.meta()));
         }
-        let Some(files) = &self.files else { return Ok(None) };
-        Ok(files.get(key, NEWEST, ReadMode::Blocking)?.map(|entry| entry.meta))
+        Ok(self.files.index.get(key, NEWEST, ReadMode::Blocking)?.map(|entry| entry.meta))
     }
 
     /// Returns the whole record of `version`, reading it from the value log if necessary. `version`
@@ -188,14 +198,8 @@ impl Layers {
     pub(super) fn record(&self, version: &Version<'_>, mode: ReadMode) -> io::Result<Record> {
         match version {
             Version::InMemory(record) => Ok(Record::clone(record)),
-            Version::InFile(_, entry) => self.file_set().record(entry, mode),
+            Version::InFile(key, entry) => self.files.record(key, entry, mode),
         }
-    }
-
-    /// Returns the files. Panics if there are none, which cannot happen after a read has returned a
-    /// [`Version::InFile`].
-    pub(super) fn file_set(&self) -> &FileSet {
-        self.files.as_ref().expect("only layers that have files read from them")
     }
 
     /// Returns the record of `key` at `revision`, or `None` if the key did not exist then.
@@ -217,10 +221,7 @@ impl Layers {
         }
 
         // Each layer reports the net number of keys that its changes have added.
-        let mut count = match &self.files {
-            Some(files) => files.count(keys, revision, mode)?,
-            None => 0,
-        };
+        let mut count = self.files.index.count(keys, revision, mode)?;
         for memtable in self.memtables() {
             count = count.wrapping_add(memtable.count(keys, revision, mode)?);
         }
@@ -230,7 +231,7 @@ impl Layers {
     /// Estimates how many of the keys in `keys` exist at the newest revision, without reading the
     /// disk.
     pub(super) fn estimate_count(&self, keys: &Keys) -> u64 {
-        let in_files = self.files.as_ref().map_or(0, |files| files.estimate_count(keys));
+        let in_files = self.files.index.estimate_count(keys);
         let count =
             self.memtables().map(|it| it.count_newest(keys)).fold(in_files, i64::wrapping_add);
         count.max(0).cast_unsigned()
@@ -259,11 +260,49 @@ impl Layers {
         revision: u64,
         mode: ReadMode,
     ) -> io::Result<Scan<'a>> {
-        let runs = match &self.files {
-            Some(files) => Some(files.versions(IndexKind::Keys, keys.first(), revision, mode)?),
-            None => None,
+        // Skipping relies on counts, which are cheap only at the newest revision.
+        let is_newest = Revision::after(revision) >= self.active.start
+            && revision >= self.active.history.newest_revision();
+        Ok(Scan {
+            runs: self.scan_files(keys, revision, mode)?,
+            skips: is_newest.then_some((self, mode)),
+            ..self.scan_memtables(keys, revision)
+        })
+    }
+
+    fn scan_files(
+        &self,
+        keys: &Keys,
+        revision: u64,
+        mode: ReadMode,
+    ) -> io::Result<Option<MergeIterator>> {
+        let versions = self.files.index.versions(keys, Summary::of_revisions(0, revision), mode)?;
+        Ok(versions.key().is_some().then_some(versions))
+    }
+
+    /// Returns a key from `keys.first()` on, before which none of `keys` exists at the newest
+    /// revision. Returns `None` if none of them exists at all.
+    ///
+    /// Two binary searches find the byte in which the first existing key differs from
+    /// `keys.first()`, and then the value of that byte. For example, from `job0512` with the first
+    /// existing key `job5990`, the result is `job5`.
+    fn end_of_deleted(&self, keys: &Keys, mode: ReadMode) -> io::Result<Option<Bytes>> {
+        if self.count(keys, NEWEST, mode)? == 0 {
+            return Ok(None);
+        }
+        let first = Bytes::copy_from_slice(keys.first());
+        let exists_before = |end: Bytes| -> io::Result<bool> {
+            Ok(keys.is_before(&end)
+                || self.count(&Keys::Between(first.clone(), end), NEWEST, mode)? > 0)
         };
-        Ok(Scan { runs, ..self.scan_memtables(keys, revision) })
+        let shared = last_true(first.len(), |length| match Keys::prefix(first.slice(..length)) {
+            Keys::Between(_, end) => exists_before(end),
+            _ => Ok(true),
+        })?;
+        let with_byte = |byte: usize| Bytes::from([&first[..shared], &[byte as u8]].concat());
+        let is_gap = |byte: usize| Ok(!exists_before(with_byte(byte))?);
+        let byte = last_true(u8::MAX.into(), is_gap)?;
+        Ok(Some(if is_gap(byte)? { with_byte(byte).max(first.clone()) } else { first.clone() }))
     }
 
     /// Starts a scan like [`Self::scan`], but ignores the files.
@@ -274,6 +313,8 @@ impl Layers {
             active: self.active.scan(keys, revision, !self.is_in_memory()),
             sealed: self.sealed.iter().rev().map(|it| it.scan(keys, revision, true)).collect(),
             runs: None,
+            skips: None,
+            deleted_in_a_row: 0,
         }
     }
 
@@ -288,7 +329,8 @@ impl Layers {
         until: u64,
         mode: ReadMode,
     ) -> impl Iterator<Item = io::Result<KeyChange>> + 'a {
-        let files = self.files.iter().filter(move |files| Revision::after(after) < files.point.end);
+        let files =
+            iter::once(&self.files).filter(move |files| Revision::after(after) < files.point.end);
         let in_files = files.flat_map(move |files| files.changes(keys, after, until, mode));
         let in_memory =
             self.memtables().flat_map(move |it| it.history.changes_between(keys, after, until));
@@ -315,10 +357,8 @@ impl Layers {
         after: u64,
         mut visit: impl FnMut(Version<'_>, u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        if let Some(files) = &self.files
-            && Revision::after(after) < files.point.end
-        {
-            let mut versions = files.versions(IndexKind::Keys, b"", NEWEST, ReadMode::Streaming)?;
+        if Revision::after(after) < self.files.point.end {
+            let mut versions = self.files.index.all_versions()?;
             while let Some((entry, replaced_bytes)) = versions.next_change()? {
                 if entry.rev.main > after {
                     let own_bytes = if entry.is_tombstone() { entry.size } else { 0 };
@@ -337,10 +377,7 @@ impl Layers {
 
     /// Returns the number of bytes that the changes after `revision` add to the history.
     pub(super) fn history_bytes_after(&self, revision: u64) -> io::Result<u64> {
-        let in_files = match &self.files {
-            Some(files) => files.history_bytes_after(revision)?,
-            None => 0,
-        };
+        let in_files = self.files.history_bytes_after(revision)?;
         Ok(in_files + self.memtables().map(|it| it.history.bytes_after(revision)).sum::<u64>())
     }
 
@@ -353,11 +390,61 @@ impl Layers {
                 None => return memtable.history.compaction_to_fit(bytes_max),
             }
         }
-        self.files.as_ref()?.compaction_to_fit(bytes_max)
+        self.files.compaction_to_fit(bytes_max)
     }
 }
 
+/// Returns the highest number up to `max` for which `holds` is true, or 0 if there is none. It must
+/// be true for all lower numbers too.
+fn last_true(max: usize, holds: impl Fn(usize) -> io::Result<bool>) -> io::Result<usize> {
+    let (mut low, mut high) = (0, max);
+    while low < high {
+        let middle = (low + high).div_ceil(2);
+        if holds(middle)? {
+            low = middle;
+        } else {
+            high = middle - 1;
+        }
+    }
+    Ok(low)
+}
+
 impl<'a> Scan<'a> {
+    /// Moves the scan forward to a key that is closer to the next existing one.
+    #[cold]
+    fn skip_deleted(&mut self) -> io::Result<()> {
+        self.deleted_in_a_row = 0;
+        let Some((layers, mode)) = self.skips else { return Ok(()) };
+        let Some(next) = self.next_key().map(Bytes::copy_from_slice) else { return Ok(()) };
+        let rest = match layers.end_of_deleted(&self.keys.starting_at(next.clone()), mode)? {
+            Some(first) => self.keys.starting_at(first),
+            None => {
+                self.runs = None;
+                self.sealed.clear();
+                self.active = layers.active.scan(&Keys::Between(next.clone(), next), NEWEST, true);
+                return Ok(());
+            }
+        };
+        self.runs = layers.scan_files(&rest, self.revision, mode)?;
+        self.active = layers.active.scan(&rest, self.revision, true);
+        self.sealed =
+            layers.sealed.iter().rev().map(|it| it.scan(&rest, self.revision, true)).collect();
+        Ok(())
+    }
+
+    /// Consumes the next key, and returns its version if the key existed at the revision.
+    #[inline]
+    fn step(&mut self) -> Option<io::Result<Option<Version<'a>>>> {
+        if self.sealed.is_empty() && self.runs.is_none() {
+            // With a single layer, skip the key comparisons, which would miss the CPU cache.
+            return self.active.next().map(|lookup| Ok(lookup.record().map(Version::InMemory)));
+        }
+        match self.front() {
+            (_, true) => Some(self.consume_in_files()),
+            (in_memory, false) => Some(self.consume_in_all_layers(in_memory?)),
+        }
+    }
+
     /// Returns the lowest remaining key in the memtables, and whether the next key in the files
     /// comes before it.
     fn front(&mut self) -> (Option<&'a [u8]>, bool) {
@@ -421,13 +508,12 @@ impl<'a> Iterator for Scan<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.sealed.is_empty() && self.runs.is_none() {
-            // With a single layer, skip the key comparisons, which would miss the CPU cache.
-            return self.active.next().map(|lookup| Ok(lookup.record().map(Version::InMemory)));
+        let step = self.step()?;
+        self.deleted_in_a_row =
+            if matches!(step, Ok(None)) { self.deleted_in_a_row + 1 } else { 0 };
+        if self.deleted_in_a_row == DELETED_BEFORE_SEARCH {
+            return Some(self.skip_deleted().map(|()| None));
         }
-        match self.front() {
-            (_, true) => Some(self.consume_in_files()),
-            (in_memory, false) => Some(self.consume_in_all_layers(in_memory?)),
-        }
+        Some(step)
     }
 }

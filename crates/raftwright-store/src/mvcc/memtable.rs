@@ -2,7 +2,7 @@
 //! changed key.
 //!
 //! Keys that a memtable has not changed are found in the layers below it, which are the older
-//! memtables and the files. A small store has a single memtable with all keys and no layers below.
+//! memtables and the files.
 //!
 //! # Counting keys
 //!

@@ -86,6 +86,7 @@
 mod bump;
 mod checkpoint;
 pub(crate) mod cost;
+mod disk;
 mod flusher;
 mod history;
 mod layers;
@@ -112,6 +113,7 @@ use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
 pub(crate) use checkpoint::open_for_repair;
+pub use disk::FileStats;
 pub(crate) use flusher::CheckpointFiles;
 use flusher::Flusher;
 pub use history::KeyChange;
@@ -192,7 +194,7 @@ impl MvccMap {
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        // The estimate is exact for the range of all keys, because the metadata of each sorted run
+        // The estimate is exact for the range of all keys, because the metadata of each index file
         // stores its total.
         self.layers.estimate_count(&whole::ALL)
     }
@@ -299,21 +301,16 @@ impl MvccMap {
         // decrease.
         self.released_through = self.released_through.max(unneeded);
         self.adopt_files_quickly();
-        if !self.layers.is_in_memory() {
-            // In this case, each memtable is freed as a whole after its flush. The only remaining
-            // work is to wait until the watchers release the compacted changes, so that those
-            // changes can be dropped from the files.
+        if self.has_files() {
+            // Each memtable is freed as a whole after its flush. The only remaining work is to wait
+            // until the watchers release the compacted changes, so that those changes can be
+            // dropped from the files.
             return self.released_through < self.oldest;
         }
 
-        // The whole store is in one memtable. Free its compacted changes, except those that still
-        // have to be queued for a flush.
-        let flushed = self.flusher.as_ref().map_or(u64::MAX, Flusher::queued_through);
+        // Without files, the only memtable is never flushed, so free its compacted changes.
         let history = &mut self.layers.active.history;
-        history.free_slice(self.released_through.min(flushed));
-
-        let has_compacted_chunks = history.chunk_after(self.oldest.min(flushed)) > 0;
-        let waits_for_watchers = self.flusher.is_some() && self.released_through < self.oldest;
-        has_compacted_chunks || waits_for_watchers
+        history.free_slice(self.released_through);
+        history.chunk_after(self.oldest) > 0
     }
 }

@@ -122,8 +122,7 @@ impl MvccMap {
     /// would be expensive because it covers too many revisions or needs the files.
     pub(crate) fn has_events(&self, keys: &Keys, after: u64, oldest: u64) -> bool {
         let since = after.max(oldest);
-        let is_in_files =
-            self.layers.files.as_ref().is_some_and(|it| Revision::after(since) < it.point.end);
+        let is_in_files = Revision::after(since) < self.layers.files.point.end;
         after < self.oldest
             || self.revision.saturating_sub(since) > SEARCHED_MAX
             || is_in_files
@@ -258,7 +257,7 @@ impl Layers {
                 whole = changes.len();
             }
             memory += change.bytes();
-            let is_too_large = self.files.is_some() && memory > REVISION_BYTES_MAX;
+            let is_too_large = !self.files.index.is_empty() && memory > REVISION_BYTES_MAX;
             if !budget.try_spend(change.record.size() + read_bytes) || is_too_large {
                 if whole > 0 {
                     // Drop the incomplete revision. The caller's next request starts with it.

@@ -196,6 +196,11 @@ impl Record {
         self.version() == 0
     }
 
+    /// Returns `true` if `bytes` are an encoded tombstone, without decoding them.
+    pub(crate) fn is_encoded_tombstone(bytes: &[u8]) -> bool {
+        bytes.get(16..24) == Some(&[0; 8])
+    }
+
     /// Returns the encoded size in bytes, which is what quotas and limits count.
     pub(crate) fn size(&self) -> u64 {
         self.as_bytes().len() as u64

@@ -40,10 +40,10 @@ impl Store {
         }
         self.map.check_revision(revision)?;
 
-        let left_out = if self.map.layers.is_in_memory() {
-            self.map.rewind_in_memory(revision)?
-        } else {
+        let left_out = if self.map.has_files() {
             self.map.rewind_files(revision)?
+        } else {
+            self.map.rewind_in_memory(revision)?
         };
         self.map.oldest = self.map.revision;
         self.map.released_through = self.map.revision;
@@ -63,7 +63,7 @@ impl MvccMap {
         lease != NO_LEASE && self.leases.get(lease).is_none()
     }
 
-    /// Rewinds a store that is entirely in memory, by building a new one without files. Returns the
+    /// Rewinds a store that has no files, by building a new one. Returns the
     /// number of dropped keys.
     fn rewind_in_memory(&mut self, revision: u64) -> io::Result<u64> {
         let mut map =

@@ -88,7 +88,7 @@ impl From<ReadError> for Refusal {
 }
 
 impl MvccMap {
-    pub(crate) const fn is_in_memory(&self) -> bool {
+    pub(crate) fn is_in_memory(&self) -> bool {
         self.layers.is_in_memory()
     }
 
@@ -133,7 +133,7 @@ impl ReadView {
     /// Returns `true` if the view never reads files, so all records that it returns share their
     /// memory with the store.
     #[must_use]
-    pub const fn is_in_memory(&self) -> bool {
+    pub fn is_in_memory(&self) -> bool {
         self.layers.is_in_memory()
     }
 
@@ -176,7 +176,7 @@ impl ReadView {
         let revision = self.checked(range.revision)?;
         let limit = if range.limit == 0 { usize::MAX } else { range.limit as usize };
         let mut batch = Batch::default();
-        // Values in files are read at the end. `unread` lists their positions in the batch and
+        // Values that are not cached are read at the end. `unread` lists their positions in the batch and
         // their index entries.
         let mut unread = Vec::new();
         let reports_lengths = range.only != Only::All && !self.is_in_memory();
@@ -187,14 +187,17 @@ impl ReadView {
             }
             match version {
                 Version::InMemory(record) => batch.records.push(Record::clone(record)),
-                Version::InFile(_, entry) => {
-                    let head = version.without_value();
-                    if range.only == Only::All {
-                        batch.read_bytes += u64::from(entry.size);
+                Version::InFile(_, entry) if range.only == Only::All => {
+                    batch.read_bytes += u64::from(entry.size);
+                    let record = self.layers.files.cached_record(entry.rev).unwrap_or_else(|| {
                         unread.push((batch.records.len(), entry));
-                    } else {
-                        batch.read_bytes += head.size();
-                    }
+                        version.without_value()
+                    });
+                    batch.records.push(record);
+                }
+                Version::InFile(..) => {
+                    let head = version.without_value();
+                    batch.read_bytes += head.size();
                     batch.records.push(head);
                 }
             }
@@ -223,11 +226,12 @@ impl ReadView {
         // Start all disk reads before waiting for the first, so that they overlap.
         if unread.len() > 1 && mode != ReadMode::Fast {
             for (_, entry) in &unread {
-                self.layers.file_set().prefetch(entry, mode)?;
+                self.layers.files.prefetch(entry, mode)?;
             }
         }
         for (position, entry) in unread {
-            batch.records[position] = self.layers.file_set().record(&entry, mode)?;
+            let record = &mut batch.records[position];
+            *record = self.layers.files.record(record.key(), &entry, mode)?;
         }
         Ok(batch)
     }

@@ -4,7 +4,6 @@
 use std::io::{self, Write};
 use std::iter;
 
-use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::txn::Keys;
@@ -14,7 +13,7 @@ use super::layers::{Layers, NEWEST, Version};
 use super::{MvccMap, Record};
 
 /// The range of all keys.
-pub(super) static ALL: Keys = Keys::From(Bytes::new());
+pub(super) static ALL: Keys = Keys::ALL;
 
 /// The state of the key-value store at one point in the log, including its history and leases.
 ///
@@ -169,7 +168,7 @@ impl Layers {
         newest: u64,
         revs_max: usize,
     ) -> impl Iterator<Item = io::Result<Record>> {
-        let mut from = self.files.as_ref().map(|_| Revision::default());
+        let mut from = (!self.files.index.is_empty()).then(Revision::default);
         let passes = iter::from_fn(move || {
             let wanted = self.lowest_revs(oldest, from.take()?, revs_max);
             // Another pass is needed only if this one was full.
@@ -178,7 +177,7 @@ impl Layers {
             {
                 from = Some(last.next());
             }
-            Some(wanted.map(|wanted| self.file_set().records_at(wanted)))
+            Some(wanted.map(|wanted| self.files.records_at(wanted)))
         });
         let in_memory = iter::once_with(move || {
             self.records_in_memory(oldest).map(|all| all.into_iter().cloned().map(Ok))
@@ -196,9 +195,9 @@ impl Layers {
         let mut wanted = Wanted::new();
         let mut end = None;
         for version in self.scan(&ALL, revision, ReadMode::Streaming)?.existing() {
-            let Version::InFile(_, entry) = version? else { continue };
+            let Version::InFile(key, entry) = version? else { continue };
             if from <= entry.rev && end.is_none_or(|end| entry.rev < end) {
-                wanted.push((entry.rev, entry.checksum));
+                wanted.push((entry.rev, entry.checksum(&key)));
             }
             // Bound memory: keep only the lowest `count` positions, and ignore higher ones from now
             // on.

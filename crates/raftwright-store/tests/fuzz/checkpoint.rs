@@ -19,8 +19,7 @@ use crate::support::chance::Chance;
 use crate::support::member::{Member, TINY, apply_at, empty_store};
 use crate::support::written;
 
-/// The sizes of the header that precedes an SSTable entry's key, and of a page pointer.
-const HEADER_BYTES: usize = 24;
+/// The size of a page pointer.
 const POINTER_BYTES: usize = 24;
 
 const MEMORY_MAX: u64 = 4 << 20;
@@ -55,19 +54,12 @@ impl Mutator {
         }
     }
 
-    /// Occasionally sets one of an entry's numbers to an extreme value: its revision, its weight,
-    /// or a number in its value.
-    fn change_number(&mut self, entry: &mut [u8]) {
-        if !self.random.chance(4 * self.one_in) {
-            return;
-        }
-        let value = HEADER_BYTES + (&*entry).get_u32_le() as usize;
-        let places = [4, 16, value, value + 8, value + 16, value + 24];
-        let extremes = [0, 1, 100, u32::MAX.into(), u64::MAX / 2, !100, !1, u64::MAX];
-        let at = places[self.random.below(places.len() as u64) as usize];
-        let number = extremes[self.random.below(extremes.len() as u64) as usize];
-        if let Some(bytes) = entry.get_mut(at..at + 8) {
-            bytes.copy_from_slice(&number.to_le_bytes());
+    /// Occasionally sets one of the numbers to an extreme value.
+    fn change_number(&mut self, numbers: &mut [u64]) {
+        if self.random.chance(4 * self.one_in) {
+            let extremes = [0, 1, 100, u32::MAX.into(), u64::MAX / 2, !100, !1, u64::MAX];
+            let at = self.random.below(numbers.len() as u64) as usize;
+            numbers[at] = extremes[self.random.below(extremes.len() as u64) as usize];
         }
     }
 
@@ -81,18 +73,26 @@ impl Mutator {
         if stored != bytes {
             page = lz4_flex::block::decompress(&page, bytes).unwrap();
         }
-        let number = |page: &[u8], at: usize| (&page[at..]).get_u32_le() as usize;
-        let entries = number(&page, bytes - 4);
-        let mut end = bytes - 4 * (1 + entries);
-        for position in (0..entries).rev() {
-            let entry = number(&page, bytes - 4 * (1 + entries - position));
-            let value = entry + HEADER_BYTES + number(&page, entry);
+        let (mut old, count) = page.split_at(bytes - 4);
+        let mut entries = Vec::new();
+        while !old.is_empty() {
+            let mut header = [0; 6].map(|_| take_varint(&mut old));
+            let key = old.split_off(..header[1] as usize).unwrap();
+            let mut value = old.split_off(..header[2] as usize).unwrap().to_vec();
             if height > 0 {
-                self.copy_page(from, &mut page[value..value + POINTER_BYTES], height - 1, to);
+                self.copy_page(from, &mut value[..POINTER_BYTES], height - 1, to);
+            } else if from.span.is_none() && !value.is_empty() {
+                let mut rest = &value[..];
+                let mut numbers = [0; 4].map(|_| take_varint(&mut rest));
+                self.change_number(&mut numbers);
+                value = [&varints(&numbers), rest].concat();
+                header[2] = value.len() as u64;
             }
-            self.change_number(&mut page[entry..end]);
-            end = entry;
+            self.change_number(&mut header);
+            entries.extend([&varints(&header), key, &value].concat());
         }
+        let mut page = [&entries, count].concat();
+        let bytes = page.len();
 
         self.change(&mut page);
         let mut compressed = lz4_flex::block::compress(&page);
@@ -115,6 +115,24 @@ impl Mutator {
         let file = state_file(&member.snapshots.state_files(), span, &bytes).unwrap();
         ListedFile { label: label.into(), ..file }
     }
+}
+
+fn take_varint(from: &mut &[u8]) -> u64 {
+    let length = 1 + from.iter().take_while(|byte| **byte >= 0x80).count();
+    let bytes = from.split_off(..length).unwrap();
+    bytes.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))
+}
+
+fn varints(numbers: &[u64]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for mut number in numbers.iter().copied() {
+        while number >= 0x80 {
+            bytes.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        bytes.push(number as u8);
+    }
+    bytes
 }
 
 /// Appends the stored bytes of a page to a file, and returns the pointer to it.
@@ -195,9 +213,8 @@ fn exercise(member: &mut Member, chance: &mut Chance) -> io::Result<()> {
 /// Mutates the checkpoint according to `seed`, and returns `true` if the store opened it.
 fn try_variation(intact: &Checkpoint, seed: u64) -> bool {
     let mut mutator = Mutator { random: Random(seed), one_in: [30, 60, 200][seed as usize % 3] };
-    let in_memory_bytes = if mutator.random.chance(4) { 1 << 20 } else { 0 };
     let cache_bytes = if mutator.random.chance(2) { 1 << 16 } else { 0 };
-    let mut member = Member::new(2, StorageOptions { in_memory_bytes, cache_bytes, ..TINY });
+    let mut member = Member::new(2, StorageOptions { cache_bytes, ..TINY });
     let mut files: Vec<_> = intact.files.iter().map(|it| mutator.copy_file(it, &member)).collect();
     let [one, other] = [0; 2].map(|_| mutator.random.below(files.len() as u64) as usize);
     match mutator.random.below(20) {
@@ -236,18 +253,15 @@ fn checkpoint_with_valid_checksums() {
 
 /// Returns a page with one entry for each byte in `keys`. All entries have the same value.
 fn page_of(keys: &[u8], value: &[u8]) -> Vec<u8> {
-    let (mut page, mut offsets) = (Vec::new(), Vec::new());
+    let mut page = Vec::new();
     for key in keys {
-        offsets.put_u32_le(page.len() as u32);
-        page.put_u32_le(1);
-        page.put_u64_le(!2);
-        page.put_u32_le(!0);
-        page.put_i64_le(1);
+        // In zigzag encoding, these are the inverted revision 2.0 and the weight 1.
+        page.extend(varints(&[0, 1, value.len() as u64, 5, 1, 2]));
         page.put_u8(*key);
         page.put_slice(value);
     }
-    offsets.put_u32_le(keys.len() as u32);
-    [page, offsets].concat()
+    page.put_u32_le(keys.len() as u32);
+    page
 }
 
 /// If both entries of each inner page point to the same child, a file of a few kilobytes appears to
@@ -257,14 +271,15 @@ fn a_table_whose_pointers_share_pages_is_damage() {
     let intact = intact_checkpoint();
     let run = intact.files.iter().find(|it| it.span.is_none()).unwrap();
     for (keys, what) in [(b"bb", "a page is malformed"), (b"ab", "an SSTable is not in order")] {
-        let numbers = [2_u64, 1, 0, 0].map(u64::to_le_bytes);
-        let (mut bytes, mut value) = (Vec::new(), numbers.concat());
+        let (mut bytes, mut value) = (Vec::new(), vec![0, 1, 0, 40, 0, 0, 0, 0]);
         for _ in 0..=60 {
             let page = page_of(keys, &value);
-            value = append_page(&page, page.len(), &mut bytes);
+            let summary = vec![2, 2, 0];
+            value = [append_page(&page, page.len(), &mut bytes), summary].concat();
         }
         let member = Member::new(2, TINY);
-        let label = [&[run.label[0], 60], &value[..], &run.label[2 + POINTER_BYTES..]].concat();
+        let root = &value[..POINTER_BYTES];
+        let label = [&[run.label[0], 60], root, &run.label[2 + POINTER_BYTES..]].concat();
         let file = state_file(&member.snapshots.state_files(), None, &bytes).unwrap();
         let files = vec![ListedFile { label: label.into(), ..file }];
 

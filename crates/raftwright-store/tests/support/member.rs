@@ -14,13 +14,8 @@ use raftwright_store::{Limits, Retention, Storage, StorageOptions, Store};
 use raftwright_testkit::log::{MemDisk, open};
 
 /// Sizes so small that a few commands fill pages, memtables and value-log files.
-pub const TINY: StorageOptions = StorageOptions {
-    cache_bytes: 0,
-    in_memory_bytes: 0,
-    memtable_bytes: 2048,
-    page_bytes: 128,
-    compresses: false,
-};
+pub const TINY: StorageOptions =
+    StorageOptions { cache_bytes: 0, memtable_bytes: 2048, page_bytes: 128, compresses: false };
 
 pub struct Member {
     pub store: Store,

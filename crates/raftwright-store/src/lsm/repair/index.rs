@@ -1,4 +1,4 @@
-//! Builds the index again from the value log, if a sorted run is corrupt.
+//! Builds the index again from the value log, if one of its files is corrupt.
 //!
 //! The value log has every live record, but also dead ones. Value-log GC rewrites one file at a
 //! time, so it can drop a tombstone and keep the put that the tombstone hid:
@@ -26,9 +26,9 @@ use raftwright_server::{FileWork, RepairPeers, StateFiles};
 use super::value_log::ENTRIES_PER_STEP;
 use super::{Batch, FetchKind, KEY_DELETED, KEY_LIVE, Totals, TreeCheckpoint, decode_batch};
 use crate::Record;
-use crate::lsm::flush::SortedRunWriters;
+use crate::lsm::sorted_run::SortedRunWriter;
 use crate::lsm::value_log::ValueLogCursor;
-use crate::lsm::{FileSet, IndexEntry, IndexKind, LsmTree, ReadMode, Revision, checksum_of};
+use crate::lsm::{FileSet, IndexEntry, LsmTree, ReadMode, Revision, checksum_of};
 use crate::repair::{conflict, has_room, no_copy};
 
 /// Memory for one buffered version, apart from its key, in bytes.
@@ -41,14 +41,14 @@ type DeletedKeys = BTreeSet<Vec<u8>>;
 struct IndexBuilder {
     /// The runs so far. The tree has no value log, and exists to merge the runs.
     tree: Arc<LsmTree>,
-    /// The versions that are not in a run yet, oldest first, each with the version before it.
-    buffered: BTreeMap<Vec<u8>, Vec<(IndexEntry, Option<IndexEntry>)>>,
+    /// The versions that are not in a run yet, oldest first, each with its weight.
+    buffered: BTreeMap<Vec<u8>, Vec<(IndexEntry, i64)>>,
     buffered_bytes: u64,
     totals: Totals,
 }
 
 impl TreeCheckpoint {
-    /// Replaces all sorted runs.
+    /// Replaces the whole index.
     pub(super) async fn rebuild_index(
         &mut self,
         dir: &StateFiles,
@@ -67,9 +67,7 @@ impl TreeCheckpoint {
             if totals != self.totals {
                 return Err(no_copy("the index, and the value log does not show all deletions"));
             }
-            for index in IndexKind::ALL {
-                *self.set.runs_mut(index) = new.runs(index).to_vec();
-            }
+            self.set.index = new.index.clone();
             return Ok(());
         }
     }
@@ -109,7 +107,7 @@ impl TreeCheckpoint {
                 }
             }
             if builder.buffered_bytes >= self.storage.options.memtable_bytes || next >= end {
-                builder.write_runs(dir)?;
+                builder.write_run(dir)?;
             }
             peers.pause().await;
             // LSM compaction keeps the lookups of the replaced versions fast.
@@ -123,7 +121,7 @@ impl TreeCheckpoint {
 
     /// Returns `false` if a record from before the history is known to be dead.
     fn may_be_live(&self, rev: Revision, record: &Record, deleted: &DeletedKeys) -> bool {
-        match self.set.get(record.key(), self.oldest, ReadMode::Blocking) {
+        match self.set.index.get(record.key(), self.oldest, ReadMode::Blocking) {
             Ok(found) => found.is_some_and(|entry| entry.rev == rev && !entry.is_tombstone()),
             // The old index is unreadable for this key. A later record replaces this one.
             Err(_) => !deleted.contains(record.key()),
@@ -172,8 +170,8 @@ impl TreeCheckpoint {
 
     /// Returns `true` if the old index is readable for this change, and has another checksum.
     fn contradicts_index(&self, rev: Revision, record: &Record) -> bool {
-        let found = self.set.get(record.key(), rev.main, ReadMode::Blocking);
-        matches!(found, Ok(Some(it)) if it.rev == rev && it.checksum != checksum_of(record))
+        let found = self.set.index.get(record.key(), rev.main, ReadMode::Blocking);
+        matches!(found, Ok(Some(it)) if it.rev == rev && it.checksum(record.key()) != checksum_of(record))
     }
 
     /// Asks the peers about the keys in `new` that neither the old index nor the history confirms,
@@ -184,7 +182,7 @@ impl TreeCheckpoint {
         deleted: &mut DeletedKeys,
         peers: &RepairPeers,
     ) -> io::Result<()> {
-        let mut versions = new.versions(IndexKind::Keys, b"", u64::MAX, ReadMode::Streaming)?;
+        let mut versions = new.index.all_versions()?;
         while versions.key().is_some() {
             let (mut doubtful, mut bytes) = (Vec::new(), 0);
             for _ in 0..ENTRIES_PER_STEP {
@@ -196,7 +194,7 @@ impl TreeCheckpoint {
                 // An error only means that the old index cannot confirm the key.
                 if entry.rev.main <= self.oldest
                     && !entry.is_tombstone()
-                    && self.set.get(key, self.oldest, ReadMode::Blocking).is_err()
+                    && self.set.index.get(key, self.oldest, ReadMode::Blocking).is_err()
                 {
                     bytes += key.len() + size_of::<u128>();
                     doubtful.push((entry.rev, key.to_vec()));
@@ -238,46 +236,38 @@ impl IndexBuilder {
         let (key, size) = (record.key(), record.size());
         let newest = match self.buffered.get(key).and_then(|versions| versions.last()) {
             Some((entry, _)) => Some(*entry),
-            None => self.tree.newest().get(key, u64::MAX, ReadMode::Blocking)?,
+            None => self.tree.newest().index.get(key, u64::MAX, ReadMode::Blocking)?,
         };
         let before = newest.filter(|entry| !entry.is_tombstone());
 
         let replaced_bytes = before.map_or(0, |before| u64::from(before.size));
         let (added_bytes, tombstone_bytes) =
             if record.is_deleted() { (0, size) } else { (size, 0) };
-        self.totals.keys += i64::from(!record.is_deleted()) - i64::from(before.is_some());
+        let weight = i64::from(!record.is_deleted()) - i64::from(before.is_some());
+        self.totals.keys += weight;
         self.totals.bytes = self.totals.bytes + added_bytes - replaced_bytes;
         if is_history {
             self.totals.history_bytes += replaced_bytes + tombstone_bytes;
         }
 
-        let entry = IndexEntry {
-            rev,
-            meta: record.meta(),
-            size: size as u32,
-            checksum: checksum_of(record),
-        };
-        self.buffered.entry(key.to_vec()).or_default().push((entry, before));
+        self.buffered.entry(key.to_vec()).or_default().push((IndexEntry::of(rev, record), weight));
         self.buffered_bytes += key.len() as u64 + VERSION_BYTES;
         Ok(before)
     }
 
-    /// Moves the buffered versions to a new sorted run in each index.
-    fn write_runs(&mut self, dir: &StateFiles) -> io::Result<()> {
-        let mut writers = SortedRunWriters::new(dir, &self.tree.storage);
+    /// Moves the buffered versions to a new sorted run.
+    fn write_run(&mut self, dir: &StateFiles) -> io::Result<()> {
+        let storage = &self.tree.storage;
+        let mut run =
+            SortedRunWriter::new(dir, storage, self.tree.newest().file_sizes(storage).index);
         for (key, versions) in std::mem::take(&mut self.buffered) {
-            for (entry, before) in versions.into_iter().rev() {
-                let had_lease = before.is_some_and(|before| before.meta.lease != 0);
-                writers.push(&key, entry, before.is_some(), had_lease)?;
+            for (entry, weight) in versions.into_iter().rev() {
+                run.push(&key, &entry, weight)?;
             }
         }
         self.buffered_bytes = 0;
-        let runs = writers.finish()?;
-        self.tree.publish(0, |set| {
-            for (index, run) in runs {
-                set.runs_mut(index).push(run);
-            }
-        });
+        let run = run.finish()?;
+        self.tree.publish(0, |set| set.index.push_flushed(run));
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! - The index says which records a corrupt *value-log file* must contain, and has their checksums.
 //!   A copy from any source is therefore safe to use (`value_log.rs`).
-//! - A corrupt *sorted run* is replaced by building the whole index again from the value log. The
+//! - A corrupt *index file* is replaced by building the whole index again from the value log. The
 //!   result must match the totals in the checkpoint (`index.rs`).
 //!
 //! This file contains the requests that a repair sends to other members, and their responses.
@@ -20,7 +20,7 @@ use raftwright_server::{ListedFile, RepairPeers, StateFiles};
 
 use self::value_log::ENTRIES_PER_STEP;
 use super::value_log::{ValueLogCursor, key_of};
-use super::{FileSet, IndexKind, ReadMode, Revision, Storage};
+use super::{FileSet, ReadMode, Revision, Storage};
 use crate::Record;
 use crate::repair::{BATCH_BYTES, has_room, put_piece, take_piece};
 
@@ -119,9 +119,8 @@ impl TreeCheckpoint {
     /// Replaces as many corrupt files as possible. Returns the first error.
     pub(crate) async fn repair(&mut self, dir: &StateFiles, peers: &RepairPeers) -> io::Result<()> {
         // The index comes first, because the repair of the value log depends on it.
-        let is_corrupt = |index| self.set.runs(index).iter().any(|run| run.0.file.is_damaged());
         let mut result = Ok(());
-        if IndexKind::ALL.into_iter().any(is_corrupt) {
+        if self.set.index.files().any(|it| it.table.file.is_damaged()) {
             result = self.rebuild_index(dir, peers).await;
         }
         // Go backward, because a file without live records is removed from the list.
@@ -189,7 +188,7 @@ impl TreeCheckpoint {
                     return unavailable();
                 }
                 for (rev, key) in fetch.changes {
-                    to.put_u8(match self.set.get(&key, revision, ReadMode::Blocking) {
+                    to.put_u8(match self.set.index.get(&key, revision, ReadMode::Blocking) {
                         Ok(Some(entry)) if !entry.is_tombstone() => {
                             let is_live = entry.rev == rev && revision == fetch.revision;
                             if is_live { KEY_LIVE } else { KEY_UNKNOWN }

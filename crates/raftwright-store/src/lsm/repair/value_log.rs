@@ -13,7 +13,7 @@ use super::{FetchKind, TreeCheckpoint};
 use crate::Record;
 use crate::lsm::sstable::{Entry, SsTableWriter, TableKind};
 use crate::lsm::value_log::{ValueLogFile, key_of};
-use crate::lsm::{IndexKind, ReadMode, Revision, checksum_of};
+use crate::lsm::{Revision, checksum_of};
 use crate::repair::{has_room, no_copy, take_piece};
 
 /// Number of index entries that are visited between two pauses. It also limits the number of
@@ -49,7 +49,7 @@ impl TreeCheckpoint {
         dir: &StateFiles,
         peers: &RepairPeers,
     ) -> io::Result<()> {
-        let start = self.set.log_files[..at].last().map_or(Revision::default(), |it| it.end);
+        let start = self.set.span_start(at);
         let end = self.set.log_files[at].end;
         let wanted = self.live_records(start..end, peers).await?;
 
@@ -74,7 +74,7 @@ impl TreeCheckpoint {
         }
 
         // Without a live record there is no new file, and the next file takes over the span.
-        let new = writer.finish()?.map(|table| ValueLogFile { table, end });
+        let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.oldest));
         self.set.log_files.splice(at..=at, new);
         Ok(())
     }
@@ -85,8 +85,7 @@ impl TreeCheckpoint {
         span: Range<Revision>,
         peers: &RepairPeers,
     ) -> io::Result<Vec<Wanted>> {
-        let mut versions =
-            self.set.versions(IndexKind::Keys, b"", u64::MAX, ReadMode::Streaming)?;
+        let mut versions = self.set.index.all_versions()?;
         let mut wanted = Vec::new();
         // Whether a newer version hides the remaining versions of the current key.
         let mut is_hidden = false;
@@ -102,7 +101,7 @@ impl TreeCheckpoint {
                 wanted.push(Wanted {
                     rev: entry.rev,
                     size: entry.size,
-                    checksum: entry.checksum,
+                    checksum: entry.checksum(versions.consumed_key()),
                     weight,
                 });
             }

@@ -3,13 +3,15 @@
 use std::io;
 use std::sync::Arc;
 
-use super::{Entry, Key, Page, SsTable};
+use super::{Child, Entry, Key, Page, SsTable, Summary};
 use crate::lsm::ReadMode;
 
 /// A forward-only position in an SSTable. It must not be used after an error.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     table: Arc<SsTable>,
+    /// The cursor skips the pages that cannot contain these entries.
+    wanted: Summary,
     mode: ReadMode,
     /// The pages from the root down to the current leaf, each with the position of its current
     /// entry. Empty once the cursor is past the last entry.
@@ -23,8 +25,18 @@ impl Cursor {
         key: Key<'_>,
         mode: ReadMode,
     ) -> io::Result<Self> {
+        Self::searching(table, key, Summary::ANY, mode)
+    }
+
+    /// Like [`Self::new`], but the cursor may omit entries that are not `wanted`.
+    pub(in crate::lsm) fn searching(
+        table: &Arc<SsTable>,
+        key: Key<'_>,
+        wanted: Summary,
+        mode: ReadMode,
+    ) -> io::Result<Self> {
         let path = vec![(table.root(mode)?, 0)];
-        let mut cursor = Self { table: Arc::clone(table), mode, path };
+        let mut cursor = Self { table: Arc::clone(table), wanted, mode, path };
         cursor.descend_to(key)?;
         Ok(cursor)
     }
@@ -38,15 +50,16 @@ impl Cursor {
         self.path.last().map(|(leaf, at)| leaf.entry(*at))
     }
 
+    /// Returns the key of the current entry.
+    pub(crate) fn key(&self) -> Option<Key<'_>> {
+        self.path.last().map(|(leaf, at)| leaf.key(*at))
+    }
+
     /// Moves to the next entry.
     pub(crate) fn advance(&mut self) -> io::Result<()> {
-        // Climb to the nearest page that has another entry, then descend to the first leaf below
-        // that entry.
-        while self.path.pop_if(|(page, at)| *at + 1 == page.len()).is_some() {}
-        let Some((_, at)) = self.path.last_mut() else { return Ok(()) };
+        let Some((leaf, at)) = self.path.last_mut() else { return Ok(()) };
         *at += 1;
-        while self.enter_child()? {}
-        Ok(())
+        if *at < leaf.len() { Ok(()) } else { self.descend_to(Key::default()) }
     }
 
     /// Moves to the first entry at or after `key`. Does nothing if the cursor is already there or
@@ -54,57 +67,53 @@ impl Cursor {
     pub(crate) fn seek(&mut self, key: Key<'_>) -> io::Result<()> {
         // The target is usually the current entry or the next one, so try those first.
         for _ in 0..2 {
-            if self.entry().is_none_or(|entry| key <= entry.key) {
+            let Some((leaf, at)) = self.path.last_mut() else { return Ok(()) };
+            if key <= leaf.key(*at) {
                 return Ok(());
             }
-            match self.path.last_mut() {
-                Some((leaf, at)) if *at + 1 < leaf.len() => *at += 1,
-                _ => break,
+            if *at + 1 < leaf.len() {
+                *at += 1;
             }
         }
-
-        // Climb to the nearest page that can contain the key, and search down from there.
-        let ends_before = |(page, _): &mut (Arc<Page>, usize)| page.entry(page.len() - 1).key < key;
-        while self.path.pop_if(ends_before).is_some() {}
         self.descend_to(key)
     }
 
-    /// Searches for `key`, starting at the current position in the last page of the path and
-    /// descending to a leaf.
+    /// Moves forward to the first entry at or after `key`, starting at the current position in the
+    /// last page of the path.
     fn descend_to(&mut self, key: Key<'_>) -> io::Result<()> {
-        while let Some((page, at)) = self.path.last_mut() {
+        loop {
+            let is_leaf = self.path.len() > usize::from(self.table.metadata.height);
+            let Some((page, at)) = self.path.last_mut() else { return Ok(()) };
             *at = page.find(key, *at);
-            // Only the root can end before `key`. Any other page is on the path because its last
-            // key is at or after `key`.
             if *at == page.len() {
-                self.path.clear();
-            }
-            if !self.enter_child()? {
-                break;
+                self.path.pop();
+                if let Some((_, at)) = self.path.last_mut() {
+                    *at += 1;
+                }
+            } else if is_leaf {
+                return Ok(());
+            } else {
+                let Child { pointer, summary, .. } = self.table.child(page.entry(*at))?;
+                if summary.may_contain(self.wanted) {
+                    let height = usize::from(self.table.metadata.height) - self.path.len();
+                    self.enter(self.table.page(pointer, height as u8, self.mode)?)?;
+                } else {
+                    *at += 1;
+                }
             }
         }
-        Ok(())
     }
 
-    /// Extends the path with the child page that the current entry points to. Returns `false` if
-    /// the path already ends at a leaf or is empty.
-    fn enter_child(&mut self) -> io::Result<bool> {
-        let height = usize::from(self.table.metadata.height).checked_sub(self.path.len());
-        let (Some(height), Some((page, at))) = (height, self.path.last()) else { return Ok(false) };
-        let (pointer, _) = self.table.child(page.entry(*at))?;
-        let child = self.table.page(pointer, height as u8, self.mode)?;
-
+    /// Extends the path with the page that the current entry points to.
+    fn enter(&mut self, child: Arc<Page>) -> io::Result<()> {
         // Check that the child's keys lie after the previous entry and end at the key of the parent
         // entry. Without this check, several pointers in a corrupt file could share a page, and a
         // small file could appear to hold an almost endless number of entries.
-        let previous_key =
-            self.path.iter().rfind(|(_, at)| *at > 0).map(|(it, at)| it.entry(at - 1).key);
-        let is_between = previous_key < Some(child.entry(0).key)
-            && child.entry(child.len() - 1).key == page.entry(*at).key;
-        if !is_between {
+        let previous_key = self.path.iter().rfind(|(_, at)| *at > 0).map(|(it, at)| it.key(at - 1));
+        if previous_key >= Some(child.key(0)) || self.key() != Some(child.key(child.len() - 1)) {
             return Err(self.table.damage("an SSTable is not in order"));
         }
         self.path.push((child, 0));
-        Ok(true)
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Bloom filters for the leaf pages of a sorted run. A lookup of an absent key can usually skip
+//! Bloom filters for the leaf pages of an index file. A lookup of an absent key can usually skip
 //! reading the leaf.
 
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,12 +1,12 @@
 //! An SSTable (sorted string table): an immutable file of sorted entries.
 //!
 //! The file is a B-tree that is written once, bottom-up. Besides a key and a value, each entry has
-//! a *weight*: a number that can be summed over any key range without visiting the entries. Sorted
-//! runs use weights to count keys, and value-log files use them to measure the history.
+//! a *weight*: a number that can be summed over any key range without visiting the entries. Index
+//! files use weights to count keys, and value-log files use them to measure the history.
 //!
 //! An inner page has one entry per child page. That entry holds the child's last key, the sum of
-//! the child's weights, and a [`Pointer`] to the child. In a sorted run, a pointer to a leaf is
-//! followed by the leaf's Bloom filter.
+//! the child's weights, and a [`Pointer`] to the child. In an index file, the pointer is
+//! followed by a [`Summary`] of the child and, if the child is a leaf, by its Bloom filter.
 //!
 //! The file contains only pages. The pointer to the root is part of the [`TableMetadata`], which is
 //! stored in the checkpoint that lists the file.
@@ -28,6 +28,7 @@ mod cursor;
 mod filter;
 mod page;
 mod salvage;
+mod summary;
 mod writer;
 
 use std::io;
@@ -41,9 +42,10 @@ use super::storage::{CacheKey, Cached};
 use super::{ReadMode, Revision, Storage};
 pub(super) use cursor::Cursor;
 pub(super) use filter::KeyHash;
-pub(super) use page::{Entry, Key, Page};
+pub(super) use page::{Entry, Key, Page, shared_bytes};
 pub(crate) use salvage::read_unverified;
 pub(super) use salvage::{CorruptTable, Found, Gap};
+pub(crate) use summary::Summary;
 pub(super) use writer::SsTableWriter;
 
 /// Maximum size of a page in bytes. The limit is this high because the last entry of a page can be
@@ -59,12 +61,10 @@ const COMPRESSION_MAX: u32 = 256;
 pub(super) enum TableKind {
     /// Records in revision order.
     ValueLog = 1,
-    /// A sorted run of the main index, which covers all keys.
-    Keys = 2,
-    /// A sorted run of the index of keys that have a lease.
-    Leased = 3,
+    /// Index entries in key order.
+    Index = 2,
     /// Byte strings of a [`Spool`](super::Spool).
-    Spool = 4,
+    Spool = 3,
 }
 
 /// The location and checksum of a page.
@@ -83,7 +83,15 @@ struct Pointer {
     checksum: u64,
 }
 
-/// The summary of an SSTable. It is stored in the checkpoint, so it is available without reading
+/// An entry of an inner page.
+struct Child<'a> {
+    pointer: Pointer,
+    summary: Summary,
+    /// The Bloom filter of a leaf of an index file. Otherwise empty.
+    filter: &'a [u8],
+}
+
+/// The description of an SSTable. It is stored in the checkpoint, so it is available without reading
 /// the file.
 ///
 /// ```text
@@ -101,7 +109,7 @@ pub(super) struct TableMetadata {
     pub(super) value_bytes: u64,
     /// Sum of the weights of all entries.
     pub(super) weight: i64,
-    /// Lowest revision in any key, as stored. Sorted runs store their revisions inverted.
+    /// Lowest revision in any key, as stored. Index files store their revisions inverted.
     pub(super) lowest: Revision,
     /// Highest revision in any key, as stored.
     pub(super) highest: Revision,
@@ -114,15 +122,9 @@ pub(super) struct SsTable {
     pub(super) file: Arc<StateFile>,
     pub(super) metadata: TableMetadata,
     pub(super) storage: Arc<Storage>,
-    /// The root page, if this is a sorted run. It is kept in memory so that the number of keys in a
+    /// The root page, if this is an index file. It is kept in memory so that the number of keys in a
     /// range can always be estimated without disk I/O.
     root: Option<Arc<Page>>,
-}
-
-impl TableKind {
-    const fn is_run(self) -> bool {
-        matches!(self, Self::Keys | Self::Leased)
-    }
 }
 
 impl Pointer {
@@ -144,7 +146,7 @@ impl Pointer {
 }
 
 impl TableMetadata {
-    pub(super) fn encode(&self) -> Bytes {
+    fn encode(&self) -> Vec<u8> {
         let mut to = vec![self.kind as u8, self.height];
         self.root.encode(&mut to);
         to.put_u64_le(self.entries);
@@ -152,14 +154,15 @@ impl TableMetadata {
         to.put_i64_le(self.weight);
         to.put_u128_le(self.lowest.to_number());
         to.put_u128_le(self.highest.to_number());
-        to.into()
+        to
     }
 
-    /// Decodes the metadata. Returns `None` if it is malformed.
-    pub(super) fn decode(mut from: &[u8]) -> Option<Self> {
+    /// Decodes the metadata at the start of a file's label, and returns the rest of the label too.
+    /// Returns `None` if it is malformed.
+    pub(super) fn decode(mut from: &[u8]) -> Option<(Self, &[u8])> {
         let kind = from.try_get_u8().ok()?;
         let metadata = Self {
-            kind: [TableKind::ValueLog, TableKind::Keys, TableKind::Leased, TableKind::Spool]
+            kind: [TableKind::ValueLog, TableKind::Index, TableKind::Spool]
                 .into_iter()
                 .find(|it| *it as u8 == kind)?,
             height: from.try_get_u8().ok()?,
@@ -172,7 +175,7 @@ impl TableMetadata {
         };
         // Limit the sizes so that summing them over all SSTables cannot overflow.
         let sizes = [metadata.entries, metadata.value_bytes, metadata.weight.unsigned_abs()];
-        (from.is_empty() && sizes.iter().all(|size| *size < 1 << 44)).then_some(metadata)
+        sizes.iter().all(|size| *size < 1 << 44).then_some((metadata, from))
     }
 }
 
@@ -184,8 +187,8 @@ impl SsTable {
     ) -> Arc<Self> {
         let mut table = Self { file, metadata, storage: Arc::clone(storage), root: None };
         // If the root is unreadable, the file is now marked as corrupt. The store can still be
-        // opened, and only the reads that need this run fail.
-        if metadata.kind.is_run()
+        // opened, and only the reads that need this file fail.
+        if metadata.kind == TableKind::Index
             && let Ok(root) = table.read_page(metadata.root)
         {
             table.root = Some(Arc::new(root));
@@ -193,9 +196,16 @@ impl SsTable {
         Arc::new(table)
     }
 
-    /// Returns the entry for this SSTable in a checkpoint's file list.
-    pub(super) fn listed(&self, span: Option<Span>) -> ListedFile {
-        ListedFile { file: Arc::clone(&self.file), span, label: self.metadata.encode() }
+    /// Returns the entry for this SSTable in a checkpoint's file list. `describe` may append to
+    /// its label.
+    pub(super) fn listed(
+        &self,
+        span: Option<Span>,
+        describe: impl FnOnce(&mut Vec<u8>),
+    ) -> ListedFile {
+        let mut label = self.metadata.encode();
+        describe(&mut label);
+        ListedFile { file: Arc::clone(&self.file), span, label: label.into() }
     }
 
     /// Marks the file as corrupt and returns the error for it. Used for content that the writer
@@ -244,12 +254,15 @@ impl SsTable {
     fn page(&self, pointer: Pointer, height: u8, mode: ReadMode) -> io::Result<Arc<Page>> {
         // Value-log leaves are not cached. Their records are cached individually instead, because
         // the other records in a leaf belong to unrelated keys.
-        let is_cached = height > 0 || self.metadata.kind.is_run();
+        let is_cached = height > 0 || self.metadata.kind == TableKind::Index;
         let key = CacheKey::Page { file: self.file.name(), offset: pointer.offset };
         if is_cached && let Some(Cached::Page(page)) = self.storage.cached(key) {
             return Ok(page);
         }
         mode.allow_waiting()?;
+        if mode == ReadMode::Blocking {
+            self.storage.counters.count_cache_miss();
+        }
         let page = Arc::new(self.read_page(pointer)?);
         // Streaming reads normally do not fill the cache. The few inner pages of a value-log file
         // are an exception, because a scan in key order needs them again for every record.
@@ -266,13 +279,16 @@ impl SsTable {
         }
     }
 
-    /// Decodes an entry of an inner page into the pointer to the child page and the child's Bloom
-    /// filter, which may be empty.
-    fn child<'a>(&self, entry: Entry<'a>) -> io::Result<(Pointer, &'a [u8])> {
+    /// Decodes an entry of an inner page.
+    fn child<'a>(&self, entry: Entry<'a>) -> io::Result<Child<'a>> {
+        let malformed = || self.damage("a page pointer is malformed");
         let mut rest = entry.value;
-        let pointer =
-            Pointer::decode(&mut rest).ok_or_else(|| self.damage("a page pointer is malformed"))?;
-        Ok((pointer, rest))
+        let pointer = Pointer::decode(&mut rest).ok_or_else(malformed)?;
+        let summary = match self.metadata.kind {
+            TableKind::Index => Summary::decode(&mut rest).ok_or_else(malformed)?,
+            TableKind::ValueLog | TableKind::Spool => Summary::ANY,
+        };
+        Ok(Child { pointer, summary, filter: rest })
     }
 
     /// Returns the pointer to the leaf that contains the first entry at or after `key`.
@@ -296,11 +312,11 @@ impl SsTable {
             if at == page.len() {
                 return Ok(None);
             }
-            let (child, filter) = self.child(page.entry(at))?;
-            if hash.is_some_and(|hash| !hash.passes(filter)) {
+            let child = self.child(page.entry(at))?;
+            if hash.is_some_and(|hash| !hash.passes(child.filter)) {
                 return Ok(None);
             }
-            pointer = child;
+            pointer = child.pointer;
         }
         Ok(Some(pointer))
     }
@@ -326,12 +342,19 @@ impl SsTable {
         Ok(read(leaf.entry(at)))
     }
 
-    /// Starts reading the leaf for `key` from disk in the background.
-    pub(super) fn prefetch(&self, key: Key<'_>, mode: ReadMode) -> io::Result<()> {
-        if let Some(leaf) = self.find_leaf(key, None, mode)? {
+    /// Starts reading the leaf for `key` from disk in the background, unless it is cached. Returns
+    /// `false` if there is no such leaf. `hash` is as for [`Self::read_first`].
+    pub(super) fn prefetch(
+        &self,
+        key: Key<'_>,
+        hash: Option<KeyHash>,
+        mode: ReadMode,
+    ) -> io::Result<bool> {
+        let Some(leaf) = self.find_leaf(key, hash, mode)? else { return Ok(false) };
+        if !self.storage.is_cached(CacheKey::Page { file: self.file.name(), offset: leaf.offset }) {
             self.file.prefetch(leaf.offset, leaf.stored_bytes.into());
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the sum of the weights of all entries before `key`.
@@ -360,7 +383,7 @@ impl SsTable {
             if height == 0 || at == page.len() {
                 break;
             }
-            page = self.page(self.child(page.entry(at))?.0, height - 1, mode)?;
+            page = self.page(self.child(page.entry(at))?.pointer, height - 1, mode)?;
         }
         Ok(())
     }

@@ -1,22 +1,35 @@
-//! The format of an SSTable page: sorted entries, followed by their offsets for binary search.
+//! The format of an SSTable page: sorted entries with prefix compression.
 //!
 //! ```text
-//! page:    entries | offset of each entry u32 | number of entries u32
-//! entry:   key length u32 | main revision u64 | sub revision u32 | weight i64 | key | value
+//! page:    entries | number of entries u32
+//! entry:   shared length | rest length | value length | main revision | sub revision | weight |
+//!          rest of the key | value
 //! ```
 //!
-//! All numbers are little-endian. A value has no length field, because it ends where the next entry
-//! starts.
+//! The six numbers of an entry are varints, and the last three are signed. A key consists of the
+//! first `shared length` bytes of the previous key, followed by its rest:
+//!
+//! ```text
+//! key            shared length   rest
+//! /pods/api      0               /pods/api
+//! /pods/web-1    6               web-1
+//! /pods/web-2    10              2
+//! ```
+//!
+//! A page is decoded once, when it is read. The cache holds the decoded form, which allows a binary
+//! search.
 
-use bytes::{Buf, BufMut};
+use std::ops::Range;
 
+use super::PAGE_BYTES_MAX;
 use crate::lsm::Revision;
+use crate::lsm::varint::{put_signed, put_varint, take_signed, take_varint};
 
-/// Size in bytes of the fixed fields that precede an entry's key.
-const HEADER_BYTES: usize = 24;
+/// Minimum size of an encoded entry: one byte for each of its numbers.
+const ENTRY_BYTES_MIN: usize = 6;
 
 /// The key of an SSTable entry. Keys sort by `bytes` first and then by `rev`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) rev: Revision,
@@ -31,135 +44,213 @@ pub(crate) struct Entry<'a> {
     pub(crate) value: &'a [u8],
 }
 
-/// A validated page: it has at least one entry, the entries are sorted, and all of them lie within
-/// `bytes`.
+/// The numbers at the start of an encoded entry.
+pub(super) struct Header {
+    pub(super) shared_bytes: usize,
+    pub(super) rest_bytes: usize,
+    pub(super) value_bytes: usize,
+    pub(super) rev: Revision,
+    weight: i64,
+}
+
+/// A decoded page. It has at least one entry, and the entries are sorted.
 #[derive(Debug)]
 pub(crate) struct Page {
+    /// The encoded page, which contains the values.
     bytes: Vec<u8>,
-    /// Position in `bytes` at which the list of entry offsets starts.
-    offsets: usize,
-    /// Number of entries.
-    len: usize,
+    /// The whole keys. Consecutive entries with the same key bytes share one copy.
+    keys: Vec<u8>,
+    slots: Vec<Slot>,
+}
+
+/// Where the parts of one entry are.
+#[derive(Debug)]
+struct Slot {
+    key: Range<u32>,
+    value: Range<u32>,
+    rev: Revision,
+    /// Sum of the weights of this entry and all earlier entries in the page.
+    weight_through: i64,
 }
 
 /// Collects the entries of a page that is being written.
 #[derive(Debug, Default)]
 pub(super) struct PageBuilder {
     bytes: Vec<u8>,
-    offsets: Vec<u32>,
+    len: usize,
+    decoded_bytes: usize,
+    last_key: Vec<u8>,
+    last_rev: Revision,
     /// Sum of the weights of the entries so far.
     pub(super) weight: i64,
 }
 
-impl Page {
-    /// Validates `bytes` as a page. Returns `None` if they are malformed.
-    pub(super) fn parse(bytes: Vec<u8>) -> Option<Self> {
-        let len = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
-        let offsets = bytes.len().checked_sub(len.checked_add(1)?.checked_mul(4)?)?;
-        let page = Self { bytes, offsets, len };
+/// Returns the length of the longest common prefix.
+pub(in crate::lsm) fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
 
-        // Check the bounds of every entry first, because `entry` panics if they are wrong.
-        for at in 0..len {
-            let entry = page.bytes[..offsets].get(page.offset(at)..page.offset(at + 1))?;
-            let (header, rest) = entry.split_first_chunk::<HEADER_BYTES>()?;
-            let key_bytes = (&header[..]).get_u32_le() as usize;
-            if key_bytes > rest.len() {
-                return None;
-            }
+impl Header {
+    /// Removes a header from the start of `from`. Returns `None` if it is malformed.
+    pub(super) fn take(from: &mut &[u8]) -> Option<Self> {
+        Some(Self {
+            shared_bytes: take_varint(from)? as usize,
+            rest_bytes: take_varint(from)? as usize,
+            value_bytes: take_varint(from)? as usize,
+            rev: Revision {
+                main: take_signed(from)?.cast_unsigned(),
+                sub: take_signed(from)? as u32,
+            },
+            weight: take_signed(from)?,
+        })
+    }
+}
+
+impl Page {
+    /// Decodes a page. Returns `None` if it is malformed.
+    pub(super) fn parse(bytes: Vec<u8>) -> Option<Self> {
+        let (entries, len) = bytes.split_last_chunk()?;
+        let len = u32::from_le_bytes(*len) as usize;
+        if !(1..=entries.len() / ENTRY_BYTES_MIN).contains(&len) {
+            return None;
         }
 
-        let is_sorted = (0..len).map(|at| page.entry(at).key).is_sorted_by(|a, b| a < b);
-        (len > 0 && is_sorted).then_some(page)
+        let mut from = entries;
+        let mut keys = Vec::new();
+        let mut slots: Vec<Slot> = Vec::with_capacity(len);
+        let (mut key, mut weight_through) = (0..0, 0_i64);
+        for _ in 0..len {
+            let header = Header::take(&mut from)?;
+            let rest = from.split_off(..header.rest_bytes)?;
+            let value_start = (entries.len() - from.len()) as u32;
+            let value = from.split_off(..header.value_bytes)?;
+
+            let previous_rest: &[u8] = keys[key.clone()].get(header.shared_bytes..)?;
+            let is_same_key = previous_rest == rest;
+            if let Some(previous) = slots.last()
+                && (previous_rest, previous.rev) >= (rest, header.rev)
+            {
+                return None;
+            }
+            if !is_same_key {
+                let start = keys.len();
+                keys.extend_from_within(key.start..key.start + header.shared_bytes);
+                keys.extend_from_slice(rest);
+                key = start..keys.len();
+            }
+            // Shared prefixes could otherwise expand a small corrupt page without limit.
+            if keys.len() > PAGE_BYTES_MAX as usize {
+                return None;
+            }
+
+            weight_through = weight_through.wrapping_add(header.weight);
+            slots.push(Slot {
+                key: key.start as u32..key.end as u32,
+                value: value_start..value_start + value.len() as u32,
+                rev: header.rev,
+                weight_through,
+            });
+        }
+        keys.shrink_to_fit();
+        from.is_empty().then_some(Self { bytes, keys, slots })
     }
 
     /// Returns the memory that the page occupies, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.capacity() as u64
+        (self.bytes.capacity() + self.keys.len() + size_of_val(&self.slots[..])) as u64
     }
 
     pub(super) const fn len(&self) -> usize {
-        self.len
+        self.slots.len()
     }
 
-    /// Returns the offset of the entry at position `at`. For `at == len`, returns the end of the
-    /// last entry.
-    fn offset(&self, at: usize) -> usize {
-        if at == self.len {
-            return self.offsets;
-        }
-        (&self.bytes[self.offsets + 4 * at..]).get_u32_le() as usize
+    fn key_in(&self, slot: &Slot) -> Key<'_> {
+        Key { bytes: &self.keys[slot.key.start as usize..slot.key.end as usize], rev: slot.rev }
+    }
+
+    pub(super) fn key(&self, at: usize) -> Key<'_> {
+        self.key_in(&self.slots[at])
     }
 
     pub(super) fn entry(&self, at: usize) -> Entry<'_> {
-        parse_entry(&self.bytes[self.offset(at)..self.offset(at + 1)])
+        let slot = &self.slots[at];
+        Entry {
+            key: self.key_in(slot),
+            weight: slot.weight_through.wrapping_sub(self.weight_before(at)),
+            value: &self.bytes[slot.value.start as usize..slot.value.end as usize],
+        }
     }
 
     /// Returns the position of the first entry whose key is at or after `key`, searching from
     /// position `from`. Returns the number of entries if there is no such entry.
     pub(super) fn find(&self, key: Key<'_>, from: usize) -> usize {
-        let (mut low, mut high) = (from, self.len);
-        while low < high {
-            let middle = low.midpoint(high);
-            if self.entry(middle).key < key {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        low
+        from + self.slots[from..].partition_point(|slot| self.key_in(slot) < key)
     }
 
     /// Returns the sum of the weights of the entries before position `end`.
     pub(super) fn weight_before(&self, end: usize) -> i64 {
-        (0..end).map(|at| self.entry(at).weight).fold(0, i64::wrapping_add)
+        if end == 0 { 0 } else { self.slots[end - 1].weight_through }
     }
 }
 
-fn parse_entry(bytes: &[u8]) -> Entry<'_> {
-    let (mut header, rest) = bytes.split_at(HEADER_BYTES);
-    let (bytes, value) = rest.split_at(header.get_u32_le() as usize);
-    let rev = Revision { main: header.get_u64_le(), sub: header.get_u32_le() };
-    Entry { key: Key { bytes, rev }, weight: header.get_i64_le(), value }
+impl Entry<'_> {
+    /// Returns roughly how much memory the entry takes in a decoded page, in bytes.
+    pub(super) const fn decoded_bytes(&self) -> usize {
+        size_of::<Slot>() + self.key.bytes.len() + self.value.len()
+    }
 }
 
 impl PageBuilder {
     pub(super) const fn len(&self) -> usize {
-        self.offsets.len()
+        self.len
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes.len() + 4 * self.offsets.len()
+    pub(super) const fn encoded_bytes(&self) -> usize {
+        self.bytes.len()
     }
 
-    pub(super) fn push(&mut self, Entry { key, weight, value }: Entry<'_>) {
-        self.offsets.push(self.bytes.len() as u32);
-        self.weight = self.weight.wrapping_add(weight);
-        self.bytes.put_u32_le(key.bytes.len() as u32);
-        self.bytes.put_u64_le(key.rev.main);
-        self.bytes.put_u32_le(key.rev.sub);
-        self.bytes.put_i64_le(weight);
-        self.bytes.extend_from_slice(key.bytes);
-        self.bytes.extend_from_slice(value);
+    pub(super) const fn decoded_bytes(&self) -> usize {
+        self.decoded_bytes
     }
 
-    /// Returns the key of the last entry, if there is one.
-    pub(super) fn last_key(&self) -> Option<Key<'_>> {
-        Some(parse_entry(&self.bytes[*self.offsets.last()? as usize..]).key)
-    }
-
-    /// Appends the offsets and the entry count, and returns the encoded page. Call [`Self::clear`]
-    /// before pushing again. Until then, [`Self::last_key`] still works.
-    pub(super) fn finish(&mut self) -> &[u8] {
-        for offset in &self.offsets {
-            self.bytes.put_u32_le(*offset);
+    pub(super) fn push(&mut self, entry: Entry<'_>) {
+        let Entry { key, weight, value } = entry;
+        let shared = shared_bytes(&self.last_key, key.bytes);
+        let rest = &key.bytes[shared..];
+        for length in [shared, rest.len(), value.len()] {
+            put_varint(&mut self.bytes, length as u64);
         }
-        self.bytes.put_u32_le(self.offsets.len() as u32);
+        // The index stores revisions with all bits inverted. As signed numbers, they are short too.
+        put_signed(&mut self.bytes, key.rev.main.cast_signed());
+        put_signed(&mut self.bytes, key.rev.sub.cast_signed().into());
+        put_signed(&mut self.bytes, weight);
+        self.bytes.extend_from_slice(rest);
+        self.bytes.extend_from_slice(value);
+
+        self.len += 1;
+        self.decoded_bytes += entry.decoded_bytes();
+        self.weight = self.weight.wrapping_add(weight);
+        self.last_key.truncate(shared);
+        self.last_key.extend_from_slice(rest);
+        self.last_rev = key.rev;
+    }
+
+    /// Returns the key of the last entry.
+    pub(super) fn last_key(&self) -> Key<'_> {
+        assert!(self.len > 0, "an empty page has no last key");
+        Key { bytes: &self.last_key, rev: self.last_rev }
+    }
+
+    /// Appends the entry count, and returns the encoded page. Call [`Self::clear`] before pushing
+    /// again. Until then, [`Self::last_key`] still works.
+    pub(super) fn finish(&mut self) -> &[u8] {
+        self.bytes.extend_from_slice(&(self.len as u32).to_le_bytes());
         &self.bytes
     }
 
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
-        self.offsets.clear();
-        self.weight = 0;
+        self.last_key.clear();
+        (self.len, self.decoded_bytes, self.weight) = (0, 0, 0);
     }
 }

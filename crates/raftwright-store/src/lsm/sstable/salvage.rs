@@ -160,8 +160,8 @@ impl Walk<'_> {
             return self.visit_leaf(page, pointer);
         }
         for at in 0..page.len() {
-            let (child, filter) = self.table.child(page.entry(at))?;
-            self.follow(child, height - 1, filter)?;
+            let child = self.table.child(page.entry(at))?;
+            self.follow(child.pointer, height - 1, child.filter)?;
         }
         self.pass_inner_page(pointer);
         Ok(())

@@ -12,7 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::filter::append_filter;
 use super::page::PageBuilder;
-use super::{Entry, KeyHash, Pointer, SsTable, TableKind, TableMetadata};
+use super::{Entry, KeyHash, Pointer, SsTable, Summary, TableKind, TableMetadata};
+use crate::Record;
+use crate::lsm::index_entry::summary_of;
 use crate::lsm::{Revision, Storage};
 
 /// Writes one SSTable. The file is not created until the first page is written.
@@ -24,11 +26,26 @@ pub(crate) struct SsTableWriter {
     file: Option<StateFileWriter>,
     metadata: TableMetadata,
     /// The open page of each level. The leaf is at index 0.
-    levels: Vec<PageBuilder>,
-    /// Hashes of the keys in the open leaf, for its Bloom filter. Only used for sorted runs.
+    levels: Vec<OpenPage>,
+    /// Hashes of the keys in the open leaf, for its Bloom filter. Only used for the index.
     hashes: Vec<KeyHash>,
+    /// Whether the open leaf of a value-log file has only tombstones.
+    has_only_tombstones: bool,
     /// Scratch buffer for a compressed page or for the value of an inner entry.
     buffer: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct OpenPage {
+    page: PageBuilder,
+    /// Describes the index entries in and below the page.
+    summary: Summary,
+}
+
+impl Default for OpenPage {
+    fn default() -> Self {
+        Self { page: PageBuilder::default(), summary: Summary::EMPTY }
+    }
 }
 
 impl SsTableWriter {
@@ -54,8 +71,9 @@ impl SsTableWriter {
             storage: Arc::clone(storage),
             file: None,
             metadata,
-            levels: vec![PageBuilder::default()],
+            levels: vec![OpenPage::default()],
             hashes: Vec::new(),
+            has_only_tombstones: kind == TableKind::ValueLog,
             buffer: Vec::new(),
         }
     }
@@ -64,9 +82,17 @@ impl SsTableWriter {
         self.metadata.value_bytes
     }
 
+    /// Returns the size of the file so far, including the open leaf, in bytes.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        let written = self.file.as_ref().map_or(0, StateFileWriter::bytes);
+        written + self.levels[0].page.encoded_bytes() as u64
+    }
+
     /// Adds an entry. Its key must be greater than all keys added before.
     pub(crate) fn push(&mut self, entry: Entry<'_>) -> io::Result<()> {
-        if self.is_full(0) {
+        // A large entry gets its own leaf, so that reading a small neighbor does not read it too.
+        let is_large = entry.decoded_bytes() >= 2 * self.storage.options.page_bytes;
+        if self.is_full(0) || is_large && self.levels[0].page.len() > 0 {
             self.close_page(0)?;
         }
         let metadata = &mut self.metadata;
@@ -75,10 +101,12 @@ impl SsTableWriter {
         metadata.weight = metadata.weight.wrapping_add(entry.weight);
         metadata.lowest = metadata.lowest.min(entry.key.rev);
         metadata.highest = metadata.highest.max(entry.key.rev);
-        if metadata.kind.is_run() {
+        if metadata.kind == TableKind::Index {
             self.hashes.push(KeyHash::of(entry.key.bytes));
+            self.levels[0].summary.add(summary_of(entry));
         }
-        self.levels[0].push(entry);
+        self.has_only_tombstones &= Record::is_encoded_tombstone(entry.value);
+        self.levels[0].page.push(entry);
         Ok(())
     }
 
@@ -104,38 +132,49 @@ impl SsTableWriter {
     /// An inner page always takes at least two entries. Otherwise, with very long keys, the levels
     /// would never converge to a single root.
     fn is_full(&self, height: usize) -> bool {
-        let page = &self.levels[height];
-        page.bytes() >= self.storage.options.page_bytes && (height == 0 || page.len() >= 2)
+        let page = &self.levels[height].page;
+        page.decoded_bytes() >= self.storage.options.page_bytes && (height == 0 || page.len() >= 2)
     }
 
     /// Writes the open page at `height` and adds a pointer to it to the level above.
     fn close_page(&mut self, height: usize) -> io::Result<()> {
         if height + 1 == self.levels.len() {
-            self.levels.push(PageBuilder::default());
+            self.levels.push(OpenPage::default());
         } else if self.is_full(height + 1) {
             self.close_page(height + 1)?;
         }
         let pointer = self.write_page(height)?;
         self.buffer.clear();
         pointer.encode(&mut self.buffer);
+        let summary = std::mem::replace(&mut self.levels[height].summary, Summary::EMPTY);
+        if self.metadata.kind == TableKind::Index {
+            summary.encode(&mut self.buffer);
+        }
         if height == 0 {
+            self.has_only_tombstones = self.metadata.kind == TableKind::ValueLog;
             self.hashes.dedup();
             append_filter(&self.hashes, &mut self.buffer);
             self.hashes.clear();
         }
 
         let (lower, upper) = self.levels.split_at_mut(height + 1);
-        let page = &mut lower[height];
-        let key = page.last_key().expect("an empty page is never closed");
-        upper[0].push(Entry { key, weight: page.weight, value: &self.buffer });
+        let page = &mut lower[height].page;
+        upper[0].page.push(Entry {
+            key: page.last_key(),
+            weight: page.weight,
+            value: &self.buffer,
+        });
+        upper[0].summary.add(summary);
         page.clear();
         Ok(())
     }
 
     /// Appends the open page at `height` to the file, compressed if that pays off.
     fn write_page(&mut self, height: usize) -> io::Result<Pointer> {
-        let compresses = self.metadata.kind.is_run() || self.storage.options.compresses;
-        let page = self.levels[height].finish();
+        // A flipped bit spoils all records of a compressed page, so compression is optional.
+        // Tombstones are always compressed, because deleting keys must need little disk space.
+        let compresses = self.storage.options.compresses || height == 0 && self.has_only_tombstones;
+        let page = self.levels[height].page.finish();
         let mut stored = page;
         if compresses {
             self.buffer.resize(lz4_flex::block::get_maximum_output_size(page.len()), 0);

@@ -115,7 +115,7 @@ impl Salvage {
     /// checkpoint.
     #[must_use]
     pub fn new(options: StorageOptions, progress: SalvageProgress) -> Self {
-        let storage = Storage::new(StorageOptions { in_memory_bytes: 0, ..options });
+        let storage = Storage::new(options);
         Self {
             store: Store::default().with_storage(&storage),
             dir: None,

@@ -244,7 +244,7 @@ fn sort_by_revision(
         let mut bytes = Vec::new();
         bytes.put_u64(entry.rev.main);
         bytes.put_u32(entry.rev.sub);
-        bytes.put_u32(entry.checksum);
+        bytes.put_u32(entry.checksum(versions.consumed_key()));
         bytes.put_slice(Record::without_value(versions.consumed_key(), entry.meta).as_bytes());
         // Keys are cheaper to scan than values, so the value only takes what a key cannot hold.
         let (key, rest) = bytes.split_at(bytes.len().min(KEY_BYTES_MAX));

@@ -1,0 +1,210 @@
+//! Keeps the key-value store within its disk: the reserve of free space, the room for the history,
+//! and the checkpoints and background work that free space.
+//!
+//! As a volume fills up, three things happen in this order:
+//!
+//! 1. Keys and history take half of the space, so the leader compacts the oldest history.
+//! 2. The free space approaches the reserve, so the LSM tree tolerates less and less garbage.
+//! 3. Only the reserve is left, so the leader rejects commands that add data. The reserve is enough
+//!    to delete keys and to reclaim their space, after which writes resume.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use raftwright_server::{FileNeeds, FileWork, NotAdmitted};
+
+use super::MvccMap;
+use super::cost::txn_in;
+use super::flusher::Flusher;
+use crate::command::parse_single_put;
+use crate::lsm::FileStatus;
+use crate::{Keys, Op, Txn};
+
+/// Measurements of the key-value store's files and cache on one member.
+///
+/// The counters start at 0 when the server starts. All fields are 0 for a store without files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileStats {
+    /// Number of value-log files.
+    pub value_log_files: u64,
+    /// Number of index files.
+    pub index_files: u64,
+    /// Size of the value-log files in bytes.
+    pub value_log_bytes: u64,
+    /// Size of the index files in bytes.
+    pub index_bytes: u64,
+    /// Size in bytes of the records in the value log that no read can see any more.
+    pub dead_bytes: u64,
+    /// Size in bytes of the index files and the dead records that are due for LSM compaction or
+    /// value-log GC.
+    pub debt_bytes: u64,
+    /// How much background work the applying thread does per byte that it writes, in percent. It is
+    /// 0 unless the background thread is behind or the disk is nearly full.
+    pub backpressure_percent: u64,
+    /// Counts the steps of background work that the applying thread has run.
+    pub backpressure_steps: u64,
+    /// Counts the bytes that LSM compaction and value-log GC have written.
+    pub rewritten_bytes: u64,
+    /// Size of the pages and records in the cache, in bytes.
+    pub cache_bytes: u64,
+    /// Counts the pages and records that were found in the cache.
+    pub cache_hits: u64,
+    /// Counts the pages that were read from files, except by scans of the whole store.
+    pub cache_misses: u64,
+}
+
+/// Calls `visit` for each operation of both branches, including those of nested transactions.
+fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            Op::Txn(nested) => visit_ops(nested, visit),
+            op => visit(op),
+        }
+    }
+}
+
+impl MvccMap {
+    /// Returns the disk space that commands which add data must leave free. It covers the next
+    /// flush, the background work, and the tombstones for deleting all keys.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        let Some(flusher) = &self.flusher else { return 0 };
+        let FileStatus { deletion_bytes, work_bytes, .. } = flusher.tree.status();
+        let mut for_deletion =
+            deletion_bytes.min(flusher.tree.storage.disk_budget(0).deletion_reserve);
+        if for_deletion < deletion_bytes {
+            // `check_deletions` cannot reject the expiry of a lease, so its keys always count.
+            let per_key = deletion_bytes / self.key_count().max(1);
+            for_deletion = for_deletion.max(per_key * self.leases.key_count());
+        }
+        flusher.waiting_bytes() + work_bytes + for_deletion
+    }
+
+    /// Rejects a deletion of a range whose tombstones do not fit on the disk. They could never be
+    /// flushed, and without a flush no space can be reclaimed.
+    pub(crate) fn check_deletions(&self, command: &Bytes) -> Result<(), NotAdmitted> {
+        let Some(flusher) = &self.flusher else { return Ok(()) };
+        // Usually all keys could be deleted, and the command need not be decoded.
+        let free = flusher.tree.storage.disk_usage().free.as_limit();
+        let all_bytes = flusher.tree.status().deletion_bytes;
+        if all_bytes <= free {
+            return Ok(());
+        }
+        let Some(txn) = txn_in(command) else { return Ok(()) };
+        let mut needed = 0;
+        visit_ops(&txn, &mut |op| {
+            if let Op::Delete(keys @ (Keys::Between(..) | Keys::From(_))) = op {
+                needed += self.layers.files.index.deletion_bytes(keys);
+            }
+        });
+        // The estimate counts whole files, so it is too high for a small range. Such a range must
+        // always be admitted, because nothing else may be able to free space.
+        let needed = needed.min(all_bytes);
+        if needed <= free || needed <= 4 * flusher.memtable_bytes() {
+            return Ok(());
+        }
+        Err(NotAdmitted::Invalid(format!(
+            "the disk is too full to delete these keys at once: their tombstones need about \
+             {needed} bytes, and {free} are free; delete the range in {} or more parts, each of \
+             which frees space for the next",
+            needed / free.max(1) + 1
+        )))
+    }
+
+    /// Returns how many bytes of history the disk has room for. This limit keeps the history from
+    /// filling the disk if the quota is larger than the disk.
+    pub(crate) fn history_room_on_disk(&self) -> u64 {
+        let Some(Flusher { tree, .. }) = &self.flusher else { return u64::MAX };
+        let budget = tree.storage.disk_budget(self.reserved_bytes());
+        // The budget is in bytes on disk, where the index can double the size of small records.
+        let FileStatus { record_bytes, index_bytes, .. } = tree.status();
+        let index_percent = (100 * index_bytes / record_bytes.max(1)).min(100);
+        let in_records = |bytes: u64| match bytes {
+            u64::MAX => u64::MAX,
+            _ => bytes / (100 + index_percent) * 100,
+        };
+        let room = in_records(budget.keys_and_history).saturating_sub(self.bytes);
+        room.max(in_records(budget.history_min))
+    }
+
+    /// Tells the server whether the store wants a checkpoint, how much disk space must stay free,
+    /// and whether background work is due.
+    pub(crate) fn file_needs(&self) -> FileNeeds {
+        let Some(flusher) = &self.flusher else { return FileNeeds::default() };
+        let status = flusher.tree.status();
+        // Background work only learns of a history compaction through a flush. Ask for a checkpoint
+        // if a defragmentation waits for that flush, or if it would make a value-log GC due.
+        let known = flusher.checkpoint_gc_watermark;
+        let is_awaited = |through| known < through && through <= self.released_through;
+        let has_garbage =
+            known < self.released_through && status.would_need_gc(self.bytes + self.history_bytes);
+        FileNeeds {
+            wants_checkpoint: flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
+                || status.has_space_to_free
+                || status.has_defragmented
+                || status.defragments_through.is_some_and(is_awaited)
+                || has_garbage,
+            reserved_bytes: self.reserved_bytes(),
+            work: status.has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
+        }
+    }
+
+    pub(crate) fn defragment(&self) {
+        if let Some(flusher) = &self.flusher {
+            flusher.tree.defragment(self.oldest);
+        }
+    }
+
+    pub(crate) fn is_defragmenting(&self) -> bool {
+        let Some(flusher) = &self.flusher else { return false };
+        let status = flusher.tree.status();
+        status.defragments_through.is_some() || status.has_defragmented
+    }
+
+    /// Returns `true` if applying commands is likely to wait for index pages.
+    pub(crate) fn is_index_cold(&self) -> bool {
+        let Some(Flusher { tree, .. }) = &self.flusher else { return false };
+        !tree.storage.caches_index(tree.status().index_entries)
+    }
+
+    /// Starts reading the index pages of the single keys that a command compares or changes.
+    pub(crate) fn prefetch(&self, command: &Bytes) {
+        let prefetch = |key: &[u8]| {
+            if self.layers.memtables().all(|memtable| memtable.newest(key).is_none()) {
+                self.layers.files.index.prefetch(key);
+            }
+        };
+        if let Some((key, _)) = parse_single_put(command) {
+            prefetch(key);
+        } else if let Some(txn) = txn_in(command) {
+            for compare in &txn.compares {
+                prefetch(&compare.key);
+            }
+            visit_ops(&txn, &mut |op| match op {
+                Op::Put(key, _) | Op::Update { key, .. } | Op::Delete(Keys::One(key)) => {
+                    prefetch(key)
+                }
+                _ => {}
+            });
+        }
+    }
+
+    pub(crate) fn file_stats(&self) -> FileStats {
+        let Some(Flusher { tree, .. }) = &self.flusher else { return FileStats::default() };
+        let (status, counters) = (tree.status(), &tree.storage.counters);
+        FileStats {
+            value_log_files: status.value_log_files,
+            index_files: status.index_files,
+            value_log_bytes: status.value_log_bytes,
+            index_bytes: status.index_bytes,
+            dead_bytes: status.dead_bytes,
+            debt_bytes: status.debt_bytes,
+            backpressure_percent: 100 * status.backpressure,
+            backpressure_steps: counters.helped_steps.load(Ordering::Relaxed),
+            rewritten_bytes: counters.rewritten_bytes.load(Ordering::Relaxed),
+            cache_bytes: tree.storage.cached_bytes(),
+            cache_hits: counters.cache_hits.load(Ordering::Relaxed),
+            cache_misses: counters.cache_misses.load(Ordering::Relaxed),
+        }
+    }
+}
