@@ -2,6 +2,7 @@
 
 import re
 import statistics
+from typing import NamedTuple
 
 import machine
 from etcd_rows import ROWS
@@ -9,39 +10,79 @@ from tables import number, table, times_better
 
 PAGE = machine.ROOT / "docs" / "etcd" / "speed.md"
 README = machine.ROOT / "README.md"
-# The label of each metric, and the divisor that converts the measured value to the unit in the label.
+
+
+class Figure(NamedTuple):
+    label: str
+    # Converts the measured value to the unit in the label.
+    divisor: float
+    # "time" depends on the other load of the machine, "CPU time" much less, and a "count" hardly at all.
+    kind: str = "time"
+
+
 FIGURES = {
-    "per_second": ("requests/s", 1),
-    "p50_us": ("median latency, ms", 1000),
-    "p99_us": ("p99 latency, ms", 1000),
-    "light_p99_us": ("probe p99 latency, ms", 1000),
-    "server_us": ("CPU time per request, µs", 1),
-    "disk_bytes": ("kB written to disk per request", 1000),
-    "pause_us": ("ms until the next write", 1000),
+    "per_second": Figure("requests/s", 1),
+    "p50_us": Figure("median latency, ms", 1000),
+    "p99_us": Figure("p99 latency, ms", 1000),
+    "p999_us": Figure("p99.9 latency, ms", 1000),
+    "max_us": Figure("maximum latency, ms", 1000),
+    "light_p99_us": Figure("probe p99 latency, ms", 1000),
+    "pause_us": Figure("ms until the next write", 1000),
+    "restart_us": Figure("s from a restart to the first read", 1e6),
+    "server_us": Figure("CPU time per request, µs", 1, "CPU time"),
+    "total_us": Figure("CPU time, ms", 1000, "CPU time"),
+    "disk_bytes": Figure("kB written per request", 1000, "count"),
+    "total_bytes": Figure("MB written", 1e6, "count"),
+    "directory_bytes": Figure("MB on disk", 1e6, "count"),
+    "used_percent": Figure("% of the volume used at the first refusal", 1, "count"),
+    "accepted": Figure("keys accepted", 1, "count"),
 }
 # Watch workloads count delivered events instead of requests.
-WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs"}
-# The README's titles for some results, by row and metric.
+WATCH_LABELS = {"per_second": "events/s", "server_us": "CPU time per event, µs", "disk_bytes": "kB written per event"}
+# The results that the README shows if they were measured, by row and metric. Some have a shorter title there.
 README_ROWS = {
     ("go-put", "per_second"): "puts from 256 clients (requests/s)",
     ("go-list", "per_second"): "lists (requests/s)",
     ("go-mix", "per_second"): "Kubernetes-like mix (requests/s)",
     ("steady-idle", "server_us"): "CPU time per request at 500 requests/s (µs)",
+    ("long-mix", "p99_us"): None,
+    ("resume", "total_us"): None,
+    ("first-minute", "total_bytes"): None,
+    ("directory", "directory_bytes"): None,
 }
 
 
 def medians(runs, key):
     """Returns the median of a metric for each system, or None for a system that has no result."""
     each = [[run[key] for run in its_runs if key in run] for its_runs in runs.values()]
-    return [statistics.median(values) / FIGURES[key][1] if values else None for values in each]
+    return [statistics.median(values) / FIGURES[key].divisor if values else None for values in each]
+
+
+def title_of(name, result):
+    """Returns the title of a row, with the sizes and the duration that were really used."""
+    keys, value_size = (result["flags"].get(flag, 0) for flag in ("keys", "value-size"))
+    megabytes, volume = number(keys * value_size / 1e6), number(result["setup"]["volume"] / 1e6)
+    return ROWS[name].title.format(
+        keys=f"{keys:,}", megabytes=megabytes, volume=volume, seconds=f"{result['seconds']:g}"
+    )
 
 
 class Line:
     """A table row that compares one metric of both systems."""
 
-    def __init__(self, title, runs, key, label=None):
-        self.title, self.values = f"{title} ({label or FIGURES[key][0]})", medians(runs, key)
-        self.ratio = times_better(key, *self.values) if all(self.values) else None
+    def __init__(self, name, result, key, phase="runs"):
+        runs, label = result[phase], WATCH_LABELS.get(key) if ROWS[name].work == "watch" else None
+        rate = f", at {result['rate']:,} requests/s" if phase == "equal" else ""
+        self.title = f"{title_of(name, result)}{rate} ({label or FIGURES[key].label})"
+        self.kind, values = FIGURES[key].kind, medians(runs, key)
+        self.cells = [number(value) for value in values]
+        self.ratio = times_better(key, *values) if all(values) else None
+        if key == "used_percent":
+            # etcd exits when its disk is full, so a higher percentage does not mean that it does better.
+            self.ratio = None
+            for at, accepted in enumerate(medians(runs, "accepted")):
+                if accepted and values[at] is None:
+                    self.cells[at] = "no refusal"
         self.verdict = "–" if self.ratio is None else f"{self.ratio:.2f}"
         # A median would hide the errors of a single run.
         ours, theirs = (sum(run.get("errors", 0) for run in its_runs) for its_runs in runs.values())
@@ -53,38 +94,32 @@ class Line:
 
 def main_lines(results, *clients):
     return [
-        Line(ROWS[name].title, result["runs"], key, WATCH_LABELS[key] if ROWS[name].work == "watch" else None)
+        Line(name, result, key)
         for name, result in results.items()
         if ROWS[name].client in clients
         for key in ROWS[name].figures
     ]
 
 
-def light_lines(results):
+def equal_lines(results):
     return [
-        Line(ROWS[name].title, result["runs"], "light_p99_us")
+        Line(name, result, "p99_us", "runs" if "rate" in ROWS[name].flags else "equal")
         for name, result in results.items()
-        if "light" in ROWS[name].flags
+        if result["rate"] and ROWS[name].client != "store"
     ]
 
 
-def equal_lines(results):
-    lines = []
-    for name, result in results.items():
-        row = ROWS[name]
-        if "rate" in row.flags:
-            lines.append(Line(row.title, result["runs"], "p99_us"))
-        elif result["rate"]:
-            lines.append(Line(f"{row.title}, at {result['rate']:,} requests/s", result["equal"], "p99_us"))
-    return lines
-
-
 def sections(results):
+    def lines(key, is_shown):
+        return [Line(name, result, key) for name, result in results.items() if is_shown(ROWS[name])]
+
     return {
         "etcd's Go client": main_lines(results, "go"),
-        "Latency of the probe client": light_lines(results),
+        "Latency of the probe client": lines("light_p99_us", lambda row: "light" in row.flags),
+        "The store on disk": main_lines(results, "store"),
         "Lightweight load generator": main_lines(results, "lean", "own"),
         "Latency at equal load": equal_lines(results),
+        "Bytes written": lines("disk_bytes", lambda row: row.writes()),
     }
 
 
@@ -92,12 +127,12 @@ def all_lines(results):
     return [line for lines in sections(results).values() for line in lines]
 
 
-def comparison(results, lines):
+def comparison(results, lines, has_kinds=True):
     systems = next(iter(results.values()))["runs"]
-    return table(
-        ["workload", *systems, "times better"],
-        [[line.title, *map(number, line.values), line.verdict] for line in lines],
-    )
+    head, rows = ["workload", *systems, "times better"], [[line.title, *line.cells, line.verdict] for line in lines]
+    if has_kinds:
+        head, rows = [*head, "kind"], [[*row, line.kind] for row, line in zip(rows, lines, strict=True)]
+    return table(head, rows)
 
 
 def summary(results):
@@ -106,7 +141,7 @@ def summary(results):
 
 def errors(results):
     return [
-        f"- {ROWS[name].title}, {system}: {run['errors']:,} failed; first error: `{run['first_error']}`"
+        f"- {title_of(name, result)}, {system}: {run['errors']:,} failed; first error: `{run['first_error']}`"
         for name, result in results.items()
         for phase in ("runs", "equal")
         for system, runs in result[phase].items()
@@ -116,22 +151,30 @@ def errors(results):
 
 
 def progress(found):
-    parts = [f"{what} {number(found[key] / divisor)}" for key, (what, divisor) in FIGURES.items() if key in found]
-    return "; ".join(parts + [f"{key} {found[key]}" for key in ("errors", "first_error") if key in found])
+    parts = [f"{what} {number(found[key] / divisor)}" for key, (what, divisor, _) in FIGURES.items() if key in found]
+    return "; ".join(parts + [f"{key} {found[key]}" for key in ("refusal", "errors", "first_error") if key in found])
+
+
+def conditions(result):
+    """Describes the number of runs, their duration, and the resources of the members."""
+    pairs, setup = max(map(len, result["runs"].values())), result["setup"]
+    parts = [
+        f"{pairs} × {result['seconds']:g} s"
+        if result["seconds"]
+        else f"{pairs} × up to {result['flags']['keys']:,} keys"
+    ]
+    parts.append("one member" if setup["members"] == 1 else f"{setup['members']} members")
+    parts.append(f"{number(setup['memory'] / 1e9)} GB of memory" if setup["memory"] else "no memory limit")
+    return ", ".join(parts + ([f"a cache of {number(setup['cache'] / 1e6)} MB"] if setup["cache"] else []))
 
 
 def circumstances(results):
-    """Lists the date, machine, number of runs and duration for each row, because these can differ between rows."""
-    rows = {}
+    """Lists the build, the machine, and the conditions of each row."""
+    newest, rows = max(results.values(), key=lambda result: result["machine"]["date"]), {}
     for name, result in results.items():
-        pairs = max(map(len, result["runs"].values()))
-        rows.setdefault(ABOUT.format(**result["machine"]), {}).setdefault((pairs, result["seconds"]), []).append(
-            f"`{name}`"
-        )
-    parts = []
-    for about, kinds in rows.items():
-        items = [f"- {pairs} × {seconds:g} s: {', '.join(names)}" for (pairs, seconds), names in kinds.items()]
-        parts += [about, "\n".join(items)]
+        rows.setdefault(conditions(result), []).append(f"`{name}`")
+    items = [f"- {text}: {', '.join(names)}" for text, names in rows.items()]
+    parts = [ABOUT.format(build=newest["build"], **newest["machine"]), "\n".join(items)]
     if missing := [f"`{name}`" for name in ROWS if name not in results]:
         parts.append(f"Not measured: {', '.join(missing)}.")
     return "\n\n".join(parts)
@@ -142,14 +185,14 @@ def readme_table(results):
     lines = []
     for (name, key), title in README_ROWS.items():
         if name in results:
-            lines.append(Line(title, results[name]["runs"], key))
-            lines[-1].title = title
+            lines.append(Line(name, results[name], key))
+            lines[-1].title = title or lines[-1].title
     rated = [line for line in all_lines(results) if line.ratio is not None]
     if rated:
         worst = min(rated, key=lambda line: line.ratio)
         worst.title = f"**worst result**: {worst.title}"
         lines.append(worst)
-    return comparison(results, lines)
+    return comparison(results, lines or all_lines(results), has_kinds=False)
 
 
 def write(results):
@@ -163,28 +206,33 @@ def write(results):
     old = re.search(r"^## Compared with etcd\n(?:[^|#\n].*\n|\n)*((?:\|.*\n)+)", text, re.M)
     if not old:
         raise machine.Failed('the README has no table below "Compared with etcd"')
-    if new := readme_table(results):
-        README.write_text(text.replace(old[1], new + "\n"))
+    README.write_text(text.replace(old[1], readme_table(results) + "\n"))
 
 
 HEAD = """# Performance compared with etcd
 
-This page compares the throughput, latency and CPU usage of Raftwright (`raft` in the tables) and etcd. Each system runs
-three members with fsync enabled. The members and their clients share the cores and the disk of [one machine](#runs).
+This page compares the throughput, latency and CPU usage of Raftwright (`raft` in the tables) and etcd. Both systems run
+with fsync enabled. Their members and the clients share the cores and the disk of [one machine](#runs).
 The page is generated by `bench/etcd`, which [you can run yourself](../../bench/README.md)."""
 
-ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}."""
+ABOUT = """Measured on {date}: {cores} cores ({processor}), {gib} GiB, {filesystem}, {system}.
+All results are from one build, whose SHA-256 starts with `{build}`."""
 
 RUNS = """"3 × 4 s" means three runs of 4 s per system. The workloads are listed under the names that
-`bench/etcd --only` accepts. The results from 2026-12-30 are from an earlier build, which did not store its keys in an
-LSM tree yet."""
+`bench/etcd --only` accepts. The memory limit applies to each member, and includes the page cache. Unless a size is
+given, Raftwright's cache has its default size, a fifth of that memory."""
 
-METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addresses and a quota of 4 GiB. The two
-systems run alternately, and each group of workloads starts with fresh data.
+METHOD = """`raft etcd` and `etcd` get the same flags, which set only the addresses, a quota of 4 GiB and
+10,000 operations per transaction. They also get the same memory limit. The two systems run alternately, and each group
+of workloads starts with fresh data. Values are random bytes, which do not compress.
 
 All results are medians over the runs. "Times better" is the ratio between the two systems, and a value above 1 means
 that Raftwright did better. If any request to Raftwright fails in any run, the row is marked as failed. CPU time and
-bytes written are totals over all three servers, divided by the number of requests."""
+bytes written are totals over all members.
+
+The column "kind" says how much a result depends on the machine. A *time* varies with the speed of the disk and with any
+other load, *CPU time* varies much less, and a *count* of bytes or keys hardly at all. Workloads that report only counts
+run on both systems at the same time."""
 
 GO_CLIENT = """These workloads use etcd's Go client with all three endpoints. 256 concurrent callers share 2,048 keys
 with 1 KiB values. The list workload has 64 callers, and each list returns 500 of 512 keys.
@@ -195,10 +243,27 @@ with 1 KiB values. The list workload has 64 callers, and each list returns 500 o
 - **5 ms fsync** delays each `fsync` and `fdatasync` by 5 ms.
 - **20 ms RTT** adds a round-trip time of 20 ms between members, using a relay that runs on the same cores. Client
   connections are not delayed.
-- **All cores busy** adds one process per core that runs an endless loop.
-- The **long run** measures disk writes using `write_bytes` in `/proc`. It runs once, with both systems at the same
-  time. The machine also had other load during the run shown here. That does not affect the bytes written, but the p99
-  latencies of this run can be compared only with each other."""
+- **All cores busy** adds one process per core that runs an endless loop."""
+
+STORE = """Each of these workloads starts a new cluster and uses etcd's Go client. The titles give the sizes that were
+used. Where reads matter, Raftwright's [cache](#runs) is at most a quarter of the data. Objects have 4 KiB.
+
+- **Watchers resume** from the first revision. Each watches one key, whose only change is at the end of the history.
+- The **drained queue** has ten keys left, and its history is compacted. The store also has 512 bytes of other values
+  for each key that the queue had.
+- The **directory** is that of one member, including its log.
+- The **new cluster** runs the Kubernetes-like mix. The result includes all bytes since the servers started.
+- On a small **volume**, one client puts keys of 48 bytes with values of 16 bytes until a request fails, and never
+  compacts. In a queue, it deletes each batch of 2,000 keys again. etcd exits when its disk is full, whereas Raftwright
+  keeps a reserve and refuses the write, so only the numbers of accepted keys are compared.
+- The **Kubernetes-like mix** sends 500 requests/s: equal numbers of gets and compare-and-swaps of random keys, with 3
+  watchers. The history is compacted nine times. Latency counts from the time at which a request was scheduled.
+- The **small keys** have about 40 bytes and values of 32 bytes. They are loaded in key order, and updated at random.
+  The member is then killed and restarted, with its files still in the page cache."""
+
+BYTES = """These are the bytes that all members wrote to disk during the workloads above, according to `write_bytes` in
+`/proc`. A short run can miss work that a server postpones, or include such work from the previous workload. Longer runs
+are therefore more accurate."""
 
 PROBE_CLIENT = """This table shows how much a heavy workload slows down another client: the probe client, which sends
 only 50 gets/s. A short run has few such requests, so the p99 is determined by a handful of them."""
@@ -237,6 +302,8 @@ latency of the puts, not of the events."""
 INTRODUCTIONS = {
     "etcd's Go client": GO_CLIENT,
     "Latency of the probe client": PROBE_CLIENT,
+    "The store on disk": STORE,
     "Lightweight load generator": LOAD_GENERATOR,
     "Latency at equal load": EQUAL_LOAD,
+    "Bytes written": BYTES,
 }

@@ -2,11 +2,14 @@
 
 from dataclasses import dataclass, field
 
+from peers.cluster import SIZE, Setup
+
 LONE = {"connections": 1, "calls": 1}
 LARGE = {"value-size": 10 << 10, "keys": 2000}
 LIGHT = {"light": 50}
 MIX = {**LIGHT, "value-size": 10 << 10, "watchers": 3}
-STEADY = {"value-size": 4 << 10, "watchers": 3, "rate": 500}
+OBJECTS = {"value-size": 4 << 10}
+STEADY = {**OBJECTS, "watchers": 3, "rate": 500}
 WORKS = {
     "get": "linearizable gets",
     "list": "lists of 500 keys",
@@ -18,10 +21,12 @@ WORKS = {
 
 @dataclass
 class Row:
+    # May refer to the sizes that were used: {keys}, {megabytes}, {volume} and {seconds}.
     title: str
     # Rows in the same group share a cluster, because starting one takes as long as running a workload.
     group: str
-    # The load generator: "go" (etcd's Go client), "lean" (bench/load) or "own" (`raft bench`).
+    # The load generator: "go" (etcd's Go client), "lean" (bench/load), "own" (`raft bench`), or "store"
+    # (etcd_store.py).
     client: str
     work: str
     flags: dict = field(default_factory=dict)
@@ -29,10 +34,28 @@ class Row:
     # The metrics to report, as keys of `FIGURES` in etcd_page.py.
     figures: tuple = ("per_second",)
     has_busy_cores: bool = False
+    members: int = SIZE
+    # The size of each member's own volume in bytes, or 0 to use the machine's disk.
+    volume: int = 0
+    # Whether Raftwright's cache is limited to a quarter of the values, so that most reads miss it.
+    exceeds_cache: bool = False
+
+    def writes(self):
+        return self.work in ("put", "cas", "watch", "mix", "many-keys")
+
+    def sized(self, scale, memory, cache):
+        """Returns the flags and the cluster's setup. Only the rows of the store are scaled."""
+        flags = dict(self.flags)
+        if self.client == "store" and "keys" in flags:
+            flags["keys"] = round(flags["keys"] * scale)
+        if self.exceeds_cache and not cache:
+            # Never exceed the default, which is a fifth of the memory.
+            cache = min(flags["keys"] * flags["value-size"] // 4, memory // 5 or 1 << 30)
+        return flags, Setup(self.members, memory, cache, round(self.volume * scale))
 
     def needs_equal_load(self):
         """Returns whether latency needs separate runs at a fixed rate, because the faster system gets more requests."""
-        return self.client != "own" and self.work != "kill" and "rate" not in self.flags
+        return self.client in ("go", "lean") and self.work != "kill" and "rate" not in self.flags
 
 
 def go_rows():
@@ -47,7 +70,34 @@ def go_rows():
         "steady-busy",
         Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 4, ("p50_us",), has_busy_cores=True),
     )
-    yield "bytes", Row(f"{title}, long run", "bytes", "go", "mix", STEADY, 600, ("disk_bytes",))
+
+
+def store_rows():
+    """Each of these rows has its own cluster, and therefore its own group."""
+
+    def row(name, title, work, flags, seconds, figures, members=1, **more):
+        return name, Row(title, name, "store", work, flags, seconds, figures, members=members, **more)
+
+    title = "500 watchers resume over {megabytes} MB of history"
+    flags = {**OBJECTS, "keys": 76_800, "watchers": 500}
+    yield row("resume", title, "resume", flags, 3, ("total_us",), exceeds_cache=True)
+    title, flags = "first key of a drained queue of {keys} keys", {"keys": 600_000, "value-size": 512}
+    yield row("first-job", title, "first-job", flags, 2, ("p50_us", "server_us"), exceeds_cache=True)
+    title = "directory with {megabytes} MB of objects"
+    yield row("directory", title, "directory", {**OBJECTS, "keys": 10_500}, 5, ("directory_bytes",))
+    title = "first {seconds} s of a new cluster at 500 requests/s"
+    yield row("first-minute", title, "first-minute", STEADY, 60, ("total_bytes",), SIZE)
+    for kind, what, keys in (("queue", "a queue", 3_000_000), ("keys", "small keys", 10_000_000)):
+        for suffix, how, leases in (("", "", 0), ("-leases", " with leases", 100)):
+            title = f"{what}{how} on a volume of {{volume}} MB"
+            flags, figures = {"keys": keys, "value-size": 16, "leases": leases}, ("used_percent", "accepted")
+            yield row(f"full-{kind}{suffix}", title, f"exhaust-{kind}", flags, 0, figures, volume=256_000_000)
+    title = "{seconds} s of the Kubernetes-like mix over {megabytes} MB"
+    flags, figures = {**STEADY, "keys": 244_141, "compactions": 9}, ("p99_us", "p999_us", "max_us", "server_us")
+    yield row("long-mix", title, "mix", flags, 600, figures, SIZE, exceeds_cache=True)
+    title = "{keys} small keys, after {seconds} s of 2,000 updates/s"
+    flags = {"keys": 20_000_000, "value-size": 32, "rate": 2000, "compactions": 2}
+    yield row("many-keys", title, "many-keys", flags, 30, ("restart_us", "p99_us"))
 
 
 def lean_rows():
@@ -69,7 +119,7 @@ def lean_rows():
 
 
 # Rows run in this order. Reads come first, because writes leave background work that would disturb later rows.
-ROWS = dict([*go_rows(), *lean_rows()])
+ROWS = dict([*go_rows(), *lean_rows(), *store_rows()])
 # With 256 of these lists in flight, the responses would exceed 1 GiB.
 ROWS["list-10k"].flags = {**LARGE, "calls": 3}
 # A shorter run could finish before the log has to allocate more space.

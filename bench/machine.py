@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import itertools
 import json
 import os
 import platform
@@ -24,6 +25,8 @@ TICKS = os.sysconf("SC_CLK_TCK")
 _running = []
 _directories = []
 _cgroups = []
+_volumes = []
+_ports = itertools.cycle(range(24000, 32000))
 
 
 class Failed(Exception):
@@ -83,10 +86,24 @@ def directory():
 
 
 def remove(path):
-    """Deletes a directory that `directory` created."""
+    """Deletes a directory that `directory` created, and the volumes in it."""
+    for mounted in [each for each in _volumes if each.is_relative_to(path)]:
+        run(["umount", mounted])
+        _volumes.remove(mounted)
     shutil.rmtree(path, ignore_errors=True)
     if path in _directories:
         _directories.remove(path)
+
+
+def volume(path, size):
+    """Mounts a new ext4 file system of `size` bytes at a path within a temporary directory. Requires root."""
+    image = path.with_suffix(".image")
+    run(["truncate", "--size", size, image])
+    run(["mkfs.ext4", "-q", "-m0", image])
+    path.mkdir()
+    run(["mount", "-o", "loop", image, path])
+    _volumes.append(path)
+    (path / "lost+found").rmdir()
 
 
 def cgroup(limit):
@@ -96,11 +113,12 @@ def cgroup(limit):
     if first_version:
         parent, file = f"/sys/fs/cgroup/memory{first_version[1]}", "memory.limit_in_bytes"
     try:
-        _cgroups.append(Path(tempfile.mkdtemp(prefix="raft-bench-", dir=parent)))
-        (_cgroups[-1] / file).write_text(str(int(limit)))
+        path = Path(tempfile.mkdtemp(prefix="raft-bench-", dir=parent))
+        _cgroups.append(path)
+        (path / file).write_text(str(int(limit)))
     except OSError as error:
-        raise Failed(f"cannot limit the memory: {error}; run this as root, or without a limit") from error
-    return _cgroups[-1]
+        raise Failed(f"cannot limit the memory: {error}; run this as root, or with --memory 0") from error
+    return path
 
 
 def disk_bytes(folder):
@@ -126,10 +144,10 @@ def filesystem(path):
 
 
 def free_ports(count):
-    """Returns `count` unused ports below the ephemeral port range."""
-    found, port = [], 24000
+    """Returns `count` unused ports below the ephemeral port range. Concurrent callers get different ports."""
+    found = []
     while len(found) < count:
-        port += 1
+        port = next(_ports)
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
@@ -148,6 +166,12 @@ def _seconds(task):
 def worked(processes):
     """Returns the total user and kernel CPU time of these processes, in seconds."""
     return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
+
+
+def written(processes):
+    """Returns the total number of bytes that these processes have written to disk."""
+    counters = [Path(f"/proc/{process.pid}/io").read_text() for process in processes]
+    return sum(int(re.search(r"^write_bytes: (\d+)", text, re.M)[1]) for text in counters)
 
 
 def thread_worked(process, name):
@@ -170,7 +194,7 @@ def memory(process):
 
 
 class Processor(threading.Thread):
-    """Measures the average number of cores that processes use. Waits `after` seconds, then measures for `seconds`."""
+    """Measures the cores that processes use and the bytes/s that they write, for `seconds` after `after` seconds."""
 
     def __init__(self, processes, after, seconds):
         super().__init__(daemon=True)
@@ -180,8 +204,9 @@ class Processor(threading.Thread):
     def run(self):
         try:
             time.sleep(self.after)
-            before, begun = worked(self.processes), time.monotonic()
+            before, bytes_before, begun = worked(self.processes), written(self.processes), time.monotonic()
             time.sleep(self.seconds)
+            self.bytes_per_second = (written(self.processes) - bytes_before) / (time.monotonic() - begun)
             self.cores = (worked(self.processes) - before) / (time.monotonic() - begun)
         except FileNotFoundError:
             # A server has exited. `cores` stays None, and the caller reports the failure.

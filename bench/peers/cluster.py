@@ -1,28 +1,47 @@
 """The base class of all benchmarked clusters, which by default have three servers with fresh data directories."""
 
+import os
+from dataclasses import dataclass
+
 import machine
 
 SIZE = 3
 
 
+@dataclass(frozen=True)
+class Setup:
+    """The number of members, and the resources of each in bytes. 0 means no limit, or the default cache."""
+
+    members: int = SIZE
+    memory: int = 0
+    # The size of Raftwright's cache. etcd has no such setting, because it uses the page cache.
+    cache: int = 0
+    volume: int = 0
+
+
 class Cluster:
     """A context manager that starts the servers and waits for a leader. On exit, kills them and deletes their data."""
 
-    size = SIZE
-
-    def __init__(self, programs):
-        self.programs = programs
+    def __init__(self, programs, setup):
+        self.programs, self.setup, self.size = programs, setup, setup.members
+        self.cgroups = [setup.memory and machine.cgroup(setup.memory) for _ in range(self.size)]
         self.home = machine.directory()
         self.ports = machine.free_ports(3 * self.size)
         self.endpoints = [f"127.0.0.1:{port}" for port in self.ports[: self.size]]
         self.servers = []
 
     def start(self, at, command):
-        return machine.start(command, self.home / f"{at}.log")
+        cache = {"RAFT_CACHE": str(self.setup.cache)} if self.setup.cache else {}
+        return machine.start(command, self.home / f"{at}.log", self.cgroups[at], env={**os.environ, **cache})
+
+    def restart(self, at):
+        self.servers[at] = self.start(at, self.command(at))
 
     def __enter__(self):
         try:
             for at in range(self.size):
+                if self.setup.volume:
+                    machine.volume(self.home / str(at), self.setup.volume)
                 self.servers.append(self.start(at, self.command(at)))
             machine.wait(lambda: self.leader() is not None, 30, f"a leader of {self.name}")
         except BaseException:
@@ -53,5 +72,6 @@ class Cluster:
             "p50_us": found["latency_us"]["p50"],
             "p99_us": found["latency_us"]["p99"],
             "server_us": watch.cores * 1e6 / found["per_second"],
+            "disk_bytes": watch.bytes_per_second / found["per_second"],
             "load_us": found["load_processor_us"] / found["operations"],
         }

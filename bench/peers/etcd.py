@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import queue
+import signal
 import ssl
 import threading
 import time
@@ -14,6 +15,8 @@ from peers.cluster import Cluster
 from peers.ours import Ours
 
 USER = "load"
+# The time limit for filling a store, and for a restart, in seconds.
+TIMEOUT = 3600
 
 
 def build():
@@ -54,8 +57,8 @@ def certificates():
 class Api(Cluster):
     """A cluster that uses `endpoints` for traffic between members, and serves etcd's API at `addresses`."""
 
-    def __init__(self, programs, tls):
-        super().__init__(programs)
+    def __init__(self, programs, setup, tls):
+        super().__init__(programs, setup)
         self.tls = tls
         self.addresses = [f"127.0.0.1:{port}" for port in self.ports[self.size : 2 * self.size]]
         self.spare_addresses = [f"127.0.0.1:{port}" for port in self.ports[2 * self.size :]]
@@ -72,7 +75,47 @@ class Api(Cluster):
         command += ["--processes", ",".join(str(server.pid) for server in self.servers)]
         for name, value in {**flags, **self.tls}.items():
             command += [f"--{name}", value]
-        return machine.run_json(command, 120 + flags.get("seconds", 0))
+        try:
+            return machine.run_json(command, TIMEOUT + flags.get("seconds", 0))
+        except machine.Failed as failed:
+            if any(server.poll() == -signal.SIGKILL for server in self.servers):
+                raise machine.Failed(f"a server ran out of memory; {failed}") from failed
+            raise
+
+    def ask(self, at, path, request):
+        """Sends a request to the JSON gateway of a member without TLS."""
+        url = f"http://{self.addresses[at]}/v3/{path}"
+        with urllib.request.urlopen(url, json.dumps(request).encode(), 60) as answer:
+            return json.load(answer)
+
+    def write_mark(self):
+        self.mark = {"key": "eA==", "value": base64.b64encode(str(time.time()).encode()).decode()}
+        self.ask(self.leader(), "kv/put", self.mark)
+
+    def come_back(self, at, start):
+        """Starts a stopped member, and returns the seconds until a linearizable read there returns the last mark."""
+
+        def has_it():
+            if self.servers[at].poll() is not None:
+                raise machine.Failed(f"a server has ended with {self.servers[at].returncode}")
+            try:
+                found = self.ask(at, "kv/range", {"key": self.mark["key"]})
+            except OSError:
+                return False
+            if [pair["value"] for pair in found.get("kvs", [])] != [self.mark["value"]]:
+                raise machine.Failed("a read did not return the last write")
+            return True
+
+        begun = time.monotonic()
+        start(at)
+        machine.wait(has_it, TIMEOUT, "the member")
+        return time.monotonic() - begun
+
+    def kill_and_restart(self, at):
+        """Returns the seconds from the start of a killed member until it serves a linearizable read."""
+        self.write_mark()
+        machine.stop([self.servers[at]])
+        return self.come_back(at, self.restart)
 
     def pause_after_kill(self, leader):
         """Kills the leader, and returns the seconds until the next write succeeds.
@@ -130,6 +173,8 @@ class Etcd(Api):
             self.home / str(at),
             "--quota-backend-bytes",
             self.quota,
+            "--max-txn-ops",
+            10_000,
             "--listen-client-urls",
             client,
             "--advertise-client-urls",

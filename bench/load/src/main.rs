@@ -45,7 +45,7 @@ Options:
                       earlier fill [default: fixed]
   --warm-up SECONDS   duration of the warm-up [default: 0.2]
   --seconds SECONDS   duration of the measurement [default: 2]
-  --processes ID,...  report the CPU time of these processes as server_us
+  --processes ID,...  report the CPU time and the disk writes of these processes
   --cacert FILE       use TLS, and trust the CA certificates in this file
   --cert FILE, --key FILE  certificate and private key of the client";
 
@@ -166,20 +166,24 @@ fn run(options: &Options) -> Result<String> {
     // No request is in flight when the CPU time is sampled, so all work between the two samples
     // belongs to the counted requests.
     let worked = || Result::Ok((processor_time(&options.processes)?, processor_time(&[0])?));
+    let written_before = written_bytes(&options.processes)?;
     let (before, begun) = (worked()?, Instant::now());
     let mut latencies = load.run(options.seconds)?;
     let (after, seconds) = (worked()?, begun.elapsed().as_secs_f64());
+    let written = written_bytes(&options.processes)? - written_before;
     latencies.sort_unstable();
     let count = (latencies.len() * watchers.max(1)) as f64;
     let latency = |percent: usize| latencies[latencies.len() * percent / 100].as_micros();
     Ok(format!(
         "{{\"operations\": {count}, \"seconds\": {seconds:.3}, \"per_second\": {:.1}, \
-         \"p50_us\": {}, \"p99_us\": {}, \"server_us\": {:.2}, \"load_us\": {:.2}}}",
+         \"p50_us\": {}, \"p99_us\": {}, \"server_us\": {:.2}, \"load_us\": {:.2}, \
+         \"disk_bytes\": {:.1}}}",
         count / seconds,
         latency(50),
         latency(99),
         (after.0 - before.0) * 1e6 / count,
         (after.1 - before.1) * 1e6 / count,
+        written as f64 / count,
     ))
 }
 
@@ -296,6 +300,16 @@ impl<'a> Load<'a> {
         }
         Ok(events)
     }
+}
+
+/// Returns the total number of bytes that these processes have written to disk.
+fn written_bytes(processes: &[i32]) -> Result<u64> {
+    let bytes = |process| {
+        let counters = std::fs::read_to_string(format!("/proc/{process}/io"))?;
+        let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+        Ok(written.ok_or("the kernel does not count disk writes")?.parse::<u64>()?)
+    };
+    processes.iter().map(bytes).sum()
 }
 
 /// Returns the total CPU time of all threads of these processes, in seconds. The ID 0 means this

@@ -21,8 +21,9 @@ import (
 const warmUp = 200 * time.Millisecond
 
 type options struct {
-	endpoints, processes, work         string
+	endpoints, processes, work, volume string
 	callers, keys, valueSize, watchers int
+	compactions, leases                int
 	rate, light, seconds               float64
 }
 
@@ -30,34 +31,57 @@ func main() {
 	var o options
 	flag.StringVar(&o.endpoints, "endpoints", "127.0.0.1:2379", "comma-separated addresses of the members")
 	flag.StringVar(&o.processes, "processes", "", "comma-separated process IDs of the servers, to report their CPU time and disk writes")
-	flag.StringVar(&o.work, "work", "put", "workload: put, list, or mix (equal numbers of gets and compare-and-swaps)")
+	flag.StringVar(&o.work, "work", "put", "workload: put, list, mix (equal numbers of gets and compare-and-swaps), "+
+		"or one of the scenarios in store.go: fill, resume, first-job, exhaust-queue, exhaust-keys")
 	flag.IntVar(&o.callers, "callers", 256, "number of goroutines that share the client")
 	flag.IntVar(&o.keys, "keys", 2048, "number of keys")
 	flag.IntVar(&o.valueSize, "value-size", 1024, "size of each value in bytes")
 	flag.IntVar(&o.watchers, "watchers", 0, "number of additional clients that watch all keys")
+	flag.IntVar(&o.compactions, "compactions", 0, "number of history compactions during the measurement")
+	flag.IntVar(&o.leases, "leases", 0, "for exhaust-*: number of leases that the keys are attached to")
+	flag.StringVar(&o.volume, "volume", "", "for exhaust-*: a directory on the server's volume")
 	flag.Float64Var(&o.rate, "rate", 0, "requests/s to send (default: as fast as the cluster responds)")
 	flag.Float64Var(&o.light, "light", 0, "requests/s of an additional probe client that reads one key")
 	flag.Float64Var(&o.seconds, "seconds", 3, "duration of the measurement")
 	flag.Parse()
-	if err := run(o); err != nil {
+	measure, isScenario := scenarios[o.work]
+	if !isScenario {
+		measure = run
+	}
+	found, err := measure(o)
+	if err == nil {
+		err = json.NewEncoder(os.Stdout).Encode(found)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "error:", err)
 		os.Exit(1)
 	}
 }
 
-func run(o options) error {
+// figures are the results of a measurement, by name.
+type figures map[string]any
+
+func (o options) connect() (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: strings.Split(o.endpoints, ","), Logger: zap.NewNop()})
+}
+
+func (o options) duration() time.Duration {
+	return time.Duration(o.seconds * float64(time.Second))
+}
+
+func run(o options) (figures, error) {
 	clients := make([]*clientv3.Client, 2+o.watchers)
 	for at := range clients {
-		client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(o.endpoints, ","), Logger: zap.NewNop()})
+		client, err := o.connect()
 		if err != nil {
-			return err
+			return nil, err
 		}
 		defer client.Close()
 		clients[at] = client
 	}
 	w, err := newWork(clients[0], o)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for _, client := range clients[2:] {
 		w.watch(client)
@@ -79,27 +103,61 @@ func run(o options) error {
 		return busy, light
 	}
 	phase(warmUp)
+	var light tally
+	found, err := measureCalls(o, &failed, func() (busy tally) {
+		var group sync.WaitGroup
+		group.Go(func() { failed.add(compactRegularly(clients[1], o.compactions, o.duration())) })
+		busy, light = phase(o.duration())
+		group.Wait()
+		return busy
+	})
+	if err == nil && len(light.latencies) > 0 {
+		found["light_p99_us"] = light.percentile(99)
+	}
+	return found, err
+}
+
+// measureCalls returns the throughput, the latencies and the servers' costs of the calls that `send` makes.
+func measureCalls(o options, failed *failures, send func() tally) (figures, error) {
 	before, beforeError := costsOf(o.processes)
-	busy, light := phase(time.Duration(o.seconds * float64(time.Second)))
+	busy := send()
 	after, afterError := costsOf(o.processes)
 	if err := errors.Join(beforeError, afterError); err != nil {
-		return err
+		return nil, err
 	}
 	if busy.answered == 0 {
-		return fmt.Errorf("no call was answered: %s", failed.first)
+		return nil, fmt.Errorf("no call was answered: %s", failed.first)
 	}
-	figures := map[string]any{
+	found := figures{
 		"per_second": busy.answered / busy.took.Seconds(),
 		"p50_us":     busy.percentile(50),
 		"p99_us":     busy.percentile(99),
+		"p999_us":    busy.percentile(99.9),
+		"max_us":     busy.percentile(100),
 		"server_us":  (after.microseconds - before.microseconds) / busy.answered,
 		"disk_bytes": (after.diskBytes - before.diskBytes) / busy.answered,
 	}
-	if len(light.latencies) > 0 {
-		figures["light_p99_us"] = light.percentile(99)
-	}
 	if failed.count > 0 {
-		figures["errors"], figures["first_error"] = failed.count, failed.first
+		found["errors"], found["first_error"] = failed.count, failed.first
 	}
-	return json.NewEncoder(os.Stdout).Encode(figures)
+	return found, nil
+}
+
+// compactRegularly compacts the history `count` times within the duration. Like Kubernetes, it
+// compacts up to the revision that was current one interval earlier.
+func compactRegularly(client *clientv3.Client, count int, duration time.Duration) error {
+	interval := duration / time.Duration(count+1)
+	ctx, cancel := context.WithTimeout(context.Background(), duration+timeout)
+	defer cancel()
+	for range count {
+		response, err := client.Put(ctx, "compaction", "")
+		if err != nil {
+			return err
+		}
+		time.Sleep(interval)
+		if _, err := client.Compact(ctx, response.Header.Revision); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -39,8 +39,9 @@ type tally struct {
 	took      time.Duration
 }
 
-func (t tally) percentile(percent int) int64 {
-	return t.latencies[len(t.latencies)*percent/100].Microseconds()
+func (t tally) percentile(percent float64) int64 {
+	count := len(t.latencies)
+	return t.latencies[min(count-1, int(float64(count)*percent/100))].Microseconds()
 }
 
 // offer sends requests for the given duration, and waits for their responses. If rate is not 0,

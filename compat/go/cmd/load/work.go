@@ -3,12 +3,14 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	cryptorand "crypto/rand"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,89 +20,125 @@ import (
 // listKeys is the page size that Kubernetes uses for lists.
 const listKeys = 500
 
-type key struct {
-	name     string
-	revision int64
+// randomBytes is the source of all values. It is so large that compression finds no repetitions.
+var randomBytes = func() string {
+	bytes := make([]byte, 8<<20)
+	cryptorand.Read(bytes)
+	return string(bytes)
+}()
+
+// valueOf returns the value of the key with this number.
+func valueOf(key, size int) string {
+	return randomBytes[key*size%(len(randomBytes)-size):][:size]
 }
 
+// work is a workload. Its keys are numbered from 0.
 type work struct {
 	client         *clientv3.Client
-	prefix, value  string
+	prefix         string
+	valueSize      int
 	callers        []call
-	filled         int64 // the revision at which all keys exist
+	revisions      []int64 // the last known revision of each key
+	filled         int64   // the revision at which all keys exist
 	watchers       int64
 	writes, events atomic.Int64
 }
 
-func newWork(client *clientv3.Client, o options) (*work, error) {
-	value := make([]byte, o.valueSize)
-	cryptorand.Read(value)
+func newWork(client *clientv3.Client, o options) (w *work, err error) {
 	// The prefix includes the key count and value size, so that workloads with different settings
 	// can share a cluster.
-	w := &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), value: string(value)}
-	do := map[string]func(context.Context, *key) error{"put": w.put, "list": w.list, "mix": w.mix}[o.work]
+	w = &work{client: client, prefix: fmt.Sprintf("/registry/pods/go-%dx%d/", o.keys, o.valueSize), valueSize: o.valueSize}
+	do := map[string]func(context.Context, int) error{"put": w.put, "list": w.list, "mix": w.mix}[o.work]
 	if do == nil || o.callers < 1 || o.keys < o.callers || o.valueSize < 1 {
 		return nil, errors.New("a load needs a known work, a value, callers, and a key for each caller; see --help")
 	}
-	keys := make([]key, o.keys)
-	for at := range keys {
-		keys[at].name = fmt.Sprintf("%sweb-%06d", w.prefix, at)
-	}
 	// No two callers share a key, so compare-and-swaps never conflict.
 	each := o.keys / o.callers
-	for own := range slices.Chunk(keys[:each*o.callers], each) {
-		w.callers = append(w.callers, func(ctx context.Context) error { return do(ctx, &own[rand.N(each)]) })
+	for caller := range o.callers {
+		w.callers = append(w.callers, func(ctx context.Context) error { return do(ctx, caller*each+rand.N(each)) })
 	}
-	return w, w.fill(keys)
+	if w.revisions, err = putAll(client, o.keys, o.valueSize, w.name); err != nil {
+		return nil, err
+	}
+	w.filled = slices.Max(w.revisions)
+	return w, nil
 }
 
-func (w *work) fill(keys []key) error {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+func (w *work) name(key int) string {
+	return fmt.Sprintf("%sweb-%08d", w.prefix, key)
+}
+
+// putAll puts `count` keys in concurrent transactions, and returns the revision of each put.
+func putAll(client *clientv3.Client, count, valueSize int, name func(int) string) ([]int64, error) {
+	// etcd keeps its last 5,000 transactions in memory, so much larger ones would exhaust its limit.
+	const writers, transactionBytes = 16, 64 << 10
+	batch := max(1, transactionBytes/(len(name(0))+valueSize))
+	revisions, errs := make([]int64, count), make([]error, writers)
+	var taken atomic.Int64
+	var group sync.WaitGroup
+	for writer := range writers {
+		group.Go(func() {
+			for errs[writer] == nil {
+				first := int(taken.Add(int64(batch))) - batch
+				if first >= count {
+					return
+				}
+				var puts []clientv3.Op
+				for key := first; key < min(count, first+batch); key++ {
+					puts = append(puts, clientv3.OpPut(name(key), valueOf(key, valueSize)))
+				}
+				revision, err := commit(client, puts...)
+				if err != nil {
+					errs[writer] = fmt.Errorf("after %d keys: %w", first, err)
+				}
+				for at := range puts {
+					revisions[first+at] = revision
+				}
+			}
+		})
+	}
+	group.Wait()
+	return revisions, cmp.Or(errs...)
+}
+
+// commit runs a transaction, and returns its revision.
+func commit(client *clientv3.Client, ops ...clientv3.Op) (int64, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*timeout)
 	defer cancel()
-	// etcd accepts at most 128 operations and 1.5 MiB per transaction.
-	for batch := range slices.Chunk(keys, min(128, max(1, 1<<20/len(w.value)))) {
-		var puts []clientv3.Op
-		for _, k := range batch {
-			puts = append(puts, clientv3.OpPut(k.name, w.value))
-		}
-		response, err := w.client.Txn(ctx).Then(puts...).Commit()
-		if err != nil {
-			return fmt.Errorf("putting the keys: %w", err)
-		}
-		w.filled = response.Header.Revision
-		for at := range batch {
-			batch[at].revision = w.filled
-		}
+	response, err := client.Txn(ctx).Then(ops...).Commit()
+	if err != nil {
+		return 0, err
 	}
-	return nil
+	return response.Header.Revision, nil
 }
 
-func (w *work) put(ctx context.Context, k *key) error {
-	_, err := w.client.Put(ctx, k.name, w.value)
+func (w *work) put(ctx context.Context, key int) error {
+	_, err := w.client.Put(ctx, w.name(key), valueOf(key, w.valueSize))
 	if err == nil {
 		w.writes.Add(1)
 	}
 	return err
 }
 
-func (w *work) list(ctx context.Context, _ *key) error {
-	return w.read(ctx, listKeys, w.prefix, clientv3.WithPrefix(), clientv3.WithLimit(listKeys))
+func (w *work) list(ctx context.Context, _ int) error {
+	return w.read(ctx, 0, listKeys, w.prefix, clientv3.WithPrefix(), clientv3.WithLimit(listKeys))
 }
 
-func (w *work) read(ctx context.Context, count int, name string, options ...clientv3.OpOption) error {
+func (w *work) read(ctx context.Context, first, count int, name string, options ...clientv3.OpOption) error {
 	response, err := w.client.Get(ctx, name, options...)
-	if err == nil && (len(response.Kvs) != count || string(response.Kvs[0].Value) != w.value) {
+	if err == nil && (len(response.Kvs) != count || string(response.Kvs[0].Value) != valueOf(first, w.valueSize)) {
 		return errors.New("a read did not return its keys with their values")
 	}
 	return err
 }
 
-func (w *work) mix(ctx context.Context, k *key) error {
+func (w *work) mix(ctx context.Context, key int) error {
 	if rand.N(2) == 0 {
-		return w.read(ctx, 1, k.name)
+		return w.read(ctx, key, 1, w.name(key))
 	}
-	unchanged := clientv3.Compare(clientv3.ModRevision(k.name), "=", k.revision)
-	response, err := w.client.Txn(ctx).If(unchanged).Then(clientv3.OpPut(k.name, w.value)).Else(clientv3.OpGet(k.name)).Commit()
+	unchanged := clientv3.Compare(clientv3.ModRevision(w.name(key)), "=", w.revisions[key])
+	put := clientv3.OpPut(w.name(key), valueOf(key, w.valueSize))
+	response, err := w.client.Txn(ctx).If(unchanged).Then(put).Else(clientv3.OpGet(w.name(key))).Commit()
 	if err != nil {
 		return err
 	}
@@ -108,11 +146,11 @@ func (w *work) mix(ctx context.Context, k *key) error {
 		// An earlier request may have been applied even though it failed. Refresh the revision, so
 		// that later comparisons can succeed.
 		for _, found := range response.Responses[0].GetResponseRange().Kvs {
-			k.revision = found.ModRevision
+			w.revisions[key] = found.ModRevision
 		}
 		return errors.New("a compare-and-swap found a conflict")
 	}
-	k.revision = response.Header.Revision
+	w.revisions[key] = response.Header.Revision
 	w.writes.Add(1)
 	return nil
 }
