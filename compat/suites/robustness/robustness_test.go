@@ -59,7 +59,9 @@ type scenario struct {
 }
 
 func (s scenario) test(t *testing.T, requests traffic.Traffic, profile traffic.Profile) {
-	servers, err := e2e.NewEtcdProcessCluster(t.Context(), t, e2e.WithClusterSize(s.members),
+	// With a small cache, the server reads from its files even though the tests write little data.
+	smallCache := e2e.WithEnvVars(map[string]string{"RAFT_CACHE": "1MiB"})
+	servers, err := e2e.NewEtcdProcessCluster(t.Context(), t, e2e.WithClusterSize(s.members), smallCache,
 		e2e.WithIsPeerTLS(s.members > 1), e2e.WithPeerProxy(s.members > 1),
 		e2e.WithSnapshotCount(100), e2e.WithWatchProcessNotifyInterval(100*time.Millisecond))
 	require.NoError(t, err)

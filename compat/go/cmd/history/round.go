@@ -41,10 +41,12 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	// Take snapshots frequently, so that a member that was down has to catch up from a snapshot.
 	options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
+	cache := cluster.SmallCache
 	if seed%2 == 0 {
-		// With such a small cache, most reads have to access the disk.
-		options.Variables = append(options.Variables, "RAFT_CACHE=64KiB")
+		// With an even smaller cache, most reads have to access the disk.
+		cache = "RAFT_CACHE=64KiB"
 	}
+	options.Variables = append(options.Variables, cache)
 	options.Dir = dir
 	h, err := record(options, play, seed, length)
 	// Check the history even if the round was aborted, because it may reveal the cause.

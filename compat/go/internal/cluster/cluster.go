@@ -32,6 +32,10 @@ const Size = 3
 // Timeout is the longest that a check waits for any event.
 const Timeout = 2 * time.Minute
 
+// SmallCache is the environment variable that makes a Raftwright server flush its memtable often and
+// read from its files, even though a check writes little data.
+const SmallCache = "RAFT_CACHE=1MiB"
+
 // Access describes how clients connect to the servers and authenticate.
 type Access int
 

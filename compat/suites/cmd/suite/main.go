@@ -255,6 +255,10 @@ func (r runner) command(g group, options ...string) *exec.Cmd {
 	command := exec.Command("unshare", slices.Concat(isolation,
 		[]string{"sh", "-c", network, "sh", r.path("../bin", g.program), "-test.v", "-test.timeout", r.timeout.String()}, options)...)
 	command.Env = []string{"PATH=" + r.path("bin") + ":" + os.Getenv("PATH"), "KUBEBUILDER_ASSETS=" + r.path("bin"), "EXPECT_DEBUG=1"}
+	if g.program == "storage.test" {
+		// The robustness tests set this themselves, because etcd's framework filters the environment.
+		command.Env = append(command.Env, cluster.SmallCache)
+	}
 	if g.usesCertificates {
 		command.Env = append(command.Env, "KUBEADM_PKI="+r.path("pki"), "KUBEADM_ADDRESS="+cluster.ClientIP)
 	}
