@@ -1,5 +1,6 @@
 // Fuzz sends well-formed requests with extreme values to three servers. The servers must respond to
-// every request, and must end up with identical data.
+// every request, and must end up with identical data. With --differential, it instead compares the
+// responses to a random workload with etcd's.
 //
 // Run it with `compat/run fuzz`. See compat/README.md for details.
 package main
@@ -21,6 +22,8 @@ const usage = `usage: compat/run fuzz [BINARY] [OPTIONS]
 Sends gRPC and JSON requests with extreme values to all services of a three-member cluster. BINARY is the
 raft binary to check (default target/debug/raft).
 
+With --differential, sends a random workload to the cluster and to etcd, and compares all responses.
+
 `
 
 // memorySlack is how many bytes of client memory a member may still use, above its idle level,
@@ -38,6 +41,7 @@ func run() error {
 	flags := flag.NewFlagSet("fuzz", flag.ExitOnError)
 	duration := flags.Duration("duration", time.Minute, "how long to send requests")
 	seed := flags.Uint64("seed", 0, "seed for generating the requests (default random)")
+	differential := flags.Bool("differential", false, "compare the responses and watch events with etcd's")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
@@ -48,13 +52,16 @@ func run() error {
 	if *seed == 0 {
 		*seed = 1 + rand.Uint64N(1e9)
 	}
+	fmt.Printf("--seed %d --duration %v\n", *seed, *duration)
+	if *differential {
+		return compareWithEtcd(options, *seed, *duration)
+	}
 	if !options.IsEtcd {
 		// With these settings, the store sometimes reaches its quota, and the final restart loads a
 		// snapshot.
 		options.Flags = []string{"--quota-backend-bytes", fmt.Sprint(128 << 20)}
-		options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=1000"}
+		options.Variables = []string{cluster.SmallCache, "RAFT_SNAPSHOT_ENTRIES=1000"}
 	}
-	fmt.Printf("--seed %d --duration %v\n", *seed, *duration)
 	return cluster.With(options, func(c *cluster.Cluster) error {
 		if err := c.KeepRights(); err != nil {
 			return err
