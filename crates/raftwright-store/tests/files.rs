@@ -122,6 +122,7 @@ fn disturb(member: &mut Member, chance: &mut Chance) {
         20..30 => _ = member.store.reclaim(),
         30 => member.store.hold_changes(member.store.revision()),
         31 | 32 => member.store.release_changes(u64::MAX),
+        34 => member.store.defragment(),
         33 if chance.below(3) == 0 => member.restart().unwrap(),
         _ => {}
     }
@@ -352,28 +353,48 @@ fn remove_index(member: &Member) {
     }
 }
 
+/// Deletes a key, and makes enough garbage that the GC sweeps the file with its tombstone.
+fn delete_among_garbage(members: &mut [Member], key: &'static str) {
+    let delete = Txn { success: vec![Op::Delete(Keys::One(key.into()))], ..Txn::default() };
+    let garbage = (0..10).map(|_| put("busy", vec![2; 9000]));
+    apply_to_all(members, [Command::Txn(delete).encode()].into_iter().chain(garbage));
+    let compact = Command::Compact(members[0].store.revision()).encode();
+    apply_to_all(members, [compact]);
+    members.iter_mut().for_each(Member::settle);
+    apply_to_all(members, []);
+}
+
 #[test]
-fn a_rebuilt_index_does_not_bring_back_a_key_whose_tombstone_was_collected() {
-    let mut members = empty_members::<2>();
+fn a_member_rebuilds_its_index_alone_without_bringing_back_a_deleted_key() {
+    let mut members = empty_members::<1>();
     // The first file stays mostly live, so it keeps the put of the deleted key.
     apply_to_all(&mut members, [put("deleted", "1"), put("large", vec![1; 30_000])]);
-    remove_index(&members[0]);
-    assert_eq!(members[0].repair(&[]).unwrap(), 0);
+    delete_among_garbage(&mut members, "deleted");
 
-    let delete = Txn { success: vec![Op::Delete(Keys::One("deleted".into()))], ..Txn::default() };
-    let garbage = (0..10).map(|_| put("busy", vec![2; 9000]));
-    apply_to_all(&mut members, [Command::Txn(delete).encode()].into_iter().chain(garbage));
-    let compact = Command::Compact(members[0].store.revision()).encode();
-    apply_to_all(&mut members, [compact]);
-    members.iter_mut().for_each(Member::settle);
-    apply_to_all(&mut members, []);
+    let [mut member] = members;
+    assert!(member.file_bytes() < 50_000, "the GC has run");
+    let expected = saved(&member.store);
+    remove_index(&member);
+    member.repair(&[]).unwrap();
+    assert!(saved(&member.store) == expected);
+}
 
-    let [mut member, peer] = members;
+#[test]
+fn a_rebuilt_index_does_not_bring_back_a_key_whose_tombstone_the_leader_collected() {
+    let mut members = empty_members::<2>();
+    apply_to_all(&mut members, [put("deleted", "1"), put("large", vec![1; 30_000])]);
+    delete_among_garbage(&mut members[..1], "deleted");
+    let [mut leader, mut member] = members;
+    leader.store.defragment();
+    leader.settle();
+    // The member reuses its own file, which still has the put.
+    member.catch_up(&mut leader);
+
     remove_index(&member);
     let error = member.repair(&[]).unwrap_err();
     assert!(error.to_string().contains("does not show all deletions"), "{error}");
-    assert_eq!(member.repair(&[&peer]).unwrap(), 1);
-    assert!(saved(&member.store) == saved(&peer.store));
+    assert_eq!(member.repair(&[&leader]).unwrap(), 1);
+    assert!(saved(&member.store) == saved(&leader.store));
 }
 
 /// Returns a member, a peer that has applied a wrong command of the same size, and a correct peer.

@@ -83,15 +83,15 @@ fn random_command(chance: &mut Chance, store: &Store) -> Bytes {
 }
 
 impl Original {
-    fn new(options: StorageOptions) -> Self {
-        let mut member = Member::new(1, options);
+    fn new(seed: u64, options: StorageOptions) -> Self {
+        let mut member = Member::new(seed, options);
         member.use_files();
         Self { member, checkpoint: 0, log: Vec::new() }
     }
 
     /// Creates a store in which history compaction and value-log GC have run.
     fn random(seed: u64, logged: usize) -> Self {
-        let mut original = Self::new(StorageOptions { compresses: seed % 3 == 2, ..SMALL });
+        let mut original = Self::new(1, StorageOptions { compresses: seed % 3 == 2, ..SMALL });
         let mut chance = Chance::new(seed, 48);
         for _ in 0..250 {
             original.member.apply(&random_command(&mut chance, &original.member.store));
@@ -106,7 +106,11 @@ impl Original {
 
     /// Creates a store with the keys `key0` to `key29`, and the values `<0>` to `<29>`.
     fn numbered() -> Self {
-        let mut original = Self::new(SMALL);
+        Self::numbered_with_seed(1)
+    }
+
+    fn numbered_with_seed(seed: u64) -> Self {
+        let mut original = Self::new(seed, SMALL);
         for number in 0..30 {
             original.apply(put(&format!("key{number}"), &format!("<{number}>")));
         }
@@ -300,15 +304,22 @@ fn the_whole_index_is_rebuilt_from_the_records() {
 
 #[test]
 fn a_key_whose_tombstone_was_collected_does_not_return_silently() {
-    let mut original = Original::numbered();
-    // The first value-log file stays full of live records, so value-log GC rewrites only the
-    // second, which has the tombstone.
-    original.apply(Command::from(Txn::delete(Keys::One("key7".into()))).encode());
+    let mut leader = Original::numbered();
+    leader.apply(Command::from(Txn::delete(Keys::One("key7".into()))).encode());
     for _ in 0..20 {
-        original.apply(put("busy", &"x".repeat(300)));
+        leader.apply(put("busy", &"x".repeat(300)));
     }
-    original.apply(Command::Compact(original.member.store.revision()).encode());
-    original.member.settle();
+    leader.apply(Command::Compact(leader.member.store.revision()).encode());
+    leader.member.settle();
+    leader.checkpoint();
+    assert_eq!(leader.salvage(&leader.files(&[Kind::Index]), Vec::clear).losses, []);
+
+    // This member keeps its own file with the put, and receives the later files without the
+    // tombstone. Its seed differs, because file names must be unique in a cluster.
+    let mut original = Original::numbered_with_seed(3);
+    leader.member.store.defragment();
+    leader.member.settle();
+    original.member.catch_up(&mut leader.member);
     original.checkpoint();
     let losses = original.salvage(&original.files(&[Kind::Index]), Vec::clear).losses;
     assert!(losses.contains(&Loss::MayBeDeleted("key7".into())), "{losses:?}");
@@ -360,7 +371,7 @@ fn the_log_is_replayed_unless_it_depends_on_a_lost_value() {
 
 #[test]
 fn a_corrupt_message_file_keeps_its_other_messages() {
-    let mut original = Original::new(SMALL);
+    let mut original = Original::new(1, SMALL);
     for _ in 0..10 {
         original.apply(message(&[b'm'; 100]));
     }

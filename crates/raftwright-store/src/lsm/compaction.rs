@@ -53,7 +53,7 @@ pub(super) struct Compaction {
 /// Sums the sizes of the records that a compaction drops from the index, by value-log file.
 #[derive(Debug)]
 struct DeadBytes {
-    /// For the end of each file's span: the file's `measured_at`, and the bytes so far.
+    /// For the end of each file's span: the file's `swept_at`, and the bytes so far.
     by_end: BTreeMap<Revision, (u64, u64)>,
 }
 
@@ -70,7 +70,7 @@ impl Compaction {
         if plan.level == BOTTOM {
             merged.merged_through = gc_watermark;
         }
-        let by_end = set.log_files.iter().map(|it| (it.end, (it.measured_at, 0))).collect();
+        let by_end = set.log_files.iter().map(|it| (it.end, (it.swept_at, 0))).collect();
         Ok(Self {
             versions: MergeIterator::new(
                 &plan.inputs,
@@ -131,9 +131,9 @@ impl Compaction {
                 set.index.levels[level].insert(remainder);
             }
             for log_file in &mut set.log_files {
-                // If the GC has measured the file in the meantime, its counter is exact already.
-                if let Some(&(measured_at, bytes)) = dead.by_end.get(&log_file.end)
-                    && measured_at == log_file.measured_at
+                // If the GC has swept the file in the meantime, its counter is exact already.
+                if let Some(&(swept_at, bytes)) = dead.by_end.get(&log_file.end)
+                    && swept_at == log_file.swept_at
                 {
                     log_file.dead_bytes = log_file.record_bytes().min(log_file.dead_bytes + bytes);
                 }
@@ -159,9 +159,9 @@ fn check_place(plan: &CompactionPlan, new: &SortedRun, level: &SortedRun) -> io:
 impl DeadBytes {
     /// Counts the record of a dropped entry, which has been dead since the revision `died_at`.
     fn add(&mut self, entry: &IndexEntry, died_at: u64) {
-        // The last measurement of the file has already counted or removed what was dead by then.
-        if let Some((_, (measured_at, bytes))) = self.by_end.range_mut(entry.rev.next()..).next()
-            && died_at > *measured_at
+        // The last GC of the file has already removed what was dead by then.
+        if let Some((_, (swept_at, bytes))) = self.by_end.range_mut(entry.rev.next()..).next()
+            && died_at > *swept_at
         {
             *bytes += u64::from(entry.size);
         }

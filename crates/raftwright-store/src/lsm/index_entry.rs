@@ -122,7 +122,9 @@ impl IndexEntry {
         buffer.clear();
         if !self.is_tombstone() {
             let RecordMeta { lease, version, create_revision, .. } = self.meta;
-            for number in [lease, version, self.rev.main - create_revision, self.size.into()] {
+            for number in
+                [lease, version, self.rev.main.wrapping_sub(create_revision), self.size.into()]
+            {
                 put_varint(buffer, number);
             }
             buffer.put_u32_le(self.stored_checksum);

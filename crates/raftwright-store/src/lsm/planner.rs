@@ -183,7 +183,8 @@ impl Planner<'_> {
         }
 
         let (droppable, entries, file) = best;
-        let is_needed_for_gc = || self.is_wasteful(goal) && self.emptiest_log_file(goal).is_none();
+        let is_needed_for_gc =
+            || self.is_wasteful(goal) && self.log_files_above(goal).next().is_none();
         if droppable == 0 || !(goal.is_exceeded(droppable, entries) || is_needed_for_gc()) {
             return None;
         }
@@ -197,38 +198,43 @@ impl Planner<'_> {
         goal.excess_bytes(self.set.dead_bytes(), self.set.record_bytes()) > 0
     }
 
-    /// Returns the position of the value-log file with the largest known share of dead records, if
-    /// that share exceeds the goal.
-    fn emptiest_log_file(&self, goal: Goal) -> Option<usize> {
-        let files = self.set.log_files.iter().enumerate();
-        let is_due = |file: &ValueLogFile| {
-            // A file that was measured at exactly `through` may still have its dead records.
-            file.measured_at <= goal.through
-                && goal.is_exceeded(file.dead_bytes, file.record_bytes())
-        };
-        let due = files.filter(|(_, file)| is_due(file));
-        due.max_by_key(|(_, file)| ratio(file.dead_bytes, file.record_bytes())).map(|(at, _)| at)
+    /// Returns the value-log files whose known share of dead records exceeds the goal, with their
+    /// positions.
+    fn log_files_above(&self, goal: Goal) -> impl Iterator<Item = (usize, &ValueLogFile)> {
+        self.set.log_files.iter().enumerate().filter(move |(_, file)| {
+            file.swept_at < goal.through && goal.is_exceeded(file.dead_bytes, file.record_bytes())
+        })
     }
 
     /// Returns the positions of the value-log files to collect next.
     pub(super) fn value_log_gc(&self, goal: Goal) -> Option<Range<usize>> {
-        let is_wasteful = self.is_wasteful(goal);
+        // The oldest file comes first, because that lets the later ones drop their tombstones.
         let mostly_dead = Goal { garbage_percent: MOSTLY_DEAD_PERCENT, ..goal };
-        if let Some(at) = self.emptiest_log_file(if is_wasteful { goal } else { mostly_dead }) {
+        if let Some((at, _)) = self.log_files_above(mostly_dead).next() {
             return Some(self.with_small_neighbors(at));
         }
-        if !is_wasteful || self.compaction_of_garbage(goal).is_some() {
+        if !self.is_wasteful(goal) {
+            return None;
+        }
+        let dead_share =
+            |(_, file): &(usize, &ValueLogFile)| ratio(file.dead_bytes, file.record_bytes());
+        if let Some((at, _)) = self.log_files_above(goal).max_by_key(dead_share) {
+            return Some(self.with_small_neighbors(at));
+        }
+        if self.compaction_of_garbage(goal).is_some() {
             return None;
         }
 
-        // The counters miss dead records that the index no longer has either, as after a catch-up
-        // or a repair. Measure one file after the other.
+        // The counters do not show the remaining garbage: tombstones that wait for older files, and
+        // records that another member's index has dropped before a catch-up. Sweep the files from
+        // old to new. Those that were swept lately come last, so that a watermark that keeps moving
+        // does not restart the round.
         let through = goal.through.min(self.set.point.gc_watermark);
-        let may_hide_garbage = |file: &ValueLogFile| {
-            file.measured_at < through && file.table.metadata.lowest.main <= through
-        };
-        let files = self.set.log_files.iter().enumerate().filter(|(_, it)| may_hide_garbage(it));
-        let (at, _) = files.min_by_key(|(_, file)| file.measured_at)?;
+        let files = self.set.log_files.iter().enumerate();
+        let mut due = files
+            .filter(|(_, it)| it.swept_at < through && it.table.metadata.lowest.main <= through);
+        let stale = due.clone().map(|(_, file)| file.swept_at).min()?.midpoint(through);
+        let (at, _) = due.find(|(_, file)| file.swept_at <= stale)?;
         Some(at..at + 1)
     }
 

@@ -244,8 +244,8 @@ impl LsmTree {
         if starts_compaction && let Some(plan) = next_compaction(&planner, &goals) {
             tasks.compaction = Some(Compaction::begin(plan, &set, self, dir)?);
         }
-        if starts_gc && let Some((positions, goal)) = next_gc(&planner, &goals) {
-            tasks.gc = Some(ValueLogGc::begin(positions, &set, goal));
+        if starts_gc && let Some(positions) = next_gc(&planner, &goals) {
+            tasks.gc = Some(ValueLogGc::begin(positions, &set));
         }
 
         let bytes = self.storage.options.step_bytes();
@@ -268,9 +268,8 @@ fn next_compaction(planner: &Planner<'_>, goals: &[Goal]) -> Option<CompactionPl
     planner.compaction_by_size().or_else(of_garbage)
 }
 
-fn next_gc(planner: &Planner<'_>, goals: &[Goal]) -> Option<(Range<usize>, Goal)> {
-    let of_garbage = goals.iter().find_map(|goal| Some((planner.value_log_gc(*goal)?, *goal)));
-    of_garbage.or_else(|| Some((planner.small_log_files()?, *goals.first()?)))
+fn next_gc(planner: &Planner<'_>, goals: &[Goal]) -> Option<Range<usize>> {
+    goals.iter().find_map(|goal| planner.value_log_gc(*goal)).or_else(|| planner.small_log_files())
 }
 
 impl Shared {
@@ -318,7 +317,7 @@ impl Shared {
         let live_bytes = status.record_bytes.saturating_sub(status.dead_bytes);
         let debts = [
             set.index.flushed.len().saturating_sub(2 * FLUSHED_RUNS) as u64,
-            self.overdue_bytes / (2 * memtable_bytes).max(live_bytes / 8).max(1),
+            self.overdue_bytes / memtable_bytes.max(live_bytes / 16).max(1),
             self.shortage.saturating_sub(1) as u64,
         ];
         // Squaring makes the first degrees gentle, and still lets the work catch up with any load.

@@ -30,8 +30,8 @@ pub(super) struct ValueLogFile {
     /// Size of the records that are known to be dead. It only guides the choice of files for the
     /// GC, and may be wrong in either direction.
     pub(super) dead_bytes: u64,
-    /// The GC watermark at which the GC last looked up all records, or 0 if it never has.
-    pub(super) measured_at: u64,
+    /// The file has no record that was dead at this revision. It is 0 until the first GC.
+    pub(super) swept_at: u64,
 }
 
 /// Returns the SSTable key of the record at `rev`.
@@ -40,24 +40,24 @@ pub(super) const fn key_of(rev: Revision) -> Key<'static> {
 }
 
 impl ValueLogFile {
-    /// Describes a file whose records are all live at the revision `measured_at`.
-    pub(super) const fn new(table: Arc<SsTable>, end: Revision, measured_at: u64) -> Self {
-        Self { table, end, dead_bytes: 0, measured_at }
+    /// Describes a file whose records are all live at the revision `swept_at`.
+    pub(super) const fn new(table: Arc<SsTable>, end: Revision, swept_at: u64) -> Self {
+        Self { table, end, dead_bytes: 0, swept_at }
     }
 
     /// Combines an SSTable with the rest of its label, which consists of the varints `dead_bytes`
-    /// and `measured_at`. Returns `None` if that is malformed.
+    /// and `swept_at`. Returns `None` if that is malformed.
     pub(super) fn open(table: Arc<SsTable>, end: Revision, mut label: &[u8]) -> Option<Self> {
-        let (dead_bytes, measured_at) = (take_varint(&mut label)?, take_varint(&mut label)?);
+        let (dead_bytes, swept_at) = (take_varint(&mut label)?, take_varint(&mut label)?);
         let is_valid = label.is_empty() && dead_bytes <= table.metadata.value_bytes;
-        is_valid.then_some(Self { table, end, dead_bytes, measured_at })
+        is_valid.then_some(Self { table, end, dead_bytes, swept_at })
     }
 
     /// Returns the entry for this file in a checkpoint's file list.
     pub(super) fn listed(&self, span: Span) -> ListedFile {
         self.table.listed(Some(span), |label| {
             put_varint(label, self.dead_bytes);
-            put_varint(label, self.measured_at);
+            put_varint(label, self.swept_at);
         })
     }
 

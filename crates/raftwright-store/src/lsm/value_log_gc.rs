@@ -14,13 +14,17 @@
 //! 2.0  a=1          4.0                                 dead
 //! 3.0  b=2          3.0                                 live
 //! 4.0  a=3          4.0                                 live
-//! 5.0  c deleted                                        dead: a tombstone
+//! 5.0  c deleted                                        dead, unless an older file has a put of c
 //! 7.0  b=4                                              live: newer than the watermark
 //! ```
 //!
 //! 1. *Mark.* The task reads the files, looks up each record, and notes the live revisions.
 //! 2. *Sweep.* It copies these records to one new file, which replaces the old files. If a single
-//!    file turns out to have too few dead records, the task only corrects that file's counter.
+//!    file turns out to have no dead records, the task only corrects that file's counter.
+//!
+//! No read needs a tombstone below the watermark, but a repair does. It builds the index again from
+//! the value log, and would bring a deleted key back if its put had outlived its tombstone. A
+//! tombstone is therefore kept until all older files have been swept after the deletion.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,7 +34,6 @@ use std::sync::Arc;
 
 use raftwright_server::{StateFiles, Writing};
 
-use super::planner::Goal;
 use super::sstable::{SsTableWriter, TableKind};
 use super::value_log::{ValueLogCursor, ValueLogFile};
 use super::{FileSet, LsmTree, ReadMode, Revision};
@@ -43,10 +46,11 @@ const LOOKUP_COST: u64 = 1024;
 /// because a dead record never becomes live again.
 #[derive(Debug)]
 pub(super) struct ValueLogGc {
-    goal: Goal,
     old: Vec<ValueLogFile>,
-    /// The GC watermark at the start of the task.
-    measured_at: u64,
+    /// The tombstones up to this revision hide no put in an older file.
+    older_swept_at: u64,
+    /// The [`ValueLogFile::swept_at`] of the result.
+    swept_at: u64,
     cursor: ValueLogCursor,
     /// The live records that are not copied yet, in revision order.
     live: VecDeque<Revision>,
@@ -63,14 +67,17 @@ enum Phase {
 
 impl ValueLogGc {
     /// Starts collecting the value-log files at `positions`.
-    pub(super) fn begin(positions: Range<usize>, set: &FileSet, goal: Goal) -> Self {
+    pub(super) fn begin(positions: Range<usize>, set: &FileSet) -> Self {
+        let older = &set.log_files[..positions.start];
+        let swept_at = set.point.gc_watermark;
+        let older_swept_at = older.iter().map(|it| it.swept_at).fold(swept_at, u64::min);
         let start = set.span_start(positions.start);
         let old = set.log_files[positions].to_vec();
         Self {
-            goal,
             cursor: ValueLogCursor::new(&old, ReadMode::Streaming),
             old,
-            measured_at: set.point.gc_watermark,
+            older_swept_at,
+            swept_at,
             live: VecDeque::new(),
             live_bytes: 0,
             phase: Phase::Marking(start),
@@ -88,8 +95,8 @@ impl ValueLogGc {
             Phase::Marking(start) => {
                 if let Some(next) = self.mark(start, bytes, &tree.newest())? {
                     self.phase = Phase::Marking(next);
-                } else if let Some(measured) = self.unless_worth_rewriting() {
-                    self.publish(tree, 0, Some(measured));
+                } else if let Some(corrected) = self.unless_it_has_garbage() {
+                    self.publish(tree, 0, Some(corrected));
                     return Ok(None);
                 } else {
                     // Records that have survived this long are rarely read, so bypass the page
@@ -129,7 +136,16 @@ impl ValueLogGc {
                 return Err(log_file.missing(rev));
             }
             let record = log_file.verified(Record::from_bytes(entry.value), rev, None)?;
-            if is_live(rev, &record, set)? {
+            let is_kept = if record.is_deleted() {
+                rev.main > self.older_swept_at
+            } else {
+                is_live(rev, &record, set)?
+            };
+            if is_kept {
+                if record.is_deleted() {
+                    // The file must be swept again once the older files allow it.
+                    self.swept_at = self.swept_at.min(rev.main.saturating_sub(1));
+                }
                 self.live.push_back(rev);
                 self.live_bytes += record.size();
             }
@@ -138,12 +154,11 @@ impl ValueLogGc {
         Ok(Some(next))
     }
 
-    /// Returns the only file with its measured counter, if rewriting it would free too little.
-    fn unless_worth_rewriting(&self) -> Option<ValueLogFile> {
+    /// Returns the only file with its corrected counter, if all of its records are kept.
+    fn unless_it_has_garbage(&self) -> Option<ValueLogFile> {
         let [only] = &self.old[..] else { return None };
-        let dead_bytes = only.record_bytes().saturating_sub(self.live_bytes);
-        let measured = ValueLogFile { dead_bytes, measured_at: self.measured_at, ..only.clone() };
-        (!self.goal.is_exceeded(dead_bytes, only.record_bytes())).then_some(measured)
+        let corrected = ValueLogFile::new(Arc::clone(&only.table), only.end, self.swept_at);
+        (self.live_bytes == only.record_bytes()).then_some(corrected)
     }
 
     /// Copies about `bytes` of the live records.
@@ -166,7 +181,7 @@ impl ValueLogGc {
     /// file takes over the span.
     fn finish(self, writer: SsTableWriter, tree: &LsmTree) -> io::Result<()> {
         let end = self.old[self.old.len() - 1].end;
-        let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.measured_at));
+        let new = writer.finish()?.map(|table| ValueLogFile::new(table, end, self.swept_at));
         tree.storage.counters.count_rewritten(new.as_ref().map_or(0, ValueLogFile::bytes));
         self.publish(tree, self.old.iter().map(ValueLogFile::bytes).sum(), new);
         Ok(())
@@ -182,14 +197,11 @@ impl ValueLogGc {
     }
 }
 
-/// Returns `true` if a read at or after the GC watermark can see the record of the change `rev`.
+/// Returns `true` if a read at or after the GC watermark can see the put `rev`.
 fn is_live(rev: Revision, record: &Record, set: &FileSet) -> io::Result<bool> {
     let gc_watermark = set.point.gc_watermark;
     if rev.main > gc_watermark {
         return Ok(true);
-    }
-    if record.is_deleted() {
-        return Ok(false);
     }
     let visible = set.index.get(record.key(), gc_watermark, ReadMode::Blocking)?;
     Ok(visible.is_some_and(|entry| entry.rev == rev))

@@ -1,11 +1,12 @@
 //! Builds the index again from the value log, if one of its files is corrupt.
 //!
-//! The value log has every live record, but also dead ones. Value-log GC rewrites one file at a
-//! time, so it can drop a tombstone and keep the put that the tombstone hid:
+//! The value log has every live record, but also dead ones. Value-log GC keeps a tombstone for as
+//! long as the put that it hides, so the value log normally gives the right keys by itself. That may
+//! not be so after a catch-up has combined the files of two members, or after another repair:
 //!
 //! ```text
-//! file A, mostly live, kept     5.0  put k
-//! file B, rewritten             9.0  delete k      dropped, because the history is compacted to 20
+//! file A, this member's own     5.0  put k
+//! file B, from the leader       9.0  delete k      dropped, because the history is compacted to 20
 //! ```
 //!
 //! Replaying this value log would bring `k` back. Three sources rule out such a key:

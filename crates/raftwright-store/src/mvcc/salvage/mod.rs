@@ -12,8 +12,8 @@
 //! | corrupt | corrupt | The key [may be outdated](Loss::MayBeOutdated), or is [missing without a name](Loss::Unnamed). |
 //!
 //! The third row has a catch. Suppose that `a` is put at revision 2 and deleted at revision 9, and
-//! that the history is then compacted. Value-log GC may drop the tombstone before it drops the put,
-//! and only the index then knows that `a` is deleted. The checkpoint stores the number of keys, so
+//! that the history is then compacted. After a catch-up, the value log may have the put but not the
+//! tombstone, and only the index then knows that `a` is deleted. The checkpoint stores the number of keys, so
 //! the salvage can tell whether this has happened. If it has, the keys that could be affected are
 //! [reported](Loss::MayBeDeleted).
 //!

@@ -1,0 +1,313 @@
+//! Tests that the cost of the store's files stays bounded: disk space, rewritten bytes and visited
+//! keys. The tests count work, and never measure time.
+#![allow(missing_docs)]
+
+mod support;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raftwright_server::disk_budget::Space;
+use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted};
+use raftwright_store::{Command, Keys, Op, Range, ReadMode, StorageOptions, Txn};
+
+use support::chance::Chance;
+use support::member::Member;
+
+const OPTIONS: StorageOptions = StorageOptions {
+    cache_bytes: 1 << 20,
+    memtable_bytes: 64 << 10,
+    page_bytes: 2048,
+    compresses: false,
+};
+
+fn new_member(seed: u64, options: StorageOptions) -> Member {
+    let mut member = Member::new(seed, options);
+    member.use_files();
+    member
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> Bytes {
+    Command::Txn(Txn { success: ops.into_iter().collect(), ..Txn::default() }).encode()
+}
+
+fn job(number: u64) -> Bytes {
+    format!("/queue/{number:09}").into()
+}
+
+fn put_jobs(numbers: impl IntoIterator<Item = u64>, value_bytes: usize) -> Bytes {
+    let unique = BTreeSet::from_iter(numbers);
+    txn(unique.into_iter().map(|number| Op::Put(job(number), vec![7; value_bytes].into())))
+}
+
+fn compact(member: &mut Member) {
+    member.apply(&Command::Compact(member.store.revision()).encode());
+}
+
+/// Returns the first `limit` keys of a range, and the number of keys that the read has visited.
+fn first_keys(member: &Member, keys: Keys, limit: usize) -> (Vec<Bytes>, usize) {
+    let view = member.store.newest_view();
+    let (mut found, mut visited, mut rest) = (Vec::new(), 0, Some(keys));
+    while let Some(keys) = rest.filter(|_| found.len() < limit) {
+        let range = Range { limit: (limit - found.len()) as u64, ..Range::of(keys.clone()) };
+        let batch = view.read(&range, ReadMode::Blocking).unwrap();
+        found.extend(batch.records.iter().map(|record| Bytes::copy_from_slice(record.key())));
+        visited += batch.visited;
+        rest = batch.next.map(|next| keys.starting_at(next));
+    }
+    (found, visited)
+}
+
+#[test]
+fn the_head_of_a_drained_queue_is_cheap_and_its_tombstones_disappear() {
+    const JOBS: u64 = 20_000;
+    let mut member = new_member(1, OPTIONS);
+    // Large values elsewhere keep the value-log GC from ever being due.
+    member.apply(&txn(
+        (0..12).map(|it| Op::Put(format!("/blob/{it}").into(), vec![1; 1 << 19].into()))
+    ));
+    for first in (0..JOBS).step_by(100) {
+        member.apply(&put_jobs(first..first + 100, 3));
+        member.settle();
+    }
+    member.apply(&txn([Op::Delete(Keys::Between(job(0), job(JOBS - 10)))]));
+    let (head, visited) = first_keys(&member, Keys::prefix("/queue/"), 1);
+    assert_eq!(head, [job(JOBS - 10)]);
+    assert!(visited < 2500, "the read visited {visited} keys");
+
+    let before = member.store.file_stats().index_bytes;
+    compact(&mut member);
+    member.checkpoint();
+    member.settle();
+    let after = member.store.file_stats().index_bytes;
+    assert!(after < before / 20, "the index shrank from {before} to {after} bytes");
+}
+
+#[test]
+fn skipping_deleted_keys_misses_no_existing_key() {
+    for seed in 0..raftwright_testkit::sample(6) {
+        let chance = &mut Chance::new(seed, 0);
+        // Half of the stores keep their tombstones in a memtable.
+        let memtable_bytes = [OPTIONS.memtable_bytes, 1 << 30][seed as usize % 2];
+        let mut member = new_member(seed, StorageOptions { memtable_bytes, ..OPTIONS });
+        // These keys are prefixes of each other, and have the lowest and the highest byte.
+        let mut key = || -> Bytes {
+            (0..=chance.below(9)).map(|_| [0, 1, 0xfe, 0xff][chance.below(4) as usize]).collect()
+        };
+        let keys = Vec::from_iter(BTreeSet::from_iter((0..8000).map(|_| key())));
+        for part in keys.chunks(100) {
+            member.apply(&txn(part.iter().map(|key| Op::Put(key.clone(), Bytes::new()))));
+            member.settle();
+        }
+
+        let mut kept = Vec::new();
+        let mut rest = &keys[..];
+        while let Some((deleted, [next, later @ ..])) =
+            rest.split_at_checked(chance.below(1500) as usize)
+        {
+            if let Some(first) = deleted.first() {
+                member.apply(&txn([Op::Delete(Keys::Between(first.clone(), next.clone()))]));
+            }
+            kept.push(next.clone());
+            rest = later;
+        }
+        if let Some(first) = rest.first() {
+            member.apply(&txn([Op::Delete(Keys::From(first.clone()))]));
+        }
+        assert_eq!(first_keys(&member, Keys::ALL, 1000).0, kept, "seed {seed}");
+        let end = kept.pop().unwrap();
+        assert_eq!(first_keys(&member, Keys::Between(keys[0].clone(), end), 1000).0, kept);
+    }
+}
+
+#[test]
+fn each_task_rewrites_little_however_large_the_index_is() {
+    let options = StorageOptions { memtable_bytes: 16 << 10, ..OPTIONS };
+    let (mut member, chance) = (new_member(1, options), &mut Chance::new(1, 0));
+    let mut largest_task = 0;
+    for _ in 0..300 {
+        member.apply(&put_jobs((0..100).map(|_| chance.below(1 << 29)), 0));
+        member.checkpoint();
+        loop {
+            let before = member.store.file_stats().rewritten_bytes;
+            if !member.work() {
+                break;
+            }
+            largest_task = largest_task.max(member.store.file_stats().rewritten_bytes - before);
+        }
+    }
+    let stats = member.store.file_stats();
+    assert!(stats.index_bytes < 30 * member.store.key_count(), "{stats:?}");
+    assert!(largest_task < stats.index_bytes / 10, "{largest_task} bytes at once: {stats:?}");
+    assert!(stats.rewritten_bytes < 25 * stats.index_bytes, "{stats:?}");
+    assert_eq!((stats.debt_bytes, stats.backpressure_steps), (0, 0));
+}
+
+#[test]
+fn writes_do_the_background_work_if_nothing_else_does() {
+    let (mut member, chance) = (new_member(1, OPTIONS), &mut Chance::new(1, 0));
+    let live_bytes = 2000 * 152;
+    for _ in 0..300 {
+        member.apply(&put_jobs((0..100).map(|_| chance.below(2000)), 100));
+        compact(&mut member);
+        member.store.reclaim();
+        if member.store.file_needs().wants_checkpoint {
+            member.checkpoint();
+        }
+        assert!(member.file_bytes() < 4 * live_bytes, "{:?}", member.store.file_stats());
+    }
+    assert!(member.store.file_stats().backpressure_steps > 0);
+
+    member.settle();
+    assert_eq!(member.store.file_stats().backpressure_percent, 0);
+}
+
+/// Writes 2000 keys, overwrites a tenth of them, and compacts the history.
+fn make_some_garbage(member: &mut Member) {
+    for first in (0..2000).step_by(100) {
+        member.apply(&put_jobs(first..first + 100, 200));
+        member.settle();
+    }
+    for first in [0, 1000] {
+        member.apply(&put_jobs((first..first + 1000).step_by(10), 200));
+    }
+    compact(member);
+}
+
+fn defragment(member: &mut Member) {
+    member.store.defragment();
+    assert!(member.store.is_defragmenting());
+    member.settle();
+    assert!(!member.store.is_defragmenting());
+}
+
+#[test]
+fn a_defragmentation_removes_the_garbage_that_is_otherwise_tolerated() {
+    let mut member = new_member(1, OPTIONS);
+    make_some_garbage(&mut member);
+    member.settle();
+    defragment(&mut member);
+    let stats = member.store.file_stats();
+    assert_eq!(stats.dead_bytes, 0);
+    assert!(stats.value_log_bytes < 2000 * 270, "{stats:?}");
+    assert_eq!(member.file_bytes() as u64, stats.value_log_bytes + stats.index_bytes);
+
+    member.store.defragment();
+    member.settle();
+    assert_eq!(member.store.file_stats().rewritten_bytes, stats.rewritten_bytes);
+}
+
+#[test]
+fn garbage_in_reused_files_is_found_without_counters() {
+    let (mut leader, mut member) = (new_member(1, OPTIONS), new_member(2, OPTIONS));
+    for first in (0..2000).step_by(100) {
+        for each in [&mut leader, &mut member] {
+            each.apply(&put_jobs(first..first + 100, 200));
+            each.settle();
+        }
+    }
+    // The leader drops the old versions from its index, so the member's compactions never see them.
+    for first in (0..2000).step_by(200) {
+        leader.apply(&put_jobs((first..first + 200).step_by(2), 0));
+    }
+    compact(&mut leader);
+    defragment(&mut leader);
+
+    member.catch_up(&mut leader);
+    assert!(member.store.file_stats().dead_bytes > 200_000);
+    member.settle();
+    let stats = member.store.file_stats();
+    assert!(stats.dead_bytes < stats.value_log_bytes * 2 / 5, "{stats:?}");
+}
+
+/// A member on a volume that holds only the store's files.
+struct OnVolume(Member);
+
+impl OnVolume {
+    const BYTES: u64 = 4 << 20;
+
+    fn free(&self) -> u64 {
+        Self::BYTES.checked_sub(self.0.file_bytes() as u64).expect("the files fit on the volume")
+    }
+
+    /// Does what the server and the leader do between commands.
+    fn settle(&mut self) {
+        loop {
+            self.0.snapshots.state_files().set_free_space(Space::Bytes(self.free()));
+            self.0.store.reclaim();
+            if let Some(compaction) = self.0.store.leader_proposal(0) {
+                self.0.apply(&compaction);
+            } else if self.0.store.file_needs().wants_checkpoint {
+                self.0.checkpoint();
+            } else if !self.0.work() {
+                return;
+            }
+        }
+    }
+
+    /// Applies a command that adds data. Returns `false` if the leader would reject it.
+    fn add(&mut self, command: &Bytes) -> bool {
+        self.settle();
+        let fits = self.free() > self.0.store.file_needs().reserved_bytes;
+        if fits {
+            self.0.apply(command);
+        }
+        fits
+    }
+
+    fn delete(&mut self, keys: Keys) -> Result<(), NotAdmitted> {
+        let command = txn([Op::Delete(keys)]);
+        self.0.store.admits(&command, 0)?;
+        self.0.apply(&command);
+        self.settle();
+        Ok(())
+    }
+}
+
+/// Returns a command that puts 100 keys that do not compress, with tiny values.
+fn put_random_keys(chance: &mut Chance) -> Bytes {
+    let mut key =
+        || -> Bytes { (0..48).map(|_| b"0123456789abcdef"[chance.below(16) as usize]).collect() };
+    txn((0..100).map(|_| Op::Put(key(), "job".into())))
+}
+
+#[test]
+fn a_queue_never_fills_its_volume() {
+    let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
+    for round in 0..40 {
+        for _ in 0..6 {
+            assert!(volume.add(&put_random_keys(chance)), "round {round}");
+        }
+        volume.delete(Keys::ALL).unwrap();
+    }
+    assert!(volume.0.store.oldest_revision() > 1);
+}
+
+#[test]
+fn small_keys_fill_most_of_the_volume_and_can_be_deleted_at_once() {
+    let mut volume = OnVolume(new_member(1, OPTIONS));
+    let mut first = 0;
+    while volume.add(&put_jobs(first..first + 100, 100)) {
+        first += 100;
+    }
+    assert!(volume.free() < OnVolume::BYTES / 4, "{} bytes are free", volume.free());
+    volume.delete(Keys::ALL).unwrap();
+    assert!(volume.add(&put_jobs(0..100, 100)));
+}
+
+#[test]
+fn a_deletion_whose_tombstones_do_not_fit_succeeds_in_parts() {
+    let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
+    while volume.add(&put_random_keys(chance)) {}
+    assert!(volume.free() < OnVolume::BYTES / 4, "{} bytes are free", volume.free());
+
+    let Err(NotAdmitted::Invalid(why)) = volume.delete(Keys::ALL) else {
+        panic!("it was admitted")
+    };
+    assert!(why.contains("in 3 or more parts"), "{why}");
+    for end in ["5", "a", "g"] {
+        volume.delete(Keys::Between("0".into(), end.into())).unwrap();
+    }
+    assert_eq!(volume.0.store.key_count(), 0);
+    assert!(volume.add(&put_random_keys(chance)));
+}
