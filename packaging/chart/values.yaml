@@ -15,7 +15,7 @@ replicas: 3
 initialReplicas: 3
 
 storage:
-  # Size of each member's volume. The storage quota defaults to a third of this size.
+  # Size of each member's volume. The storage quota defaults to three quarters of this size.
   size: 20Gi
   className: ""
 

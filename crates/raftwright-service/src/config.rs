@@ -141,7 +141,7 @@ pub struct Config {
 
     // Storage.
     /// The maximum size of all keys and values, including their history, in bytes (`--quota`).
-    /// Defaults to one third of the smallest volume among the voters.
+    /// Defaults to three quarters of the smallest volume among the voters.
     pub quota: Option<u64>,
     /// Overrides the default for `quota`, in bytes. Unlike an explicit `quota`, this value is
     /// lowered if the process's limit on open files cannot support it. With etcd's flags, it is 2
