@@ -221,6 +221,13 @@ fn a_damaged_member_changes_nothing_until_the_others_are_a_majority() {
     assert_eq!(metric(three.http[BAD], "raft_damaged"), 1);
     let list = read_to_string(post(three.http[BAD], "", "cluster/member/list", "{}"));
     assert!(!list.expect("an answer").contains("peerURLs"));
+    let url = format!("http://127.0.0.1:{}", three.http[BAD]);
+    for login in [&[][..], &["--user", "root:secret"]] {
+        let mut status = raft(["status", "--endpoints", &url]);
+        status.args(login);
+        let Ended { out, err, .. } = run(&three.cluster.test_dir, status);
+        assert!(out.contains("corrupt at byte") && !out.contains("no response"), "{out}{err}");
+    }
     assert!(fs::read(&block.file).expect("a segment") == damaged);
 
     three.restart(GOOD, "listening at");

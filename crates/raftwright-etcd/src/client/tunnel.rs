@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
 use raftwright::frontend::{DialError, Tunnel, TunnelConnection, TunnelFuture};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, Answer, Reason, Reply, Request};
 use tokio::time::timeout;
@@ -338,6 +339,11 @@ impl Direct {
             // Authentication is disabled on this cluster.
             Err(error) if has_code(&error, Code::FailedPrecondition) => {}
             Err(error) if has_code(&error, Code::Unavailable) => {
+                if let DialError::Failed(why) = dial_error(error)
+                    && NoAnswer::of_refusal(&why).is_some()
+                {
+                    return Err(DialError::Failed(why));
+                }
                 let why = "the server is running, but password authentication requires a voting \
                            member that has a leader";
                 return Err(DialError::Failed(why.into()));

@@ -27,6 +27,10 @@ const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members th
     While there is no leader, client URLs support only raft status, raft why and raft member \
     accept-loss, and password authentication does not work";
 
+/// The hint if all servers that respond are out of service.
+const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoints; if there is \
+                              none, restore a backup or salvage a data directory";
+
 /// The diagnosis of a cluster, with what is needed to present it.
 #[derive(Debug)]
 pub(in crate::commands) struct StatusReport {
@@ -144,11 +148,15 @@ impl StatusReport {
 
         let what = match cluster {
             None if self.is_answered() => "there is no cluster yet",
-            None => "no server responds",
+            None => self.diagnosis.describe_silence(),
             Some(_) => return None,
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
-        problem.hint = if self.route.uses_client_urls() && !self.is_answered() {
+        let is_running =
+            servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
+        problem.hint = if is_running {
+            Some(OUT_OF_SERVICE.into())
+        } else if self.route.uses_client_urls() && !self.is_answered() {
             Some(NO_ANSWER_AT_URLS.into())
         } else {
             self.first_step()

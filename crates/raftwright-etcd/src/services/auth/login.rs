@@ -32,6 +32,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use raftwright::frontend::Frontend;
 use raftwright::users::{Access, ROOT_ROLE, Users, UsersView};
+use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::{Keys, Store};
 use tokio::task::spawn_blocking;
@@ -219,6 +220,13 @@ impl Etcd {
         is_voter && is_usable && self.state_has_users().await
     }
 
+    /// Returns why this server cannot load its users, if it is corrupt or has diverged.
+    async fn out_of_service_reason(&self) -> Option<String> {
+        // A server that does not report its status is refused without this reason.
+        let Ok(status) = self.own_status().await else { return None };
+        NoAnswer::refusal_for(&status)
+    }
+
     /// Returns `false` if this member is a standby that has not yet imported the users of its
     /// source cluster. Until the import, authentication appears to be disabled, which would let
     /// anyone add a member, for example.
@@ -269,7 +277,9 @@ impl Etcd {
             // from a surviving member. `Authenticate` tries the stored users first, because
             // `etcdctl` times out too soon to wait for a leader twice.
             Method::Authenticate => {
-                Box::pin(self.has_stored_users()).await || self.wait_for_users().await
+                Box::pin(self.has_stored_users()).await
+                    || Box::pin(self.out_of_service_reason()).await.is_none()
+                        && self.wait_for_users().await
             }
             Method::Snapshot => {
                 self.wait_for_users().await || Box::pin(self.has_stored_users()).await
@@ -282,11 +292,14 @@ impl Etcd {
             if call.is_report() && !matches!(client, Client::Untrusted(_)) {
                 return Ok((UserId::ANONYMOUS, false));
             }
-            return Err(if needs_leader(headers) {
-                Status::no_leader()
-            } else {
-                Status::starting()
-            });
+            let error =
+                if needs_leader(headers) { Status::no_leader() } else { Status::starting() };
+            if matches!(call, Method::Connect | Method::Authenticate)
+                && let Some(reason) = Box::pin(self.out_of_service_reason()).await
+            {
+                return Err(error.because(reason));
+            }
+            return Err(error);
         }
 
         let user = match (self.requires_logins(), token_of(headers)) {

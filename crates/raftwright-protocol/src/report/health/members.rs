@@ -37,6 +37,10 @@ impl Diagnosis {
             Absence::Silent => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
+            Absence::OutOfService(kind) => {
+                let summary = if kind == ProblemKind::Damaged { "corrupt" } else { "diverged" };
+                Finding::new(kind, summary, error.what.clone())
+            }
             Absence::WrongProtocol => silent.with_remedy(Remedy::CorrectEndpoints),
             Absence::Denied => finding(ProblemKind::AccessDenied, "access denied")
                 .with_remedy(Remedy::Authenticate),

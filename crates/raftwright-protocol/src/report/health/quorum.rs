@@ -11,6 +11,16 @@ const OLD: VoterSet = |vote| vote.old;
 const NEW: VoterSet = |vote| vote.new;
 
 impl Diagnosis {
+    /// Says why there is no status, assuming that no server has reported one.
+    #[must_use]
+    pub fn describe_silence(&self) -> &'static str {
+        if self.servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_)))) {
+            "every server that responds is out of service"
+        } else {
+            "no server responds"
+        }
+    }
+
     /// Explains why no leader is known. Returns `None` if there is a leader.
     pub(super) fn explain_missing_leader(&self) -> Option<Finding> {
         if self.leader.is_some() {
@@ -34,7 +44,7 @@ impl Diagnosis {
 
         let no_leader = |cause: String| Finding::new(ProblemKind::NoLeader, "no leader", cause);
         Some(if self.servers.iter().all(|server| server.answer.is_err()) {
-            no_leader("no leader is known: no server responds".into())
+            no_leader(format!("no leader is known: {}", self.describe_silence()))
         } else if self.cluster.is_none() {
             Finding::new(ProblemKind::NoCluster, "no cluster", self.describe_no_cluster())
         } else if self.servers.iter().all(|server| server.voter.is_none()) {

@@ -97,7 +97,7 @@ impl Diagnosis {
             None => self
                 .working_status(server)
                 .is_none_or(|status| status.stats.problem(ProblemKind::DiskHangs).is_some()),
-            Some(Absence::Silent | Absence::WrongProtocol) => true,
+            Some(Absence::Silent | Absence::WrongProtocol | Absence::OutOfService(_)) => true,
             Some(Absence::Denied | Absence::Unknown) => {
                 server.findings.iter().any(|it| it.kind == ProblemKind::BeingReplaced)
             }

@@ -4,7 +4,7 @@ use raftwright_core::NodeId;
 
 use super::{Diagnosis, Finding};
 use crate::client_core::ClientError;
-use crate::{Address, KnownMember, MembershipState, NodeStatus, Reason, ServerRole};
+use crate::{Address, KnownMember, MembershipState, NodeStatus, ProblemKind, Reason, ServerRole};
 
 /// Age in milliseconds above which a report no longer says anything about its server.
 const STALE_MS: u64 = 10_000;
@@ -37,6 +37,9 @@ pub enum Absence {
     Silent,
     /// The server is running, but denies access to the observer.
     Denied,
+    /// The server is running, but has stopped serving because of this kind of problem. It therefore
+    /// cannot authenticate the observer, and gives only the reason.
+    OutOfService(ProblemKind),
     /// The address speaks a different protocol.
     WrongProtocol,
     /// The server was not queried recently, so nothing is known about it.
@@ -94,7 +97,30 @@ impl Observation {
     }
 }
 
+/// The words with which a server that is out of service introduces each kind of reason.
+const REFUSALS: [(ProblemKind, &str); 2] = [
+    (ProblemKind::Damaged, "the server is out of service until it is repaired: "),
+    (ProblemKind::Diverged, "the server is out of service because it has diverged: "),
+];
+
 impl NoAnswer {
+    /// Returns the text with which a server refuses a request for its status, if it is out of service
+    /// and cannot authenticate anyone. The text reveals no more than the readiness check does.
+    #[must_use]
+    pub fn refusal_for(status: &NodeStatus) -> Option<String> {
+        let text = |(kind, words)| Some(format!("{words}{}", status.stats.problem(kind)?));
+        REFUSALS.into_iter().find_map(text)
+    }
+
+    /// Extracts the reason from an error message that contains a [refusal](Self::refusal_for).
+    #[must_use]
+    pub fn of_refusal(message: &str) -> Option<Self> {
+        REFUSALS.into_iter().find_map(|(kind, words)| {
+            let (_, what) = message.split_once(words)?;
+            Some(Self { absence: Absence::OutOfService(kind), what: what.into() })
+        })
+    }
+
     /// Creates the error for a server that could not be reached. `what` describes the cause.
     pub fn silence(what: impl Into<String>) -> Self {
         Self { absence: Absence::Silent, what: what.into() }
@@ -108,6 +134,9 @@ impl NoAnswer {
 
 impl From<ClientError> for NoAnswer {
     fn from(error: ClientError) -> Self {
+        if let Some(stopped) = Self::of_refusal(&error.what) {
+            return stopped;
+        }
         let absence = match error.reason {
             Some(Reason::Denied { .. }) => Absence::Denied,
             Some(Reason::Invalid(_)) => Absence::WrongProtocol,
