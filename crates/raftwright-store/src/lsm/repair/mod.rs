@@ -12,13 +12,14 @@
 mod index;
 mod value_log;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use raftwright_server::{ListedFile, RepairPeers, StateFiles};
 
-use self::value_log::ENTRIES_PER_STEP;
+use self::value_log::{ENTRIES_PER_STEP, search};
 use super::value_log::{ValueLogCursor, key_of};
 use super::{FileSet, IndexKind, ReadMode, Revision, Storage};
 use crate::Record;
@@ -60,7 +61,8 @@ pub(crate) struct Fetch {
 
 #[derive(Clone, Copy)]
 enum FetchKind {
-    /// Requests the records of the changes. The response has one piece for each, which is empty if
+    /// Requests the records of the changes. In place of its key, each change has the size and the
+    /// checksum of its record, as two `u32`. The response has one piece for each, which is empty if
     /// there is no copy. The copies are not verified.
     Records = 1,
     /// Requests all records from the first change on, as far as the sender's checkpoint may need
@@ -159,7 +161,7 @@ impl TreeCheckpoint {
         let mut to = Vec::new();
         match fetch.kind {
             FetchKind::Records => {
-                for copy in self.copies(fetch.changes.iter().map(|(rev, _)| *rev)) {
+                for copy in self.copies(&fetch.changes) {
                     let copy = copy.unwrap_or_default();
                     // The sender has sized its batch without the framing, hence the margin.
                     if !to.is_empty() && to.len() + copy.len() > 2 * BATCH_BYTES {
@@ -204,11 +206,13 @@ impl TreeCheckpoint {
         Ok(to.into())
     }
 
-    /// Returns this member's copy of each record, if it has one. `revs` must be ascending. A copy
-    /// may come from a corrupt page, so it must be checked against an index entry.
-    fn copies(&self, revs: impl Iterator<Item = Revision>) -> impl Iterator<Item = Option<Bytes>> {
+    /// Returns this member's copy of each record, if it has one. `changes` must be ascending, and
+    /// are as for [`FetchKind::Records`]. A copy may come from a corrupt page, so it must be checked
+    /// against an index entry.
+    fn copies(&self, changes: &[(Revision, Bytes)]) -> impl Iterator<Item = Option<Bytes>> {
         let mut current: Option<(usize, ValueLogCursor)> = None;
-        revs.map(move |rev| {
+        let mut searched = BTreeMap::new();
+        changes.iter().map(move |&(rev, _)| {
             let at = self.set.log_file_at(rev);
             let log_file = self.set.log_files.get(at)?;
             let mut cursor = match current.take() {
@@ -216,8 +220,10 @@ impl TreeCheckpoint {
                 _ => ValueLogCursor::new(std::slice::from_ref(log_file), ReadMode::Streaming),
             };
             let Ok(found) = cursor.seek(rev) else {
-                // If this read fails too, there is no copy. The file is already marked as corrupt.
-                return log_file.table.unverified_value(key_of(rev)).ok()?;
+                // The file is already marked as corrupt, so the errors need no report.
+                return log_file.table.unverified_value(key_of(rev)).unwrap_or_else(|_| {
+                    searched.entry(at).or_insert_with(|| search(log_file, changes)).remove(&rev)
+                });
             };
             let found = found.filter(|(_, entry)| entry.key.rev == rev);
             let copy = found.map(|(_, entry)| Bytes::copy_from_slice(entry.value));

@@ -4,9 +4,11 @@
 //! Each one comes from the old file or from the first peer that has it, and must match the checksum
 //! in the index. A corrupt record that is dead is thus simply dropped.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
+use bytes::{Buf, Bytes};
 use raftwright_server::{RepairPeers, StateFiles, Writing};
 
 use super::{FetchKind, TreeCheckpoint};
@@ -29,7 +31,37 @@ struct Wanted {
     weight: i64,
 }
 
+/// Searches a file that has lost its inner pages for the records of `changes`, which are as for
+/// [`FetchKind::Records`].
+pub(super) fn search(
+    log_file: &ValueLogFile,
+    changes: &[(Revision, Bytes)],
+) -> BTreeMap<Revision, Bytes> {
+    let table = &log_file.table;
+    let read = |rev: Revision, offset: u64| {
+        let at = changes.binary_search_by_key(&rev, |(rev, _)| *rev).ok()?;
+        let mut piece = &changes[at].1[..];
+        let (size, checksum) = (piece.try_get_u32_le().ok()?, piece.try_get_u32_le().ok()?);
+        // The file is known to be corrupt, and may end within the record.
+        let copy = table.file.read(offset, size as usize).ok()?;
+        (checksum_of(&Record::from_bytes(&copy)?) == checksum).then(|| Bytes::from(copy))
+    };
+    let mut found = BTreeMap::new();
+    table.search_entries(|rev, offset| {
+        if rev >= table.metadata.lowest && !found.contains_key(&rev) {
+            found.extend(read(rev, offset).map(|copy| (rev, copy)));
+        }
+        found.len() < changes.len()
+    });
+    found
+}
+
 impl Wanted {
+    /// Returns the change with which [`FetchKind::Records`] asks for this record.
+    fn change(&self) -> (Revision, Bytes) {
+        (self.rev, [self.size.to_le_bytes(), self.checksum.to_le_bytes()].concat().into())
+    }
+
     /// Returns the record if `copy` is intact.
     fn accept(&self, copy: &[u8]) -> Option<Record> {
         let record = Record::from_bytes(copy)?;
@@ -120,7 +152,8 @@ impl TreeCheckpoint {
         wanted: &[Wanted],
         peers: &RepairPeers,
     ) -> io::Result<Vec<Record>> {
-        let own = self.copies(wanted.iter().map(|wanted| wanted.rev));
+        let changes = Vec::from_iter(wanted.iter().map(Wanted::change));
+        let own = self.copies(&changes);
         let mut records: Vec<Option<Record>> =
             wanted.iter().zip(own).map(|(wanted, copy)| wanted.accept(&copy?)).collect();
 
@@ -130,8 +163,8 @@ impl TreeCheckpoint {
             if missing.is_empty() {
                 break;
             }
-            let changes = Vec::from_iter(missing.iter().map(|at| (wanted[*at].rev, &[][..])));
-            let request = self.request(FetchKind::Records, changes);
+            let asked = missing.iter().map(|at| (changes[*at].0, &changes[*at].1[..]));
+            let request = self.request(FetchKind::Records, asked);
             let Some(mut response) = peers.ask(peer, request).await else { continue };
             for at in missing {
                 records[at] = take_piece(&mut response).and_then(|copy| wanted[at].accept(&copy));

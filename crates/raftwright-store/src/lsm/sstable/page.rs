@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut};
 use crate::lsm::Revision;
 
 /// Size in bytes of the fixed fields that precede an entry's key.
-const HEADER_BYTES: usize = 24;
+pub(super) const HEADER_BYTES: usize = 24;
 
 /// The key of an SSTable entry. Keys sort by `bytes` first and then by `rev`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +115,7 @@ impl Page {
     }
 }
 
-fn parse_entry(bytes: &[u8]) -> Entry<'_> {
+pub(super) fn parse_entry(bytes: &[u8]) -> Entry<'_> {
     let (mut header, rest) = bytes.split_at(HEADER_BYTES);
     let (bytes, value) = rest.split_at(header.get_u32_le() as usize);
     let rev = Revision { main: header.get_u64_le(), sub: header.get_u32_le() };

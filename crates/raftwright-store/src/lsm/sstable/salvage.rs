@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use raftwright_server::StateFile;
 
+use super::page::{HEADER_BYTES, parse_entry};
 use super::{Entry, Key, KeyHash, PAGE_BYTES_MAX, Page, Pointer, SsTable, TableMetadata};
 use crate::lsm::{Revision, Storage};
 
@@ -129,6 +130,33 @@ impl CorruptTable {
 }
 
 impl SsTable {
+    /// Finds the uncompressed entries of a value-log file without its inner pages, which a truncated
+    /// file has lost. Calls `visit` with the revision and the value's offset for everything that
+    /// looks like an entry, until it returns `false`. The caller must verify the values.
+    pub(in crate::lsm) fn search_entries(&self, mut visit: impl FnMut(Revision, u64) -> bool) {
+        let (mut offset, mut step) = (0, 1 << 20);
+        loop {
+            let length = (self.file.bytes() - offset).min(step) as usize;
+            if length < HEADER_BYTES {
+                return;
+            }
+            // Smaller reads approach the point at which the file ends.
+            let Ok(bytes) = self.file.read(offset, length) else {
+                step /= 2;
+                continue;
+            };
+            for header in bytes.windows(HEADER_BYTES) {
+                let has_empty_key = matches!(header, [0, 0, 0, 0, ..]);
+                if has_empty_key
+                    && !visit(parse_entry(header).key.rev, offset + HEADER_BYTES as u64)
+                {
+                    return;
+                }
+                offset += 1;
+            }
+        }
+    }
+
     /// Returns the bytes of a page that does not match its checksum.
     fn read_unverified_page(&self, pointer: Pointer) -> Vec<u8> {
         let stored =
