@@ -46,6 +46,7 @@ mod inspect;
 mod nonces;
 mod reader;
 mod recover;
+mod scrub;
 mod snapshot;
 mod write;
 
@@ -72,6 +73,7 @@ pub use inspect::{
 pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;
 pub use recover::{Log, RecoveredLog};
+pub use scrub::{LogFault, LogScrub};
 pub use snapshot::{
     ChosenFile, InspectedSnapshot, ListedFile, ReadProgress, Scrub, SnapshotInfo, SnapshotReader,
     SnapshotReceiver, Snapshots, Span, StateFile, StateFileWriter, StateFiles, StateReader,

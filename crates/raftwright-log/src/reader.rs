@@ -100,7 +100,7 @@ impl LogReader {
     }
 
     /// Returns `true` if `segment` is still part of the log.
-    fn is_current(&self, segment: &SegmentUse) -> bool {
+    pub(crate) fn is_current(&self, segment: &SegmentUse) -> bool {
         let catalog = self.shared.catalog();
         catalog
             .segments

@@ -16,7 +16,9 @@ use raftwright_protocol::fill;
 use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::report::host::{Host, Resource};
 use raftwright_protocol::stats::{Counters, Durations, Stats};
+use raftwright_server::notice::Notice;
 
+use crate::notice;
 use crate::threads::lock;
 
 /// Maximum number of recent events that are kept.
@@ -60,6 +62,8 @@ pub(crate) struct Observed {
     gauges: Mutex<BTreeMap<String, u64>>,
     /// The last measurement of the process's memory and file descriptors.
     host: Mutex<Host>,
+    /// Describes a corrupt block that the scrub of the log has found.
+    log_corruption: Mutex<Option<String>>,
 }
 
 /// Counters that accumulate from the node's startup.
@@ -176,6 +180,7 @@ impl Observed {
             dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),
             host: Mutex::default(),
+            log_corruption: Mutex::default(),
         })
     }
 
@@ -246,6 +251,21 @@ impl Observed {
 
     pub(crate) fn set_resources(&self, memory: Option<Resource>, descriptors: Option<Resource>) {
         *lock(&self.host) = fill!(Host { memory, descriptors });
+    }
+
+    /// Records the corrupt block that the log has now, if any. Logs it unless it is known already.
+    pub(crate) fn set_log_corruption(&self, what: Option<String>) {
+        let advice = "this member cannot restart from its log until the block is compacted; if the \
+                      other members are healthy, restart it so that the leader repairs it";
+        let new = what.map(|what| format!("{what}; {advice}"));
+        let old = std::mem::replace(&mut *lock(&self.log_corruption), new.clone());
+        if let (None, Some(text)) = (old, new) {
+            notice::emit(&Notice::Warning(text));
+        }
+    }
+
+    pub(crate) fn log_corruption(&self) -> Option<String> {
+        lock(&self.log_corruption).clone()
     }
 
     pub(crate) fn set_gauge(&self, name: &str, value: u64) {

@@ -60,3 +60,25 @@ fn a_renamed_directory_of_a_busy_leader_can_be_put_back() {
     cluster.start_all();
     raftwright_testkit::e2e::agree(&cluster, &load.finish());
 }
+
+#[test]
+fn a_single_member_recreates_its_deleted_snapshot_directory() {
+    let mut cluster = Cluster::start(1);
+    let ask = |cluster: &Cluster, line: &str| {
+        let line = format!("{line} --endpoints {}", cluster.list);
+        run(&cluster.test_dir, raft(line.split(' '))).exits(0)
+    };
+    ask(&cluster, "put key precious");
+    ask(&cluster, "backup snapshot");
+    let snap = cluster.servers[0].dir().join("member/snap");
+    fs::rename(&snap, cluster.test_dir.join("away")).expect("renamed");
+    cluster.servers[0].process().wait_err("writing a new snapshot");
+    ask(&cluster, "backup snapshot");
+
+    cluster.servers[0].kill();
+    run(&cluster.test_dir, raft(["log", "verify", &cluster.servers[0].dir().to_string_lossy()]))
+        .exits(0);
+    assert!(fs::read_dir(snap).expect("a directory").count() > 1);
+    cluster.start_all();
+    assert_eq!(ask(&cluster, "get key").out, "precious\n");
+}

@@ -1,4 +1,6 @@
-//! Detects that someone else has deleted or replaced the files of a data directory.
+//! Detects that someone else has deleted, truncated or replaced the log or the identity of a data
+//! directory. A member cannot recreate those. It can recreate its snapshots, which
+//! [`Snapshots::check`](crate::Snapshots::check) therefore covers instead.
 //!
 //! Writes and fsyncs to an open file succeed even after the file was deleted, and so do those to a
 //! directory that was renamed or is hidden under a mount. The data is then missing at the next
@@ -10,15 +12,15 @@
 //! a file that fails the check counts only if the same entry is still listed afterwards:
 //!
 //! ```text
-//! check                            snapshot thread
-//! copies entry 7, snap/5-2
-//!                                  removes entry 7, and then deletes snap/5-2
-//! finds that snap/5-2 is missing
+//! check                            helper thread
+//! copies entry 7, wal/05.seg
+//!                                  removes entry 7, and then deletes wal/05.seg
+//! finds that wal/05.seg is missing
 //! finds that entry 7 is gone, so nothing was lost
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
+use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -27,12 +29,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::RealFile;
 use crate::format::segment::{WAL_DIR, segment_number};
-use crate::snapshot::{SNAPSHOT_DIR, is_snapshot_file};
 
-/// The directories that contain files that a restart needs.
-pub(super) const DIRECTORIES: [&str; 2] = [WAL_DIR, SNAPSHOT_DIR];
-
-/// The only file outside of [`DIRECTORIES`] that a restart needs.
+/// The only file outside of the log that a member cannot recreate.
 pub(super) const IDENTITY: &str = "NODE";
 
 /// The files that this process expects in its data directory.
@@ -52,29 +50,35 @@ struct Expected {
     /// The handles that this process has opened. Only open files are compared by inode number,
     /// because some file systems renumber files that nobody has open.
     handles: Vec<Weak<RealFile>>,
+    /// The largest size that the file was seen to have. This process never shrinks a listed file.
+    bytes: u64,
+    /// The contents of [`IDENTITY`], which is not kept open, and changes only by a rename.
+    contents: Option<Vec<u8>>,
 }
 
 impl Inventory {
-    /// Adds a file. Temporary files are listed too, although they are not checked, so that their
-    /// handles are known after a rename.
-    pub(super) fn add(&self, name: &str, handles: Vec<Weak<RealFile>>) {
-        let is_listed = match name.split_once('/') {
-            Some((dir, _)) => DIRECTORIES.contains(&dir),
-            None => name == IDENTITY,
-        };
-        if is_listed {
-            let mut files = self.files();
-            files.last_number += 1;
-            let number = files.last_number;
-            files.by_name.insert(name.into(), Expected { number, handles });
+    /// Adds a file of the directory `root`. Temporary files are listed too, although they are not
+    /// checked, so that their handles are known after a rename.
+    pub(super) fn add(&self, root: &Path, name: &str, handles: Vec<Weak<RealFile>>) {
+        if name != IDENTITY && !Path::new(name).starts_with(WAL_DIR) {
+            return;
         }
+        // If the file cannot be examined now, the checks have less to compare it with.
+        let bytes = root.join(name).metadata().map_or(0, |found| found.len());
+        let contents = if name == IDENTITY { fs::read(root.join(name)).ok() } else { None };
+        let contents = contents.filter(|contents| !contents.is_empty());
+
+        let mut files = self.files();
+        files.last_number += 1;
+        let number = files.last_number;
+        files.by_name.insert(name.into(), Expected { number, handles, bytes, contents });
     }
 
     /// Removes a file, or a directory with all its files. Returns the handles of the file if it was
     /// listed.
     pub(super) fn remove(&self, name: &str) -> Option<Vec<Weak<RealFile>>> {
         let mut files = self.files();
-        if DIRECTORIES.contains(&name) {
+        if name == WAL_DIR {
             files.by_name.retain(|file, _| !Path::new(file).starts_with(name));
         }
         files.by_name.remove(name).map(|expected| expected.handles)
@@ -99,15 +103,16 @@ impl Inventory {
     /// Describes the first loss that it finds. `directory` is the open directory, and `root` is the
     /// absolute path at which a restart would look for it.
     pub(super) fn find_loss(&self, root: &Path, directory: impl AsFd) -> Option<String> {
-        if let Some(loss) = compare(root, [directory]) {
+        if let Err(loss) = compare(root, [directory]) {
             return Some(loss);
         }
         let mut expected = self.files().by_name.clone();
         expected.retain(|name, _| is_needed(name));
-        expected.into_iter().find_map(|(name, Expected { number, handles })| {
-            let open: Vec<_> = handles.iter().filter_map(Weak::upgrade).collect();
-            let loss = compare(&root.join(&name), open.iter().map(|open| &open.file))?;
-            (self.entry_number(&name) == Some(number)).then_some(loss)
+        expected.into_iter().find_map(|(name, expected)| {
+            let checked = expected.check(&root.join(&name));
+            let mut files = self.files();
+            let current = files.by_name.get_mut(&name).filter(|it| it.number == expected.number)?;
+            checked.map(|bytes| current.bytes = current.bytes.max(bytes)).err()
         })
     }
 
@@ -116,11 +121,29 @@ impl Inventory {
     }
 }
 
+impl Expected {
+    /// Returns the current size of the file at `path`, or describes its loss.
+    fn check(&self, path: &Path) -> Result<u64, String> {
+        let open: Vec<_> = self.handles.iter().filter_map(Weak::upgrade).collect();
+        let Some(found) = compare(path, open.iter().map(|open| &open.file))? else {
+            return Ok(self.bytes);
+        };
+        if found.len() < self.bytes {
+            return Err(format!("{} was truncated", path.display()));
+        }
+        // An error does not show that the contents have changed.
+        let differs = |contents: &Vec<u8>| fs::read(path).is_ok_and(|found| found != *contents);
+        if self.contents.as_ref().is_some_and(differs) {
+            return Err(format!("{} was overwritten or replaced", path.display()));
+        }
+        Ok(found.len())
+    }
+}
+
 /// Returns `true` if a restart reads this file. Anyone may remove temporary and foreign files.
 fn is_needed(name: &str) -> bool {
     match name.split_once('/') {
         Some((WAL_DIR, file)) => segment_number(file).is_some(),
-        Some((SNAPSHOT_DIR, file)) => is_snapshot_file(file),
         _ => name == IDENTITY,
     }
 }
@@ -134,16 +157,20 @@ pub(super) fn find_redirection(path: &Path, directory: impl AsFd) -> Option<Stri
 }
 
 /// Describes the loss if `path` does not exist, or is not the file that `handles` have open.
-fn compare(path: &Path, handles: impl IntoIterator<Item = impl AsFd>) -> Option<String> {
+/// Otherwise returns the file's metadata, if it is available.
+fn compare(
+    path: &Path,
+    handles: impl IntoIterator<Item = impl AsFd>,
+) -> Result<Option<Metadata>, String> {
     let found = match path.metadata().map_err(|error| error.kind()) {
         Ok(found) => found,
         Err(ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle) => {
-            return Some(format!("{} was deleted, renamed or mounted over", path.display()));
+            return Err(format!("{} was deleted, renamed or mounted over", path.display()));
         }
         // Other errors do not show that the file is gone. If the disk fails, so will the next write.
-        Err(_) => return None,
+        Err(_) => return Ok(None),
     };
-    find_replacement(path, &found, handles)
+    find_replacement(path, &found, handles).map_or(Ok(Some(found)), Err)
 }
 
 /// Describes the loss if the file that was `found` at `path` is not the one that `handles` have open.
@@ -169,15 +196,17 @@ mod tests {
 
     use crate::{Disk, DiskFile, RealDisk};
 
-    /// Returns a directory with a snapshot from an earlier process, and with an open segment.
+    /// Returns a directory with files from an earlier process, and with an open segment.
     fn directory(root: &Path) -> (RealDisk, Arc<dyn DiskFile>) {
-        fs::create_dir_all(root.join("snap")).unwrap();
-        fs::write(root.join("snap/1-1"), "").unwrap();
+        fs::create_dir_all(root.join("wal")).unwrap();
+        fs::write(root.join("wal/01.seg"), "spare").unwrap();
+        fs::write(root.join("NODE"), "n1").unwrap();
         let disk = RealDisk::open(root).unwrap();
         disk.expect_present_files().unwrap();
-        disk.create_dir("wal").unwrap();
+        disk.create_dir("snap").unwrap();
         let segment = disk.create("wal/00.tmp").unwrap();
         disk.rename("wal/00.tmp", "wal/00.seg").unwrap();
+        segment.write_at(&[b"grown"], 0).unwrap();
         assert_eq!(disk.find_loss(), None);
         (disk, segment)
     }
@@ -194,7 +223,10 @@ mod tests {
         assert!(loss_after(|root| fs::remove_dir_all(root)).contains("member was deleted"));
         let renamed = loss_after(|root| fs::rename(root, root.with_extension("old")));
         assert!(renamed.contains("member was deleted, renamed"));
-        assert!(loss_after(|root| fs::remove_file(root.join("snap/1-1"))).contains("snap/1-1"));
+        assert!(loss_after(|root| fs::remove_file(root.join("wal/01.seg"))).contains("01.seg"));
+        assert!(loss_after(|root| fs::write(root.join("wal/00.seg"), "g")).contains("truncated"));
+        assert!(loss_after(|root| fs::write(root.join("wal/01.seg"), "")).contains("truncated"));
+        assert!(loss_after(|root| fs::write(root.join("NODE"), "n2")).contains("overwritten"));
         assert!(loss_after(|root| fs::rename(root.join("wal"), root.join("old"))).contains("wal"));
         let copied = loss_after(|root| {
             fs::copy(root.join("wal/00.seg"), root.join("copy"))?;
@@ -204,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_that_a_restart_needs_can_be_lost() {
+    fn only_files_that_cannot_be_recreated_can_be_lost() {
         let temp = tempfile::tempdir().unwrap();
         let (disk, _segment) = directory(temp.path());
         let is_loss = |name: &str| {
@@ -212,10 +244,10 @@ mod tests {
             fs::remove_file(temp.path().join(name)).unwrap();
             disk.find_loss().is_some()
         };
-        for name in ["snap/1-1.bak", "snap/2-1.tmp", "snap/2-1-0.recv", "snap/db", "wal/.nfs01"] {
+        for name in ["snap/1-1", "snap/00000000000000ab.data", "wal/02.tmp", "wal/.nfs01"] {
             assert!(!is_loss(name), "{name}");
         }
-        assert!(is_loss("snap/00000000000000ab.data"));
+        assert!(is_loss("wal/02.seg"));
     }
 
     #[test]
@@ -240,11 +272,11 @@ mod tests {
     fn changes_by_this_process_are_not_losses() {
         let temp = tempfile::tempdir().unwrap();
         let (disk, _segment) = directory(temp.path());
-        let _reader = disk.open_for_reading("snap/1-1").unwrap();
-        disk.create("snap/1-1.tmp").unwrap();
-        disk.rename("snap/1-1.tmp", "snap/1-1").unwrap();
+        let _reader = disk.open_for_reading("NODE").unwrap();
+        disk.create("NODE.tmp").unwrap().write_at(&[b"n"], 0).unwrap();
+        disk.rename("NODE.tmp", "NODE").unwrap();
         assert_eq!(disk.find_loss(), None);
-        disk.remove_gradually("snap/1-1").unwrap();
+        disk.remove_gradually("wal/01.seg").unwrap();
         disk.rename("wal", "old").unwrap();
         assert_eq!(disk.find_loss(), None);
     }

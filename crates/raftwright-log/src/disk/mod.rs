@@ -21,6 +21,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
+use crate::format::segment::WAL_DIR;
 use budget::{Space, Volume};
 use inventory::Inventory;
 use trash::{RemovedFile, Trash};
@@ -63,8 +64,8 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn path(&self, name: &str) -> PathBuf;
     /// Revokes other users' access to the directory, as far as this process is permitted to.
     fn make_private(&self) {}
-    /// Checks that a restart would find the directory and its files. Returns a description if
-    /// another process has deleted, renamed, replaced or mounted over one of them.
+    /// Checks that a restart would find the directory, its log and its identity. Returns a
+    /// description if one of them was deleted, renamed, truncated, replaced or mounted over.
     fn find_loss(&self) -> Option<String> {
         None
     }
@@ -246,13 +247,11 @@ impl RealDisk {
     /// files.
     pub fn expect_present_files(&self) -> io::Result<()> {
         if self.list(".")?.iter().any(|name| name == inventory::IDENTITY) {
-            self.inventory.add(inventory::IDENTITY, Vec::new());
+            self.inventory.add(&self.canonical_root, inventory::IDENTITY, Vec::new());
         }
-        for dir in inventory::DIRECTORIES {
-            // Recovery lists the directory too, and reports an error with more context.
-            for name in self.list(dir).unwrap_or_default() {
-                self.inventory.add(&format!("{dir}/{name}"), Vec::new());
-            }
+        // Recovery lists the directory too, and reports an error with more context.
+        for name in self.list(WAL_DIR).unwrap_or_default() {
+            self.inventory.add(&self.canonical_root, &format!("{WAL_DIR}/{name}"), Vec::new());
         }
         Ok(())
     }
@@ -279,14 +278,16 @@ impl RealDisk {
         if result.is_err()
             && let Some((target, target_handles)) = replaced
         {
-            self.inventory.add(target, target_handles);
+            self.inventory.add(&self.canonical_root, target, target_handles);
         }
         match (result, new_name, handles) {
             (Ok(()), Some(new_name), handles) => {
-                self.inventory.add(new_name, handles.unwrap_or_default());
+                self.inventory.add(&self.canonical_root, new_name, handles.unwrap_or_default());
             }
             // If a rename fails because the file is missing, the next check must report that.
-            (Err(_), Some(_), Some(handles)) => self.inventory.add(name, handles),
+            (Err(_), Some(_), Some(handles)) => {
+                self.inventory.add(&self.canonical_root, name, handles)
+            }
             _ => {}
         }
         Ok(result?)
@@ -484,7 +485,7 @@ impl Disk for RealDisk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.check_writable()?;
         let file = Arc::new(self.open_file(name, OFlags::CREATE | OFlags::EXCL, false)?);
-        self.inventory.add(name, vec![Arc::downgrade(&file)]);
+        self.inventory.add(&self.canonical_root, name, vec![Arc::downgrade(&file)]);
         Ok(file)
     }
 

@@ -29,12 +29,12 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use raftwright_core::{Index, LogId};
 
-use crate::disk::Disk;
 use crate::disk::budget::Space;
+use crate::disk::{Disk, DiskFile};
 use crate::error::{SnapshotError, is_full};
 use crate::nonces::NonceGenerator;
 use file_list::FileRow;
@@ -50,6 +50,9 @@ pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_fi
 
 /// Name of the directory that contains the snapshots and the state files.
 pub(crate) const SNAPSHOT_DIR: &str = "snap";
+
+/// [`Snapshots::check`] reads a main file of up to this size completely, and otherwise only its ends.
+const CHECKED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Number of bytes read so far and in total, for a progress display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +95,8 @@ struct SnapshotDirectory {
     names: Mutex<NonceGenerator>,
     /// The state files that were found to be corrupt, each with a description of the corruption.
     damaged: Mutex<BTreeMap<u64, String>>,
+    /// The open handles of the state files. They keep a file readable after someone has deleted it.
+    handles: Mutex<BTreeMap<u64, Vec<Weak<dyn DiskFile>>>>,
     /// See [`StateFiles::free_space`].
     free_space: Mutex<Space>,
 }
@@ -166,6 +171,30 @@ impl Snapshots {
         SnapshotReader::open(&self.store, id, file_name(id))
     }
 
+    /// Checks cheaply that a restart would find the snapshot `id`. Returns a description if its main
+    /// file is missing or corrupt. A state file that is missing or truncated is recorded as
+    /// [corrupt](StateFiles::damage).
+    #[must_use]
+    pub fn check(&self, id: LogId) -> Option<String> {
+        let checked = self.open(id).and_then(|reader| {
+            for row in &reader.file_rows {
+                row.id.check_presence(&self.store);
+            }
+            if reader.info().file_bytes > CHECKED_BYTES_MAX {
+                return Ok(());
+            }
+            reader.verify_own_file(&mut |_| {})
+        });
+        match checked {
+            Ok(()) => None,
+            // Such an error, like a lack of file descriptors, does not show that anything is lost.
+            Err(SnapshotError::Io { source, .. }) if source.kind() != io::ErrorKind::NotFound => {
+                None
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
     /// Starts receiving a snapshot from the leader, or resumes an interrupted transfer.
     pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::begin(&self.store, info, Vec::new())
@@ -208,6 +237,7 @@ impl Snapshots {
         in_database: Option<Index>,
     ) -> Result<(), SnapshotError> {
         let store = &self.store;
+        locked(&store.handles).retain(|_, handles| handles.iter().any(|it| it.strong_count() > 0));
 
         // Go through the snapshots from newest to oldest. Once one is kept as the oldest, remove
         // the rest. Collect the state files that the remaining snapshots list.
@@ -294,6 +324,7 @@ impl SnapshotDirectory {
             held: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
             damaged: Mutex::default(),
+            handles: Mutex::default(),
             free_space: Mutex::default(),
         }
     }
@@ -306,6 +337,18 @@ impl SnapshotDirectory {
     fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
         locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
         error
+    }
+
+    fn note_handle(&self, id: StateFileId, handle: &Arc<dyn DiskFile>) {
+        let mut handles = locked(&self.handles);
+        let of_file = handles.entry(id.name).or_default();
+        of_file.retain(|handle| handle.strong_count() > 0);
+        of_file.push(Arc::downgrade(handle));
+    }
+
+    /// Returns a handle of a state file that is still open somewhere in this process.
+    fn find_handle(&self, id: StateFileId) -> Option<Arc<dyn DiskFile>> {
+        locked(&self.handles).get(&id.name)?.iter().rev().find_map(Weak::upgrade)
     }
 
     /// Returns the names of the files in the directory, with the prefix `snap/`.
@@ -407,12 +450,6 @@ fn parse_id(name: &str) -> Option<LogId> {
     let (index, term) = name.split_once('-')?;
     let id = LogId::new(index.parse().ok()?, term.parse().ok()?);
     (id.index.0 > 0 && file_name(id).ends_with(&format!("/{name}"))).then_some(id)
-}
-
-/// Returns `true` if `name`, without its directory, is that of a main file or a state file.
-pub(crate) fn is_snapshot_file(name: &str) -> bool {
-    let is_number = |it: &str| it.len() == 16 && it.bytes().all(|byte| byte.is_ascii_hexdigit());
-    parse_id(name).is_some() || name.strip_suffix(STATE_FILE_SUFFIX).is_some_and(is_number)
 }
 
 /// Parses the log index from the name of a partly received main file, such as

@@ -24,6 +24,7 @@ use crate::error::SnapshotError;
 pub(super) const STATE_FILE_SUFFIX: &str = ".data";
 
 const MISSING: &str = "the file is missing, although a snapshot lists it";
+const TRUNCATED: &str = "the file is truncated";
 
 /// Identifies the contents of a state file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,6 +98,18 @@ struct StateFileReader<'a> {
 impl StateFileId {
     pub(super) fn file_name(self) -> String {
         format!("{SNAPSHOT_DIR}/{:016x}{STATE_FILE_SUFFIX}", self.name)
+    }
+
+    /// Records the file as corrupt if it is missing or truncated.
+    pub(super) fn check_presence(self, store: &SnapshotDirectory) {
+        let (offset, what) = match store.disk.file_bytes(&self.file_name()) {
+            Ok(bytes) if bytes < self.bytes => (bytes, TRUNCATED),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (0, MISSING),
+            // Another error does not show a loss. If it lasts, the scrub reports it.
+            Ok(_) | Err(_) => return,
+        };
+        let file = store.disk.path(&self.file_name());
+        store.note_damage(self, SnapshotError::Damaged { file, offset, what: what.into() });
     }
 }
 
@@ -208,7 +221,12 @@ impl StateFileWriter {
         stream.finish()?;
         if *file.is_temporary.get_mut() {
             // Reopen the file read-only, because a writable file uses two file descriptors.
-            file.file = Some(file.store.disk.open_for_reading(&file.id.file_name())?);
+            match file.store.disk.open_for_reading(&file.id.file_name()) {
+                // Someone has deleted the file. The next snapshot copies it from the old handle.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                reopened => file.file = Some(reopened?),
+            }
+            file.file.iter().for_each(|handle| file.store.note_handle(file.id, handle));
         }
         Ok(Arc::new(file))
     }
@@ -252,21 +270,28 @@ impl StateFile {
     }
 
     /// Opens a state file that a snapshot lists. A missing file is therefore recorded as
-    /// corruption.
+    /// corruption. It can still be opened if this process has it open elsewhere, so that a repair
+    /// does not give up what may be the last copy.
     pub(super) fn open(
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
     ) -> Result<Self, SnapshotError> {
         let name = id.file_name();
         let path = store.disk.path(&name);
-        match store.disk.open_for_reading(&name) {
-            Ok(file) => Ok(Self::new(store, id, file, 0, path)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let what = MISSING.into();
-                Err(store.note_damage(id, SnapshotError::Damaged { file: path, offset: 0, what }))
+        let file = match store.disk.open_for_reading(&name) {
+            Ok(file) => {
+                store.note_handle(id, &file);
+                file
             }
-            Err(source) => Err(store.error(&name, "open", source)),
-        }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let (file, what) = (path.clone(), MISSING.into());
+                let damage =
+                    store.note_damage(id, SnapshotError::Damaged { file, offset: 0, what });
+                store.find_handle(id).ok_or(damage)?
+            }
+            Err(source) => return Err(store.error(&name, "open", source)),
+        };
+        Ok(Self::new(store, id, file, 0, path))
     }
 
     /// Returns the file's name: a random number that identifies the file across all members.
@@ -344,7 +369,7 @@ impl StateFile {
         let mut bytes = vec![0; length];
         match file.read_at(&mut bytes, self.base + offset) {
             Ok(read) if read == length => Ok(bytes),
-            Ok(_) => Err(self.damaged(offset, "the file is truncated")),
+            Ok(_) => Err(self.damaged(offset, TRUNCATED)),
             Err(source) => {
                 let error = SnapshotError::Io { doing: "read", path: self.path.clone(), source };
                 Err(self.store.note_damage(self.id, error))

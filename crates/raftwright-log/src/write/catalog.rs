@@ -94,6 +94,19 @@ impl Catalog {
         self.blocks.get(at).filter(|block| block.first <= index).copied()
     }
 
+    /// Returns the segments in log order, each with the offset of its last block of entries.
+    pub(crate) fn segments_with_last_blocks(&self) -> Vec<(SegmentUse, Option<u64>)> {
+        let seq_of = |at: &BlockLocation| self.segments.get(&at.number).map(|it| it.segment_seq);
+        let with_last_block = |segment: &SegmentUse| {
+            let end = self.blocks.partition_point(|at| seq_of(at) <= Some(segment.segment_seq));
+            let last = self.blocks[..end].last().filter(|at| at.number == segment.file.number);
+            (segment.clone(), last.map(BlockLocation::offset))
+        };
+        let mut segments = Vec::from_iter(self.segments.values().map(with_last_block));
+        segments.sort_by_key(|(segment, _)| segment.segment_seq);
+        segments
+    }
+
     /// Removes segments from the start of the log. A segment is a candidate for removal if it
     /// contains only entries up to `through`. The newest candidates are kept until they total at
     /// least `keep_bytes`, and the older candidates are removed. Returns `None` if no segment can

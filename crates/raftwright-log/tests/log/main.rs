@@ -13,6 +13,7 @@ mod open;
 mod real_disk;
 mod reference_model;
 mod repair;
+mod scrub;
 mod snapshots;
 mod space;
 mod state_files;

@@ -207,3 +207,23 @@ fn the_scrub_reports_a_snapshot_that_it_cannot_open() {
     assert!(!scrub.step(&snapshots, u64::MAX));
     assert!(scrub.take_error().is_some_and(|error| error.to_string().contains("snap/5-1")));
 }
+
+#[test]
+fn the_check_finds_lost_files_and_a_deleted_file_stays_readable_while_it_is_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots =
+        Snapshots::new(Arc::new(raftwright_log::RealDisk::open(dir.path()).unwrap()), 1);
+    let files = [1, 2].map(|byte| file(&snapshots, byte, 0..0));
+    let (id, reader) = (LogId::new(5, 1), checkpoint(&snapshots, 5, &files));
+    let path = |at: usize| dir.path().join(format!("snap/{:016x}.data", files[at].file.name()));
+    assert_eq!((snapshots.check(id), snapshots.state_files().damage()), (None, None));
+
+    std::fs::remove_file(path(0)).unwrap();
+    std::fs::write(path(1), [2; 10]).unwrap();
+    assert_eq!(snapshots.check(id), None);
+    assert!(files.iter().all(|listed| listed.file.is_damaged()));
+    assert_eq!(reader.state_files_despite_gaps().unwrap()[0].file.read(0, 1).unwrap(), [1]);
+
+    std::fs::remove_file(dir.path().join("snap/5-1")).unwrap();
+    assert!(snapshots.check(id).is_some_and(|loss| loss.contains("snap/5-1")));
+}

@@ -25,7 +25,7 @@ pub struct Signals {
     pub apply_wait_ms: u64,
     /// Why writes were rejected for lack of space in the last few seconds, if any were.
     pub rejected_writes: Option<String>,
-    /// Describes a corrupt file of the state machine, which the scrub or a read has found.
+    /// Describes a corrupt file of the state machine or the log, which a scrub or a read has found.
     pub corrupt_file: Option<String>,
     /// Whether the member cannot apply entries or serve reads until that file has been repaired. It
     /// still votes.

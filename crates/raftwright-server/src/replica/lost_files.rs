@@ -1,4 +1,4 @@
-//! Takes a member out of service when files of its data directory are gone, and lets an operator
+//! Takes a member out of service when its log or its identity is gone, and lets an operator
 //! rescue its state.
 //!
 //! Such a member must not acknowledge entries or vote, because it would forget both at its next

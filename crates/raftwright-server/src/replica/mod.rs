@@ -93,6 +93,7 @@ mod replay;
 mod report;
 mod signals;
 mod slow_query;
+mod snapshot_check;
 mod snapshots;
 mod start;
 mod state_files;
@@ -195,6 +196,7 @@ pub struct Replica {
     /// Set if this member has stopped serving because it has lost files. `diverged_at` is then set
     /// too.
     lost_files: Option<lost_files::LostFiles>,
+    snapshot_check: snapshot_check::SnapshotCheck,
 }
 
 impl Replica {
@@ -260,6 +262,7 @@ impl Replica {
             leader_digest: None,
             diverged_at: None,
             lost_files: None,
+            snapshot_check: snapshot_check::SnapshotCheck::default(),
         };
 
         replica.machine.measure_usage();

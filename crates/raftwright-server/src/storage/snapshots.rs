@@ -49,6 +49,8 @@ pub enum SnapshotJob {
     Maintain(Arc<dyn FileWork>),
     /// Reads the next part of the state machine's files to check them for corruption.
     Scrub,
+    /// Checks that the files of this snapshot are still there.
+    Check(LogId),
     /// Does a part of the repair of corrupt files, for this member or for a peer.
     Repair(RepairJob),
     /// Completes a query that blocks on the disk. Several queries may run concurrently with each
@@ -123,6 +125,8 @@ pub enum SnapshotDone {
         /// The error that made this step skip files, if any.
         error: Option<String>,
     },
+    /// Result of `Check`: the snapshot, and why it is unusable, if it is.
+    Checked(LogId, Option<String>),
     /// Result of `Repair`.
     Repair(RepairDone),
     /// Result of `Query`.
@@ -213,6 +217,7 @@ impl SnapshotWorker {
                 let error = self.scrub.take_error().map(|error| error.to_string());
                 SnapshotDone::Scrubbed { has_more, error }
             }
+            SnapshotJob::Check(at) => SnapshotDone::Checked(at, self.snapshots.check(at)),
             SnapshotJob::Repair(job) => {
                 return Ok(self.repair.run(&self.snapshots, job)?.map(SnapshotDone::Repair));
             }

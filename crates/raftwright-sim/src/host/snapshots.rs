@@ -115,6 +115,7 @@ impl Process {
                 world.checkers.probe(Probe::DataFetched)
             }
             SnapshotDone::Maintained { .. }
+            | SnapshotDone::Checked(..)
             | SnapshotDone::Repair(_)
             | SnapshotDone::Opened { .. }
             | SnapshotDone::Read { .. }

@@ -237,6 +237,9 @@ impl<'a> Reactor<'a> {
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
             self.with_workers(|workers| workers.host.submit(()));
+            if let Some(member) = self.server.member_mut() {
+                member.check_snapshot(now);
+            }
         }
     }
 
@@ -759,6 +762,11 @@ impl<'a> Reactor<'a> {
         let Answer::Report(report) = &mut reply.answer else { return reply };
         if let Some(after) = report.events_after {
             report.events = observed.events_after(after);
+        }
+
+        // A server that awaits a repair has no open log, and reports its corruption itself.
+        if self.workers.is_some() && report.status.signals.corrupt_file.is_none() {
+            report.status.signals.corrupt_file = observed.log_corruption();
         }
 
         let mut stats = observed.stats();

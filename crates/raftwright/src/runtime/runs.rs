@@ -327,13 +327,19 @@ fn create_member(
     };
     let disk = Arc::clone(dir.disk());
     let state_files = log.snapshots.state_files();
+    let scrub = raftwright_log::LogScrub::new(log.reader.clone());
+    context.observed.set_log_corruption(None);
     let helper = helper::start(log.reader, log.spares, state_files, disk, context.sender.clone())
         .map_err(Failure::cannot("start a thread"))?;
     let snapshots = SnapshotThreads::start(&log.snapshots, &context.sender)
         .map_err(Failure::cannot("start a thread"))?;
-    let host =
-        host::start(Arc::clone(dir.disk()), Arc::clone(&context.observed), context.sender.clone())
-            .map_err(Failure::cannot("start a thread"))?;
+    let host = host::start(
+        Arc::clone(dir.disk()),
+        scrub,
+        Arc::clone(&context.observed),
+        context.sender.clone(),
+    )
+    .map_err(Failure::cannot("start a thread"))?;
     let workers = Workers {
         #[cfg(feature = "backup")]
         backup,

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raftwright_log::Disk;
+use raftwright_log::{Disk, LogFault, LogScrub};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::budget::{descriptor_usage, memory_usage};
@@ -12,17 +12,29 @@ use crate::event::ReactorEvent;
 use crate::observe::Observed;
 use crate::workers::worker::Worker;
 
-/// Starts the thread. Each job checks that the files of the data directory still exist, and measures
-/// how close the process is to its resource limits.
+/// Number of bytes of the log that one job reads back.
+const SCRUB_BYTES: u64 = 2 * 1024 * 1024;
+
+/// Starts the thread. Each job checks that the log and the identity are still in the data directory,
+/// and measures how close the process is to its resource limits.
 pub(crate) fn start(
     disk: Arc<dyn Disk>,
+    mut scrub: LogScrub,
     observed: Arc<Observed>,
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<()>> {
     let mut suspected: Vec<String> = Vec::new();
     Worker::start("raft-host", answers, move |(), _| {
         observed.set_resources(memory_usage(), descriptor_usage());
-        let Some(loss) = disk.find_loss() else {
+        // A corrupt block is only reported. The member may well compact it before anything needs it,
+        // so stopping would turn a few flipped bits on a majority into an outage.
+        let (overwritten, corrupt) = match scrub.step(SCRUB_BYTES) {
+            Ok(()) => (None, None),
+            Err(LogFault::Overwritten(what)) => (Some(what), None),
+            Err(LogFault::Corrupt(what)) => (None, Some(what)),
+        };
+        observed.set_log_corruption(corrupt);
+        let Some(loss) = disk.find_loss().or(overwritten) else {
             suspected.clear();
             return None;
         };

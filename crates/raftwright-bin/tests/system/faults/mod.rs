@@ -110,6 +110,59 @@ const FAULTS: &[Fault] = &[
         ..WARNING
     },
     Fault {
+        name: "truncated store files",
+        kinds: &["corrupt_file", "damaged"],
+        is_ready: None,
+        inject: |lab| {
+            lab.put_marker();
+            lab.ask_victim("backup snapshot");
+            lab.restart_isolated(|_| {});
+            lab.write_until_reported("no_leader");
+            // Choose the value-log files, because the member could rebuild its index alone.
+            lab.shell("truncate -s 10 $(grep -l xxxxxxxxxxxxxxxx $DIR/member/snap/*.data)");
+        },
+        repair: Lab::restore_network,
+        ..WARNING
+    },
+    Fault {
+        name: "deleted store files",
+        // The member still has the files open, so the repair is over before anyone can look.
+        inject: |lab| {
+            lab.put_marker();
+            lab.ask_victim("backup snapshot");
+            lab.shell("rm $DIR/member/snap/*.data");
+            lab.victim().process().wait_err("repaired the corrupt files");
+            surfaces::wait_until_healthy(lab);
+        },
+        repair: Lab::restart,
+        ..WARNING
+    },
+    Fault {
+        name: "truncated log",
+        kinds: &["files_lost"],
+        inject: |lab| lab.shell("truncate -s 0 $DIR/member/wal/*.seg"),
+        repair: Lab::restart,
+        ..OUTAGE
+    },
+    Fault {
+        name: "overwritten log",
+        kinds: &["files_lost"],
+        inject: |lab| lab.shell("shred -n 1 $DIR/member/wal/*.seg"),
+        repair: Lab::restart,
+        ..OUTAGE
+    },
+    Fault {
+        name: "corrupt block in a running log",
+        kinds: &["corrupt_file"],
+        inject: |lab| {
+            let marker = lab.put_marker();
+            lab.put_marker();
+            Block::with(&marker, lab.victim().dir()).flip();
+        },
+        repair: Lab::restart,
+        ..WARNING
+    },
+    Fault {
         name: "corrupt log",
         kinds: &["damaged"],
         inject: |lab| {
@@ -284,14 +337,14 @@ fn check(fault: &Fault) {
     for is_busy in [false, true] {
         lab.move_leader(if is_busy { VICTIM } else { 0 });
         let load = is_busy.then(|| Load::start(&lab.cluster.running(), 1));
+        (fault.inject)(&mut lab);
         if fault.kinds.is_empty() {
             surfaces::assert_stays_healthy(&lab);
         } else {
-            (fault.inject)(&mut lab);
             surfaces::wait_until_reported(&lab, fault.kinds, fault.is_ready);
-            (fault.repair)(&mut lab);
-            surfaces::wait_until_healthy(&lab);
         }
+        (fault.repair)(&mut lab);
+        surfaces::wait_until_healthy(&lab);
         if let Some(load) = load {
             load.wait_for_more(1);
             load.finish();

@@ -411,6 +411,11 @@ impl Member {
         }
     }
 
+    /// Starts a check of the newest snapshot's files. See [`Replica::check_snapshot`].
+    pub fn check_snapshot(&mut self, now: Time) {
+        self.replica.check_snapshot(now);
+    }
+
     /// Handles the loss of files of the data directory. See [`Replica::lose_files`].
     pub fn handle_lost_files(&mut self, now: Time, what: String) {
         let text =

@@ -392,6 +392,7 @@ impl Member {
                 }
                 self.replica.handle_files_scrubbed(now, has_more)
             }
+            SnapshotDone::Checked(at, loss) => self.replica.handle_snapshot_checked(now, at, loss),
             SnapshotDone::Repair(done) => self.replica.handle_repair_done(now, done),
             SnapshotDone::Answered(answer) => self.replica.handle_slow_answer(now, answer),
             SnapshotDone::Hashed(hash) => self.replica.handle_state_hashed(now, hash),
