@@ -45,7 +45,7 @@ pub enum DamageKind {
     Stale,
     /// A write lands in the wrong place, and the intended place keeps its old contents.
     Misdirected,
-    /// A file is missing. See [`SimulatedDisk::remove_random_segment`].
+    /// A file is missing, or has lost its end. See [`SimulatedDisk::remove_random_segment`].
     Gone,
     /// A file is replaced by a different file, possibly from another server. See
     /// [`SimulatedDisk::replace_random_segment`].
@@ -175,6 +175,23 @@ impl SimulatedDisk {
         state.durable_names.remove(&file);
         let (kind, part) = (DamageKind::Gone, DamagedPart::Snapshot);
         DamageRecord { kind, part, file, offset: 0, missed: None, forgets: None }
+    }
+
+    /// Cuts a snapshot or a state file off at this length.
+    pub(crate) fn truncate_snapshot_file(&self, file: String, offset: u64) -> Option<DamageRecord> {
+        let mut state = lock(&self.0);
+        let id = *state.durable_names.get(&file)?;
+        let contents = state.files.get_mut(&id)?;
+        contents.durable.truncate(offset as usize);
+        contents.drop_cache();
+        let (kind, part) = (DamageKind::Gone, DamagedPart::Snapshot);
+        Some(DamageRecord { kind, part, file, offset, missed: None, forgets: None })
+    }
+
+    /// Deletes all snapshots and state files, as if their directory had been emptied.
+    pub(crate) fn remove_all_snapshot_files(&self) -> Vec<DamageRecord> {
+        let files = snapshot_files(&lock(&self.0));
+        files.into_iter().map(|(file, _)| self.remove_snapshot_file(file)).collect()
     }
 
     /// Flips a random bit in this byte range of a snapshot or a state file.

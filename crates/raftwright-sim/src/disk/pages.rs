@@ -94,6 +94,14 @@ impl FilePages {
         }
     }
 
+    /// Cuts the simulated file off at this length.
+    pub(super) fn truncate(&mut self, length: usize) {
+        let mut kept = vec![0; length.min(self.length)];
+        self.read(&mut kept, 0);
+        *self = Self::default();
+        self.write(0, &kept.into());
+    }
+
     /// Returns the page with this number, if the file is long enough.
     pub(super) fn page(&self, number: usize) -> Option<&Page> {
         self.pages.get(number)

@@ -64,13 +64,17 @@ impl RunSettings {
     ///
     /// The sizes are so small that a few commands fill a page, a memtable or a value-log file. Some
     /// stores start in memory and outgrow it during the run.
-    pub(crate) fn draw_storage(&self, random: &mut Random) -> Option<StorageOptions> {
+    pub(crate) fn draw_storage(
+        &self,
+        may_compress: bool,
+        random: &mut Random,
+    ) -> Option<StorageOptions> {
         self.has_files.then(|| StorageOptions {
             cache_bytes: pick(random, [0, 0, 2000, 1 << 20]),
             in_memory_bytes: pick(random, [0, 0, 1500, 5000]),
             memtable_bytes: pick(random, [150, 300, 800, 3000]),
             page_bytes: pick(random, [1, 100, 1000]),
-            compresses: random.below(2) == 0,
+            compresses: random.below(2) == 0 && may_compress,
         })
     }
 

@@ -278,7 +278,7 @@ impl ProcessResources {
         }
         let mut limits = world.store_limits(self.index);
         limits.is_older_program = self.settings.newest_format < NEWEST_FORMAT;
-        let options = world.settings.draw_storage(&mut world.random);
+        let options = world.settings.draw_storage(world.may_compress(), &mut world.random);
         if let Some(options) = &options {
             world.trace(format_args!("{}: {options:?}", me.address));
         }

@@ -156,6 +156,8 @@ pub(crate) enum Incoming {
     SegmentMade(Result<(), SpareSegmentError>),
     /// The result of measuring the free disk space.
     DiskSeen(Space),
+    /// It is time to check that the files of the newest snapshot are still there.
+    SnapshotCheckDue,
     /// The WAL is blocked until disk space becomes available.
     NoSpace(String),
     /// The log was compacted, and now begins after this entry.
@@ -499,6 +501,7 @@ impl Process {
             | Incoming::Persisted(_)
             | Incoming::SegmentMade(_)
             | Incoming::DiskSeen(_)
+            | Incoming::SnapshotCheckDue
             | Incoming::NoSpace(_)
             | Incoming::Compacted(_)
             | Incoming::BackupNeeds(_)
@@ -523,6 +526,7 @@ impl Process {
             }
             Incoming::LogDamaged(what) => member.handle_log_damaged(what),
             Incoming::DiskSeen(free) => member.handle_free_space(now, free),
+            Incoming::SnapshotCheckDue => member.check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),
             Incoming::Compacted(start) => member.handle_compacted(now, start),
             Incoming::BackupNeeds(needs) => member.set_backup_needs(now, needs),

@@ -241,18 +241,23 @@ mod tests {
         recovered_after
     }
 
+    fn cluster_with_checkpoints(seed: u64) -> Cluster {
+        let settings = RunSettings { has_files: true, ..quiet_settings() };
+        let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
+        while cluster.world.checkers.committed_count() < 100 && cluster.run_briefly() {}
+        for host in 0..3 {
+            cluster.write_checkpoint(host);
+        }
+        cluster
+    }
+
     /// Two of three members find a corrupt file at the same time. If they stopped voting to wait
     /// for a snapshot, no quorum would be left to send one.
     #[test]
     fn a_majority_with_corrupt_files_repairs_them() {
         let mut repairs = 0;
         for seed in 0..2 {
-            let settings = RunSettings { has_files: true, ..quiet_settings() };
-            let mut cluster = Cluster::new(&Plan::of_seed(seed), settings, false);
-            while cluster.world.checkers.committed_count() < 100 && cluster.run_briefly() {}
-            for host in 0..3 {
-                cluster.write_checkpoint(host);
-            }
+            let mut cluster = cluster_with_checkpoints(seed);
             for host in 0..2 {
                 let random = &mut crate::world::random::random_stream(seed, "rot", host as u64);
                 let record = cluster.corrupt_any_file(host, 0, random).expect("a value-log file");
@@ -265,6 +270,39 @@ mod tests {
             repairs += cluster.world.checkers.corruption_count();
         }
         assert!(repairs >= 2, "only {repairs} members have found their corrupt file");
+    }
+
+    #[test]
+    fn files_that_all_running_members_lose_are_recreated() {
+        use super::state_files::Loss;
+        for (seed, loss) in [(1, Loss::StateFiles), (2, Loss::Directory), (4, Loss::Ends)] {
+            let mut cluster = cluster_with_checkpoints(seed);
+            // Without writes, no checkpoint replaces the files by chance.
+            cluster.finish_and_compare_members();
+            cluster.lose_files_everywhere(&[0, 1, 2], loss);
+            cluster.end_all_faults();
+            cluster.wait_for_agreement(cluster.recovery_timeout());
+            cluster.finish_and_compare_members();
+            assert_eq!(cluster.world.checkers.violation(), None, "{loss:?}");
+            assert!(
+                cluster.world.checkers.corruption_count() >= 3 || matches!(loss, Loss::Directory)
+            );
+        }
+    }
+
+    #[test]
+    fn members_with_different_corruption_repair_each_other() {
+        for seed in [0, 8] {
+            let mut cluster = cluster_with_checkpoints(seed);
+            // As in a whole run, this test follows the comparison of the members.
+            cluster.finish_and_compare_members();
+            let random = &mut crate::world::random::random_stream(seed, "rot", 0);
+            cluster.corrupt_files_everywhere(&[0, 1, 2], random);
+            cluster.end_all_faults();
+            cluster.wait_for_agreement(cluster.recovery_timeout());
+            cluster.finish_and_compare_members();
+            assert_eq!(cluster.world.checkers.violation(), None, "seed {seed}");
+        }
     }
 
     #[test]

@@ -36,6 +36,17 @@ const SCRUB_MS: u64 = 12_000;
 /// is needed because a snapshot transfer to a machine without power keeps its files for a minute.
 const CHECKPOINT_PAUSES: [u64; 6] = [0, 0, 0, 70_000, 0, 0];
 
+/// What every member loses while it runs.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Loss {
+    /// All files of the store. Only the open handles still lead to the data.
+    StateFiles,
+    /// The same, and the snapshots too.
+    Directory,
+    /// The end of each value-log file, with the root page but without any record.
+    Ends,
+}
+
 impl Cluster {
     /// Returns `true` if any member knows of a corrupt file.
     pub(super) fn is_repairing_files(&self) -> bool {
@@ -65,6 +76,52 @@ impl Cluster {
         };
         let ids_before = ids(self);
 
+        match random.below(6) {
+            0 => self.lose_files_everywhere(&hosts, Loss::StateFiles),
+            1 => self.lose_files_everywhere(&hosts, Loss::Directory),
+            2 => self.lose_files_everywhere(&hosts, Loss::Ends),
+            _ => self.corrupt_files_everywhere(&hosts, random),
+        }
+        let until = self.wait_for_agreement(self.recovery_timeout());
+        self.write_through_all_members(until);
+        self.finish_and_compare_members();
+        if ids(self) != ids_before {
+            let what = format!("the IDs changed from {ids_before:?} to {:?}", ids(self));
+            self.world.checkers.fail("state files", what);
+        }
+    }
+
+    /// Takes files away from all running members, which must recreate them before the power fails.
+    pub(super) fn lose_files_everywhere(&mut self, hosts: &[usize], loss: Loss) {
+        for &host in hosts {
+            for damage in self.lose_files(host, loss) {
+                let text = self.world.checkers.disk_damaged(host, damage);
+                self.world.trace(format_args!("{text}"));
+            }
+        }
+        self.wait_for_intact_disks(hosts);
+        self.blackout();
+    }
+
+    fn lose_files(&self, host: usize, loss: Loss) -> Vec<DamageRecord> {
+        let sim_disk = &self.hosts[host].sim_disk;
+        let files = files_of_checkpoint(sim_disk).into_iter();
+        match loss {
+            Loss::Directory => sim_disk.remove_all_snapshot_files(),
+            Loss::StateFiles => {
+                files.map(|it| sim_disk.remove_snapshot_file(path_of(&it))).collect()
+            }
+            // A compressed record is unreadable without the pointer to its page.
+            Loss::Ends if self.world.may_compress() => Vec::new(),
+            Loss::Ends => files
+                .filter(|it| it.span.is_some() && !has_messages(it))
+                .filter_map(|it| sim_disk.truncate_snapshot_file(path_of(&it), it.file.bytes() - 1))
+                .collect(),
+        }
+    }
+
+    /// Corrupts different data on each member, and waits for the repairs.
+    pub(super) fn corrupt_files_everywhere(&mut self, hosts: &[usize], random: &mut Random) {
         let mut records = Vec::new();
         if random.below(2) == 0 {
             self.hosts[hosts[0]].read_store(|state| {
@@ -97,17 +154,10 @@ impl Cluster {
             self.blackout();
             self.run_until(self.world.time() + random.below(4 * self.world.settings.t));
         }
-        self.wait_for_intact_disks(&hosts);
-        let until = self.wait_for_agreement(self.recovery_timeout());
-        self.write_through_all_members(until);
-        self.finish_and_compare_members();
-        if ids(self) != ids_before {
-            let what = format!("the IDs changed from {ids_before:?} to {:?}", ids(self));
-            self.world.checkers.fail("state files", what);
-        }
+        self.wait_for_intact_disks(hosts);
     }
 
-    /// Corrupts or deletes a value-log file (`kind` 0), a sorted run (1) or a message file (2).
+    /// Corrupts, truncates or deletes a value-log file (`kind` 0), a sorted run (1) or a message file (2).
     pub(super) fn corrupt_any_file(
         &self,
         host: usize,
@@ -124,10 +174,12 @@ impl Cluster {
         files.retain(|listed| kind_of(listed) == kind);
         shuffle(random, &mut files);
         let listed = files.first()?;
-        if random.below(3) == 0 {
-            return Some(sim_disk.remove_snapshot_file(path_of(listed)));
+        let (path, bytes) = (path_of(listed), listed.file.bytes());
+        match random.below(4) {
+            0 => Some(sim_disk.remove_snapshot_file(path)),
+            1 => sim_disk.truncate_snapshot_file(path, random.below(bytes)),
+            _ => sim_disk.flip_bit_in_snapshot_file(path, 0..bytes, random),
         }
-        sim_disk.flip_bit_in_snapshot_file(path_of(listed), 0..listed.file.bytes(), random)
     }
 
     /// Flips a bit in a member's copy of `record`, unless that copy is compressed.
@@ -154,17 +206,29 @@ impl Cluster {
     pub(super) fn wait_for_intact_disks(&mut self, hosts: &[usize]) {
         let t = self.world.settings.t;
         let give_up = self.world.time() + SCRUB_MS + REPAIR_TIMEOUTS_MAX * t;
-        while let Some(what) =
-            hosts.iter().find_map(|host| corruption_on_disk(&self.hosts[*host].sim_disk))
-        {
+        while let Some(what) = hosts.iter().find_map(|host| self.find_fault_on_disk(*host)) {
             if self.world.time() >= give_up {
                 self.world.checkers.fail("liveness", format!("no member has repaired {what}"));
             }
             if self.world.checkers.violation().is_some() {
                 return;
             }
+            for host in hosts {
+                self.deliver_input(*host, Incoming::SnapshotCheckDue);
+            }
             self.run_until(self.world.time() + t);
         }
+    }
+
+    /// Describes a snapshot that is corrupt, or the lack of any, on a host that has written one.
+    fn find_fault_on_disk(&self, host: usize) -> Option<String> {
+        let sim_disk = &self.hosts[host].sim_disk;
+        let snapshots =
+            sim_disk.durable_files(|name| name.starts_with("snap/") && !name.contains('.'));
+        if snapshots.names().next().is_none() {
+            return Some(format!("the missing snapshot of host {host}"));
+        }
+        corruption_on_disk(sim_disk)
     }
 
     /// Reads the whole key-value store on each member, as a client could. If a member detects

@@ -91,6 +91,11 @@ struct DiskActivity {
 const FOREVER: Time = Time(u64::MAX);
 
 impl World {
+    /// Returns `false` if no store of this run ever compresses its records.
+    pub(crate) const fn may_compress(&self) -> bool {
+        !self.plan.seed.is_multiple_of(4)
+    }
+
     /// Creates the environment of a simulation run, at time zero.
     pub(crate) fn new(plan: &Plan, settings: RunSettings, traced: bool) -> Self {
         // A run with a Byzantine member has no disk corruption. Together, the two faults could

@@ -78,6 +78,28 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "lost-snapshot-stays-lost",
+        what: "a member does not replace a snapshot that was deleted",
+        escaped: "synthetic",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: "raftwright-server/src/replica/snapshot_check.rs",
+            find: "self.snapshots.request_file();",
+            replace: "if !MUTATED { self.snapshots.request_file() }",
+        }],
+    },
+    Mutant {
+        name: "truncated-file-is-given-up",
+        what: "a repair does not use the records that remain in a truncated file",
+        escaped: "synthetic",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: "raftwright-store/src/lsm/repair/value_log.rs",
+            find: "found.len() < changes.len()",
+            replace: "!MUTATED && found.len() < changes.len()",
+        }],
+    },
+    Mutant {
         name: "outvoted-keeps-its-files",
         what: "a member with a state hash mismatch reuses its own value-log files in the resync",
         escaped: "synthetic",
