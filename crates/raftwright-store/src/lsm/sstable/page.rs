@@ -28,6 +28,9 @@ use crate::lsm::varint::{put_signed, put_varint, take_signed, take_varint};
 /// Minimum size of an encoded entry: one byte for each of its numbers.
 const ENTRY_BYTES_MIN: usize = 6;
 
+/// Upper bound for the size of the [`Header`] of a value-log entry. Every record is longer.
+pub(super) const HEADER_BYTES_MAX: usize = 32;
+
 /// The key of an SSTable entry. Keys sort by `bytes` first and then by `rev`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key<'a> {
@@ -46,9 +49,9 @@ pub(crate) struct Entry<'a> {
 
 /// The numbers at the start of an encoded entry.
 pub(super) struct Header {
-    pub(super) shared_bytes: usize,
-    pub(super) rest_bytes: usize,
-    pub(super) value_bytes: usize,
+    shared_bytes: usize,
+    rest_bytes: usize,
+    value_bytes: usize,
     pub(super) rev: Revision,
     weight: i64,
 }
