@@ -146,7 +146,7 @@ impl SsTable {
                 continue;
             };
             for mut window in bytes.windows(HEADER_BYTES_MAX) {
-                let has_empty_key = matches!(window, [0, 0, 1.., ..]);
+                let has_empty_key = matches!(window, [0, 0, 1..=0xff, ..]);
                 if has_empty_key
                     && let Some(header) = Header::take(&mut window)
                     && !visit(header.rev, offset + (HEADER_BYTES_MAX - window.len()) as u64)
