@@ -25,7 +25,7 @@ pub enum Exit {
     Denied = 6,
     /// The data is corrupt, or the state machine failed.
     Damaged = 7,
-    /// A write or an fsync failed, or the server cannot listen on its address.
+    /// A write or an fsync failed, the server cannot listen on its address, or a thread panicked.
     Io = 8,
     /// Another process has locked the data directory.
     Locked = 9,
@@ -90,6 +90,7 @@ impl Exit {
             FailureClass::Disk
             | FailureClass::Directory
             | FailureClass::SecretFile
+            | FailureClass::Panicked
             | FailureClass::Address(_) => Self::Io,
             FailureClass::Locked => Self::Locked,
             FailureClass::NotFound => Self::NotFound,

@@ -287,6 +287,9 @@ pub enum FailureClass {
     /// data is unchanged and the node tries again at the next startup, but you may have to fix the
     /// application first.
     StateMachine,
+    /// One of the node's threads panicked, which is a bug. As after a crash, no acknowledged write is
+    /// lost, and the node can be restarted.
+    Panicked,
     /// The file or directory named for a [backup] or a recovery does not exist.
     NotFound,
     /// A [backup] or a recovery was rejected. Nothing was changed.
@@ -336,6 +339,6 @@ impl Failure {
     /// Creates the failure that is reported when one of the node's threads panics.
     fn for_panicked_thread() -> Self {
         let what = "this server stopped because a thread panicked; see the panic message above";
-        Self::new(FailureClass::Damaged, what)
+        Self::new(FailureClass::Panicked, what)
     }
 }

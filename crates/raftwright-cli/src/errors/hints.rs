@@ -231,6 +231,10 @@ pub(super) fn hint_after_server_failure(
         FailureClass::StateMachine => {
             "no data was lost; start a fixed binary, which will resume at the same log entry"
         }
+        FailureClass::Panicked => {
+            "this is a bug, not corruption; restart the server with the same data directory, and \
+             report the panic message"
+        }
         _ => "for usage, run: raft server -h",
     };
     text.into()

@@ -150,6 +150,7 @@ fn failures() -> Vec<Failure> {
         FailureClass::SecretFile,
         FailureClass::JoinToken,
         FailureClass::OtherSecret,
+        FailureClass::Panicked,
     ];
     classes.map(|class| Failure::new(class, "it failed")).into()
 }
