@@ -10,6 +10,7 @@ use raftwright_store::{Command, Query, Txn};
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, address_list, raft, run};
 
 /// A cluster with a backup that lacks its last writes.
@@ -189,6 +190,9 @@ fn members_that_differ_in_keeping_revisions_refuse_each_other() {
     disaster.restore(1, &format!("{} --keep-revisions", disaster.all_members()));
     disaster.start(0);
     disaster.start(1).wait_err("two clusters (");
+    // The log recommends `raft why`, so that must work at a client URL too.
+    let why = format!("why --endpoints http://127.0.0.1:{}", disaster.http[1]);
+    wait_until("raft why names the cause", || disaster.run(&why).out.contains("two clusters"));
 }
 
 #[test]

@@ -34,7 +34,7 @@ use raftwright::frontend::Frontend;
 use raftwright::users::{Access, ROOT_ROLE, Users, UsersView};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Consistency, UserId};
-use raftwright_store::{Keys, Store};
+use raftwright_store::{Keys, Store, StoreStatus};
 use tokio::task::spawn_blocking;
 
 use crate::locked;
@@ -217,7 +217,11 @@ impl Etcd {
         let has_replayed = status.commit_index.0 > 0 && status.applied_index >= status.commit_index;
         // A member that has lost its files has a correct state, which an operator needs to save.
         let is_usable = status.lost_files.is_some() || has_replayed && !status.is_out_of_service();
-        is_voter && is_usable && self.state_has_users().await
+        // A store that has data of its own awaits no import. The status shows that without a read,
+        // which a restored member rejects until it has had a leader.
+        let has_own_data = StoreStatus::decode(&status.stats.usage)
+            .is_some_and(|store| !store.is_standby && store.map.bytes > 0);
+        is_voter && is_usable && (has_own_data || self.state_has_users().await)
     }
 
     /// Returns why this server cannot load its users, if it is corrupt or has diverged.
