@@ -37,32 +37,6 @@ groups:
         annotations:
           summary: "No server is writing the backup: there is no leader, or the leader was started without --backup"
 
-      # These follow trends, so they warn before the diagnosis reports a problem.
-      - alert: RaftDiskFilling
-        expr: raft_disk_free_bytes < 2e9
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space"
-      - alert: RaftStoreFilling
-        expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
-      - alert: RaftRequestsRefused
-        expr: rate(raft_client_requests_refused_total[5m]) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} keeps rejecting client requests; run raft why"
-      - alert: RaftNoCommits
-        expr: etcd_server_proposals_pending > 0 and rate(etcd_server_proposals_committed_total[1m]) == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} has pending entries, but is not committing any; run raft why"
-
       # These report past events. The cluster may be healthy again.
       - alert: RaftMemberRepaired
         expr: raft_repairs > 0

@@ -62,8 +62,8 @@ pub(crate) enum ReactorEvent {
     WorkFailed { failure: Failure },
     /// The result of preallocating a spare WAL segment, if the log needed one.
     Spare { result: Result<(), SpareSegmentError> },
-    /// The bytes used by the data directory, and the free space on its file system.
-    Disk { used: u64, free: Space },
+    /// The bytes used by the data directory, and the free and total space of its file system.
+    Disk { used: u64, free: Space, total: Space },
     /// The result of a state machine job that ran so long that another thread took over the event
     /// loop in the meantime.
     MachineDone(Box<MachineResult>),

@@ -47,6 +47,8 @@ pub(crate) struct Observed {
     pub(crate) disk_used: AtomicU64,
     /// The free space on the data directory's file system at the last disk check, in bytes.
     pub(crate) disk_free: AtomicU64,
+    /// The size of that file system, in bytes.
+    pub(crate) disk_size: AtomicU64,
     pub(crate) repairs: AtomicU64,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
@@ -170,6 +172,7 @@ impl Observed {
             disk_used: AtomicU64::new(0),
             // Assume that there is enough space until the first disk check.
             disk_free: AtomicU64::new(Space::Unknown.as_limit()),
+            disk_size: AtomicU64::new(Space::Unknown.as_limit()),
             repairs: AtomicU64::new(0),
             syncs: Latencies::new(),
             requests: Latencies::new(),
@@ -297,6 +300,7 @@ impl Observed {
             repairs: read(&self.repairs),
             disk_used: read(&self.disk_used),
             disk_free: Space::from_limit(read(&self.disk_free)).known(),
+            disk_size: Space::from_limit(read(&self.disk_size)).known(),
             log_write_ms,
             host: lock(&self.host).clone(),
             data_dir: self.dir.display().to_string(),

@@ -60,6 +60,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
     }
     /// Returns the free space of the file system.
     fn free_space(&self) -> io::Result<Space>;
+    /// Returns the size of the file system. It is only used in reports.
+    fn total_space(&self) -> io::Result<Space> {
+        Ok(Space::Unknown)
+    }
     /// Returns the full path for a relative name, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
     /// Revokes other users' access to the directory, as far as this process is permitted to.
@@ -550,6 +554,11 @@ impl Disk for RealDisk {
     fn free_space(&self) -> io::Result<Space> {
         let stat = rustix::fs::fstatvfs(&self.directory)?;
         Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).free)
+    }
+
+    fn total_space(&self) -> io::Result<Space> {
+        let stat = rustix::fs::fstatvfs(&self.directory)?;
+        Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).size)
     }
 
     fn path(&self, name: &str) -> PathBuf {

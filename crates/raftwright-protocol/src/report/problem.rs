@@ -8,11 +8,22 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
-use crate::stats::{DISK_FREE_LOW, Usage};
+use crate::stats::{DISK_FREE_LOW, Stats, Usage};
 use crate::status::{AddressClaim, NodeStatus};
 
 /// A problem is reported if a certificate expires in less than this many seconds (30 days).
 const CERTIFICATE_SECONDS_LOW: i64 = 30 * 86_400;
+
+/// A disk is filling up if it is more than half full, and fewer than this many bytes are free.
+const DISK_FREE_WARNING: u64 = 2_000_000_000;
+
+/// Commits have stalled if none has happened for this many milliseconds while entries were pending.
+/// Shorter delays are reported by their causes, such as a slow disk.
+const COMMIT_WAIT_MS_MAX: u64 = 30_000;
+
+/// Rejections are a problem once they have continued for this many milliseconds. A shorter burst is
+/// backpressure, or the mistake of one client.
+const REJECTING_MS_MAX: u64 = 4 * 60_000;
 
 /// What an operator should do about [`ProblemKind::FilesLost`].
 pub const LOST_FILES_ADVICE: &str = "the process may hold the only copy of its data, so before you \
@@ -123,6 +134,12 @@ pub enum ProblemKind {
     Starved,
     /// The state machine takes a long time for its commands or queries.
     SlowStateMachine,
+    /// The disk still has room, but is going to need more.
+    DiskFilling,
+    /// The member has been rejecting client requests for minutes, although it has a leader.
+    RequestsRejected,
+    /// The member has a leader and pending entries, but none of them is being committed.
+    CommitsStalled,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -189,11 +206,8 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         let details = format!("the median fsync latency is {} ms", stats.sync_p50_us / 1000);
         add(ProblemKind::SlowDisk, "slow disk", &details);
     }
-    if let Some(free) = stats.disk_free
-        && free < DISK_FREE_LOW
-    {
-        let details = format!("{} MiB left", free >> 20);
-        add(ProblemKind::DiskNearlyFull, "disk nearly full", &details);
+    if let Some((kind, summary, details)) = describe_disk_space(stats) {
+        add(kind, summary, &details);
     }
 
     // Parts of the state machine that are close to their limits.
@@ -242,8 +256,44 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
         add(ProblemKind::Backup, &summary, &details);
     }
+    problems.extend(find_lack_of_progress(status));
     problems.extend(super::host::find_problems(&stats.host));
     problems
+}
+
+/// Returns the problems of a member that has a leader, but whose clients still get nowhere.
+fn find_lack_of_progress(status: &NodeStatus) -> Vec<MemberProblem> {
+    let signals = &status.signals;
+    let mut problems = Vec::new();
+    if status.leader.is_none() || status.is_out_of_service() {
+        return problems;
+    }
+    if signals.commit_wait_ms > COMMIT_WAIT_MS_MAX.max(signals.patience_ms()) {
+        let details = format!(
+            "entry {} has been waiting for a majority for {}",
+            status.commit_index.next(),
+            format_seconds(signals.commit_wait_ms)
+        );
+        problems.push(MemberProblem::new(ProblemKind::CommitsStalled, "no commits", &details));
+    }
+    if signals.rejecting_ms >= REJECTING_MS_MAX {
+        let minutes = signals.rejecting_ms / 60_000;
+        let details = format!("it has kept rejecting client requests for {minutes} minutes");
+        let kind = ProblemKind::RequestsRejected;
+        problems.push(MemberProblem::new(kind, "requests rejected", &details));
+    }
+    problems
+}
+
+/// Returns the kind, summary and details of the problem if the disk is running out of space.
+fn describe_disk_space(stats: &Stats) -> Option<(ProblemKind, &'static str, String)> {
+    let free = stats.disk_free?;
+    let details = format!("{} MiB left", free >> 20);
+    if free < DISK_FREE_LOW {
+        return Some((ProblemKind::DiskNearlyFull, "disk nearly full", details));
+    }
+    let is_filling = free < DISK_FREE_WARNING && stats.disk_size.is_none_or(|size| free < size / 2);
+    is_filling.then_some((ProblemKind::DiskFilling, "disk filling", details))
 }
 
 /// Returns the kind, summary and details of the problem if the member's files are corrupt or lost.
@@ -325,4 +375,62 @@ fn describe_divergence(status: &NodeStatus) -> Option<(ProblemKind, &'static str
             (ProblemKind::StateDiffers, "states differ", details)
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use raftwright_core::NodeId;
+
+    use super::*;
+    use crate::health::{Severity, diagnose_alone};
+    use crate::stats::complete_status;
+    use crate::{KnownMember, MembershipState};
+
+    /// Returns the findings about a member that is healthy except for `change`.
+    fn findings(change: impl FnOnce(&mut NodeStatus)) -> Vec<(ProblemKind, Severity)> {
+        let (id, address) = (Some(NodeId(1)), ":9990".to_owned());
+        let mut status = NodeStatus {
+            id,
+            cluster: Some(1),
+            membership_state: MembershipState::Member,
+            leader: Some((NodeId(1), address.clone())),
+            members: vec![KnownMember { id, address, voter: true, ..KnownMember::default() }],
+            ..NodeStatus::default()
+        };
+        change(&mut status);
+        let stats = (*status.stats).clone();
+        complete_status(&mut status, stats, 1000);
+        diagnose_alone(&status).iter().map(|it| (it.kind, it.severity)).collect()
+    }
+
+    #[test]
+    fn a_filling_disk_is_reported_early_but_a_small_empty_one_is_not() {
+        let with = |free_mb: u64, size_mb: u64| {
+            findings(|status| {
+                status.stats.disk_free = Some(free_mb * 1_000_000);
+                status.stats.disk_size = Some(size_mb * 1_000_000);
+            })
+        };
+        assert_eq!([with(2_000, 100_000), with(900, 1_000)], [[], []]);
+        let warning = [(ProblemKind::DiskFilling, Severity::Warning)];
+        assert_eq!([with(1_999, 100_000), with(499, 1_000)], [warning, warning]);
+        assert_eq!(with(200, 1_000), [(ProblemKind::DiskNearlyFull, Severity::Critical)]);
+    }
+
+    #[test]
+    fn a_store_is_reported_at_four_fifths_of_its_quota() {
+        let usage = |bytes| Usage { what: "map".into(), bytes, bytes_max: 100, evicts: false };
+        let with = |bytes| findings(|status| status.stats.usage = vec![usage(bytes)]);
+        assert_eq!(with(79), []);
+        assert_eq!(with(80), [(ProblemKind::StateNearlyFull, Severity::Warning)]);
+    }
+
+    #[test]
+    fn only_lasting_rejections_and_stalls_are_problems() {
+        let rejecting = |ms| findings(|status| status.signals.rejecting_ms = ms);
+        let waiting = |ms| findings(|status| status.signals.commit_wait_ms = ms);
+        assert_eq!([rejecting(200_000), waiting(20_000)], [[], []]);
+        assert_eq!(rejecting(240_000), [(ProblemKind::RequestsRejected, Severity::Warning)]);
+        assert_eq!(waiting(31_000), [(ProblemKind::CommitsStalled, Severity::Critical)]);
+    }
 }

@@ -23,6 +23,11 @@ pub struct Signals {
     /// A lower bound for how long the oldest unapplied entry has been committed. Zero if there is no
     /// such entry.
     pub apply_wait_ms: u64,
+    /// How long the member has had a leader and uncommitted entries without seeing a commit.
+    pub commit_wait_ms: u64,
+    /// How long the member has kept rejecting client requests while it had a leader. Zero if it has
+    /// not rejected any recently.
+    pub rejecting_ms: u64,
     /// Why writes were rejected for lack of space in the last few seconds, if any were.
     pub rejected_writes: Option<String>,
     /// Describes a corrupt file of the state machine or the log, which a scrub or a read has found.

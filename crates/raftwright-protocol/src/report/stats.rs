@@ -152,6 +152,9 @@ pub struct Stats {
     /// Free space on the data directory's file system, in bytes. `None` before the first check, or
     /// if the file system does not report a size.
     pub disk_free: Option<u64>,
+    /// Size of that file system in bytes, if it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_size: Option<u64>,
     /// Number of repairs whose corrupt files are still kept in the data directory, as counted at
     /// the last startup or repair.
     pub repairs: u64,
@@ -222,9 +225,10 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns `true` if this part uses at least 90% of its limit.
+    /// Returns `true` if this part uses at least 80% of its limit, or 90% if it evicts.
     #[must_use]
     pub const fn is_high(&self) -> bool {
-        self.bytes as u128 * 10 >= self.bytes_max as u128 * 9
+        let tenths = if self.evicts { 9 } else { 8 };
+        self.bytes as u128 * 10 >= self.bytes_max as u128 * tenths
     }
 }

@@ -130,6 +130,9 @@ impl Replica {
             last_log_id: self.raft.last_log_id(),
             leader: self.raft.leader(),
         });
+        if matches!(item, RefusedItem::Client { .. }) {
+            self.signals.note_rejection(now);
+        }
         self.refusals.note(now, ReplicaRefusal { item, state });
     }
 

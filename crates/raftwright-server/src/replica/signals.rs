@@ -35,6 +35,10 @@ const REJECTED_WRITE_MS: u64 = 10_000;
 /// second, so after a longer gap it has either been accepted or exited.
 const REJECTED_CONNECTION_MS: u64 = 4_000;
 
+/// Rejections of client requests belong to one series if they are at most this many milliseconds
+/// apart. This includes a client that retries once a minute.
+const REJECTION_GAP_MS: u64 = 90_000;
+
 /// The history that is needed to tell how long something has been going on.
 #[derive(Debug, Default)]
 pub(super) struct SignalHistory {
@@ -42,6 +46,10 @@ pub(super) struct SignalHistory {
     next_sample_at: Time,
     /// The commit index at each sample at which it had advanced, oldest first.
     commits: VecDeque<(Time, Index)>,
+    /// Since when there have been a leader and uncommitted entries at this commit index.
+    pending: Option<(Time, Index)>,
+    /// The times of the first and the last rejection in the latest series.
+    rejections: Option<(Time, Time)>,
     /// Since when there has been no outbound connection, for each peer without one.
     disconnected_since: BTreeMap<NodeId, Time>,
     /// The followers of this member in `term`. Empty unless this member is the leader.
@@ -78,6 +86,17 @@ impl SignalHistory {
         }
     }
 
+    /// Returns the times of the first and the last rejection, unless the series has ended.
+    fn current_rejections(&self, now: Time) -> Option<(Time, Time)> {
+        self.rejections.filter(|(_, last)| now - *last <= REJECTION_GAP_MS)
+    }
+
+    /// Records that a client's request was rejected.
+    pub(super) fn note_rejection(&mut self, now: Time) {
+        let first = self.current_rejections(now).map_or(now, |(first, _)| first);
+        self.rejections = Some((first, now));
+    }
+
     /// Returns a lower bound for how long the entry after `reached` has been committed.
     fn wait_after(&self, now: Time, reached: Index) -> u64 {
         let sample = self.commits.iter().find(|(_, commit)| *commit > reached);
@@ -102,6 +121,13 @@ impl Replica {
             }
             history.commits.push_back((now, status.commit_index));
         }
+
+        // A missing leader is reported as such. Its effects must not outlast it.
+        let has_leader = status.leader.is_some();
+        let commit = status.commit_index;
+        let pending = history.pending.filter(|(_, at)| *at == commit).unwrap_or((now, commit));
+        history.pending = (has_leader && status.last_log_id.index > commit).then_some(pending);
+        history.rejections = history.rejections.filter(|_| has_leader);
 
         // A peer that has never been connected has caused no call of `note_link`.
         history.disconnected_since.retain(|id, _| expected.contains(id));
@@ -140,10 +166,13 @@ impl Replica {
             }
             contact
         };
+        let pending = history.pending.filter(|(_, commit)| *commit == status.commit_index);
         fill!(Signals {
             election_timeout_ms: history.election_timeout,
             contacts: self.expected_peers().map(contact).collect(),
             apply_wait_ms: history.wait_after(now, self.machine.applied()),
+            commit_wait_ms: pending.map_or(0, |(since, _)| now - since),
+            rejecting_ms: history.current_rejections(now).map_or(0, |(first, last)| last - first),
             rejected_writes: self.rejected_writes(now),
             corrupt_file: self.corrupt_file(),
             awaits_repair: self.machine.is_blocked(),

@@ -407,7 +407,7 @@ impl<'a> Reactor<'a> {
             // The job began before the loss, so its result says nothing about the files.
             ReactorEvent::Snapshot(_) if self.has_lost_files() => {}
             ReactorEvent::LogDamaged(what) => self.handle_log_damage(what),
-            ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
+            ReactorEvent::Disk { used, free, total } => self.handle_disk_space(used, free, total),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
                     member.handle_segment_made(now, result, LogSpace::of(&workers.spares));
@@ -533,9 +533,10 @@ impl<'a> Reactor<'a> {
         self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
-    fn handle_disk_space(&mut self, used: u64, free: Space) {
+    fn handle_disk_space(&mut self, used: u64, free: Space, total: Space) {
         let observed = &self.context.observed;
         observed.disk_used.store(used, Ordering::Relaxed);
+        observed.disk_size.store(total.as_limit(), Ordering::Relaxed);
         observed.disk_free.store(free.as_limit(), Ordering::Relaxed);
         if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
             member.note_log_space(LogSpace::of(&workers.spares));

@@ -83,7 +83,9 @@ impl Helper {
         self.spares.fit_to_disk(self.free_space());
         let free = self.free_space();
         self.state_files.set_free_space(free);
-        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free }
+        // Without the size, the diagnosis judges by the free space alone.
+        let total = self.disk.total_space().unwrap_or(Space::Unknown);
+        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free, total }
     }
 
     /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.

@@ -150,6 +150,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::LostEntries
         | Kind::DiskNearlyFull
         | Kind::WritesRejected
+        | Kind::CommitsStalled
         | Kind::Standby => Severity::Critical,
         _ => Severity::Warning,
     }
@@ -180,7 +181,9 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "keep the data directories, and compare the members with raft verify"
         }
         Kind::DiskHangs | Kind::SlowDisk => "check the member's disk, and what else is using it",
-        Kind::DiskNearlyFull => "free some disk space, or enlarge the volume",
+        Kind::CommitsStalled => "check the disks and the network of all voters",
+        Kind::RequestsRejected => "see the reasons with raft why, and the clients with raft top",
+        Kind::DiskNearlyFull | Kind::DiskFilling => "free some disk space, or enlarge the volume",
         Kind::StateNearlyFull | Kind::HistoryShortened => "delete data, or raise the limit",
         Kind::WritesRejected => "delete data, raise the limit, or free some disk space",
         Kind::BadLink => "check the network between these members, or raise the election timeout",

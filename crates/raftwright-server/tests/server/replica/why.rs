@@ -140,3 +140,46 @@ fn a_request_before_the_question_in_the_log_is_reported_as_applied() {
     let answer = fixture.answer(asked);
     assert!(matches!(answer, Some(Answer::Refused(_))), "{answer:?}");
 }
+
+#[test]
+fn a_series_of_rejections_is_measured_until_it_ends() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    for sequence in 1..=5 {
+        fixture.now += 60_000;
+        fixture.ask(write(session, sequence, b"too much"));
+    }
+    assert_eq!(diagnosis(&mut fixture).status.signals.rejecting_ms, 240_000);
+    fixture.now += 100_000;
+    assert_eq!(diagnosis(&mut fixture).status.signals.rejecting_ms, 0);
+}
+
+#[test]
+fn the_wait_for_a_commit_is_measured_only_while_entries_are_pending() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let wait_after = |fixture: &mut Fixture, ms| {
+        fixture.now += ms;
+        diagnosis(fixture).status.signals.commit_wait_ms
+    };
+    assert_eq!(wait_after(&mut fixture, 40_000), 0);
+    fixture.now += 1_000;
+    fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    assert_eq!(wait_after(&mut fixture, 40_000), 40_000);
+    fixture.matched(N2, 3);
+    assert_eq!(wait_after(&mut fixture, 0), 0);
+}
+
+#[test]
+fn sizes_are_reported_while_the_state_machine_is_busy() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let idle = fixture.replica.status().stats.usage;
+    fixture.is_slow = true;
+    fixture.ask(write(session, 1, b"a"));
+    fixture.persisted();
+    fixture.matched(N2, 3);
+    assert!(fixture.replica.is_machine_busy() && !idle.is_empty());
+    assert_eq!(fixture.replica.status().stats.usage, idle);
+}
