@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
     Cluster, Ended, Server, address_list, append, free_ports, messages_at_the_end, raft, run,
 };
@@ -186,6 +187,24 @@ fn a_member_can_move_to_another_address() {
     cluster.start_all();
     let all = messages_at_the_end(&cluster);
     assert_eq!(all[..4], ["precious", "connected", "count", "two-of-three"], "{all:?}");
+}
+
+#[test]
+fn a_member_that_runs_at_an_unexpected_address_is_reported() {
+    let cluster = Cluster::start(3);
+    let server = &cluster.servers[cluster.follower()];
+    append(&cluster.test_dir, "connected", server.port);
+    let [port] = free_ports();
+    let (old, new) = (server.address(), format!(":{port}"));
+    let status = || run(&cluster.test_dir, raft(["status", "--endpoints", &cluster.list])).out;
+
+    member(&cluster, &["update", &old, &new]).exits(0);
+    let finding = format!(
+        "{new}: wrong address: the cluster expects it at this address, but it runs at {old}"
+    );
+    wait_until("the address is reported", || status().contains(&finding));
+    member(&cluster, &["update", &new, &old]).exits(0);
+    wait_until("the finding has cleared", || !status().contains("wrong address"));
 }
 
 #[test]

@@ -140,6 +140,8 @@ pub enum ProblemKind {
     RequestsRejected,
     /// The member has a leader and pending entries, but none of them is being committed.
     CommitsStalled,
+    /// The server runs at a different address than the configuration lists for it.
+    WrongAddress,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -175,6 +177,10 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
              a member at {address}"
         );
         add(ProblemKind::TwoClusters, "two clusters", &details);
+    }
+    if let Some(actual) = &status.signals.other_address {
+        let details = format!("the cluster expects it at this address, but it runs at {actual}");
+        add(ProblemKind::WrongAddress, "wrong address", &details);
     }
     if let Some((kind, summary, details)) = describe_damage(status) {
         add(kind, summary, &details);

@@ -30,6 +30,9 @@ pub struct Signals {
     pub rejecting_ms: u64,
     /// Why writes were rejected for lack of space in the last few seconds, if any were.
     pub rejected_writes: Option<String>,
+    /// The address at which the server runs, if the configuration lists a different one that is not
+    /// known to lead to this server.
+    pub other_address: Option<String>,
     /// Describes a corrupt file of the state machine or the log, which a scrub or a read has found.
     pub corrupt_file: Option<String>,
     /// Whether the member cannot apply entries or serve reads until that file has been repaired. It

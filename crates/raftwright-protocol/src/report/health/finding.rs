@@ -169,6 +169,10 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Unreachable | Kind::StaleLeader => {
             "check the network and the firewalls between these members, in both directions"
         }
+        Kind::WrongAddress => {
+            "restart the server at the expected address, or change that address with raft member \
+             update. If the server runs on a copy of a data directory, stop it"
+        }
         Kind::ConnectionsRejected => "read the member's log, and check whether it is running twice",
         Kind::Behind | Kind::NotApplied => {
             "if the member does not catch up, check its disk, its CPU load and its network"

@@ -57,6 +57,8 @@ pub(super) struct Moves {
     wait: Option<Wait>,
     /// `true` once a peer has dialed this member at the address that it was started with.
     is_dialled_here: bool,
+    /// The address at which a peer last reached this member.
+    reached_at: Option<String>,
     /// Time until which this member looks for moved peers in its list of initial members.
     search_until: Time,
     /// New addresses of peers that are not in the configuration yet.
@@ -344,6 +346,7 @@ impl Member {
             return;
         }
         self.moves.is_dialled_here |= self.settings.is_own_address(&to.address);
+        self.moves.reached_at = Some(to.address.clone());
         if self.moves.wait.take().is_some() {
             let membership = self.members().clone();
             self.dial_members(now, &membership);
@@ -420,6 +423,16 @@ impl Member {
                 self.actions.push(Action::Log(Notice::Warning(what)));
             }
         }
+    }
+
+    /// Returns the address of this server if the configuration lists another one for it. Existing
+    /// connections hide such a mistake until they break. An address at which a peer has reached this
+    /// server is only another name for it.
+    pub(super) fn unexpected_address(&self) -> Option<String> {
+        let expected = &self.members().members.get(&self.me.id)?.address;
+        let is_right = self.settings.is_own_address(expected)
+            || self.moves.reached_at.as_ref().is_some_and(|it| is_same_address(it, expected));
+        (!is_right).then(|| self.settings.address.to_string())
     }
 
     /// Logs a problem that can be fixed by changing this member's configured address to the address

@@ -222,6 +222,7 @@ impl Member {
             let status = &mut report.status;
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
+            status.signals.other_address = self.unexpected_address();
             status.snapshots.transfers = self.transfers();
             self.add_member_data(&mut status.members);
             // Refresh the free disk space, so that the next status report is up to date.
