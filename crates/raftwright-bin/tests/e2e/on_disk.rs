@@ -11,6 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
+use raftwright_testkit::e2e::health::metric;
 use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::{start, wait_until};
 use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
@@ -295,6 +296,27 @@ fn a_damaged_value_is_an_error_and_ends_a_response_that_has_begun() {
     let mut client = Http2::open(port, 1 << 30);
     let stream = client.call("KV/Range", &all_keys());
     assert_eq!(client.wait_for(RST_STREAM).stream, stream);
+}
+
+#[test]
+fn the_only_member_reports_a_corrupt_value_and_restarts_with_the_other_keys() {
+    let mut cluster = on_disk(1);
+    cluster.servers[0].add_arguments(&["--snapshot-bytes", "1MiB"]);
+    let port = start(&mut cluster)[0];
+    let all = pairs(0..300, "a", 20_000);
+    put_all(port, &all, 0);
+    restart(&mut cluster, 0, port);
+    damage_value(&cluster, 0, "<a90>");
+    // No client reads the value, so the scrub has to find it.
+    cluster.servers[0].process().wait_err("reads of this data fail on this member");
+    wait_until("it is reported", || at_member(&cluster, 0, "why").out.contains("corrupt file"));
+    assert_eq!(metric(port, "raft_damaged"), 1);
+
+    cluster.servers[0].terminate();
+    cluster.servers[0].start(&cluster.test_dir).wait_err("listening at");
+    wait_until("it serves", || ask_range(port, json!({ "limit": 1 }))["error"].is_null());
+    assert_eq!(ask_range(port, json!({ "count_only": true }))["count"], "300");
+    assert!(list(port, json!({ "limit": 70 })) == all[..70]);
 }
 
 #[test]

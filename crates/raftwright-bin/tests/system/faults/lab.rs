@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use raftwright::client::{Client, ClientOptions};
+use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
     Ca, Cluster, Pidfd, Server, Signal, Tracer, Wire, free_ports, isolate_thread, raft, run, shell,
@@ -21,6 +22,9 @@ use super::surfaces;
 
 /// The position of the member that gets the faults.
 pub(super) const VICTIM: usize = 2;
+
+/// The position of the member that also gets the faults that hit a majority.
+pub(super) const SECOND_VICTIM: usize = 1;
 
 /// The election timeout of all members.
 pub(super) const ELECTION_TIMEOUT_MS: u64 = 2000;
@@ -105,6 +109,13 @@ impl Lab {
         run(&self.cluster.test_dir, command).exits(0);
     }
 
+    /// Runs a script on the disk of each of the two victims. Their data directories are named `data`.
+    pub(super) fn shell_on_majority(&self, script: &str) {
+        for at in [SECOND_VICTIM, VICTIM] {
+            self.shell(&format!("cd disk-{at} && {script}"));
+        }
+    }
+
     // ---- requests -------------------------------------------------------------------------------
 
     /// Repeats a `raft` command until it succeeds, because the cluster may be electing a leader.
@@ -151,6 +162,13 @@ impl Lab {
         });
     }
 
+    /// Runs a `raft` command that may fail. Returns `true` if the victim then reports this kind.
+    fn is_reported_after(&self, line: &str, kind: &str) -> bool {
+        let endpoint = self.cluster.servers[0].address();
+        run(&self.cluster.test_dir, raft(line.split(' ').chain(["--endpoints", &endpoint])));
+        surfaces::victim_reports(self, kind)
+    }
+
     pub(super) fn replace_member(&mut self) {
         let address = self.victim().address();
         self.ask_others(&format!("member replace {address} {address}"));
@@ -171,6 +189,54 @@ impl Lab {
     pub(super) fn restart(&mut self) {
         self.kill();
         self.start_server(VICTIM);
+    }
+
+    pub(super) fn stop(&mut self, members: &[usize]) {
+        members.iter().for_each(|at| self.cluster.servers[*at].kill());
+    }
+
+    pub(super) fn start_again(&mut self, members: &[usize]) {
+        members.iter().for_each(|at| self.start_server(*at));
+    }
+
+    /// Runs [`Self::shell_on_majority`] while the two victims are stopped.
+    pub(super) fn restart_majority(&mut self, script: &str) {
+        self.stop(&[SECOND_VICTIM, VICTIM]);
+        self.shell_on_majority(script);
+        self.start_again(&[SECOND_VICTIM, VICTIM]);
+    }
+
+    /// Makes a command wait for a value that the victim has to read from a disk that never responds.
+    pub(super) fn stall_state_machine(&mut self) {
+        self.ask_victim(&format!("put large {}", "x".repeat(100_000)));
+        self.ask_victim("get large");
+        self.ask_victim("backup snapshot");
+        self.trace("pread64:delay_enter=600s");
+        wait_until("the command is slow", || {
+            self.is_reported_after("put large new --if-value old", "slow_state_machine")
+        });
+    }
+
+    /// Flips a bit of a value in the victim's memory, and compares the state hashes. This is repeated
+    /// if the victim has moved the value to its disk in the meantime.
+    pub(super) fn corrupt_memory(&mut self) {
+        let script = self.cluster.test_dir.join("flip_memory.py");
+        fs::write(script, include_str!("flip_memory.py")).expect("written");
+        wait_until("the hashes differ", || {
+            self.markers += 1;
+            let value = format!("value-in-memory-{}", self.markers);
+            self.ask_others(&format!("put {} {value}", self.markers));
+            // Only the state may change, so wait until no member needs the log entry any more.
+            for server in &self.cluster.servers[..VICTIM] {
+                self.ask(&format!("get {}", self.markers), &server.address());
+            }
+            // The previous round may have taken effect by now, and the victim then serves nothing.
+            let get =
+                raft(["get", &self.markers.to_string(), "--endpoints", &self.victim().address()]);
+            run(&self.cluster.test_dir, get);
+            self.shell(&format!("python3 flip_memory.py $PID {value}"));
+            self.is_reported_after("verify", "diverged")
+        });
     }
 
     /// Changes the victim's data directory while the victim is stopped, and starts it without a
@@ -244,6 +310,26 @@ impl Lab {
                 file.write_all_at(&[bytes[at] ^ 1], at as u64).expect("written");
             }
         }
+    }
+
+    /// Commits a write on the victim and on one peer, whose disk then silently loses it. The two peers
+    /// continue without the write.
+    pub(super) fn lose_write_that_victim_has(&mut self) {
+        self.stop(&[1]);
+        let marker = self.put_marker();
+        // This write records on disk that the previous one is committed.
+        self.put_marker();
+        self.stop(&[0, VICTIM]);
+        Block::with(&marker, self.cluster.servers[0].dir()).forget();
+        self.start_again(&[0, 1]);
+        self.ask_others("put key value");
+        self.start_again(&[VICTIM]);
+    }
+
+    pub(super) fn add_backup(&mut self) {
+        self.shell("mkdir backup");
+        let target = self.cluster.test_dir.join("backup").display().to_string();
+        self.cluster.servers.iter_mut().for_each(|it| it.add_arguments(&["--backup", &target]));
     }
 
     pub(super) fn add_certificate(&mut self) {

@@ -4,7 +4,7 @@
 //! Each row of [`FAULTS`] gets its own cluster of three, and injects its fault twice: into a follower
 //! of the idle cluster, and into the leader of the busy cluster. Each time, every surface must name
 //! the victim and no other member, the other members must be ready, and all findings must clear
-//! after the repair.
+//! after the repair. If the fault also hits a second member, every surface must report quorum loss.
 //!
 //! To cover another fault, add a row. To run only some rows, set `FAULT` to a part of their names.
 
@@ -17,7 +17,7 @@ use std::{env, thread};
 use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::{Load, Signal, require};
 
-use lab::{Lab, VICTIM};
+use lab::{Lab, SECOND_VICTIM, VICTIM};
 
 /// One fault, and how it must be reported.
 struct Fault {
@@ -27,6 +27,10 @@ struct Fault {
     kinds: &'static [&'static str],
     /// Whether `/readyz` of the victim must succeed. `None` if that depends on the moment.
     is_ready: Option<bool>,
+    /// Whether the fault also hits [`SECOND_VICTIM`], so that the cluster has no quorum.
+    hits_majority: bool,
+    /// Whether the fault loses acknowledged writes. The load then starts after it.
+    loses_writes: bool,
     /// Runs once before the servers start.
     prepare: fn(&mut Lab),
     inject: fn(&mut Lab),
@@ -38,6 +42,8 @@ const WARNING: Fault = Fault {
     name: "",
     kinds: &[],
     is_ready: Some(true),
+    hits_majority: false,
+    loses_writes: false,
     prepare: |_| {},
     inject: |_| {},
     repair: |_| {},
@@ -92,7 +98,76 @@ const FAULTS: &[Fault] = &[
         repair: Lab::stop_pausing,
         ..WARNING
     },
+    Fault {
+        name: "slow state machine",
+        kinds: &["slow_state_machine"],
+        is_ready: None,
+        prepare: |lab| lab.cluster.servers[VICTIM].add_arguments(&["--cache", "64KiB"]),
+        inject: Lab::stall_state_machine,
+        repair: |lab| {
+            lab.stop_tracing();
+            lab.restart();
+        },
+        ..WARNING
+    },
     Fault { name: "no fault", ..WARNING },
+    Fault {
+        name: "crash of a majority",
+        kinds: &["no_response"],
+        hits_majority: true,
+        inject: |lab| lab.stop(&[SECOND_VICTIM, VICTIM]),
+        repair: |lab| lab.start_again(&[SECOND_VICTIM, VICTIM]),
+        ..OUTAGE
+    },
+    Fault {
+        name: "lost disks of a majority",
+        kinds: &["wrong_server"],
+        hits_majority: true,
+        inject: |lab| lab.restart_majority("mv data old"),
+        repair: |lab| lab.restart_majority("rm -r data && mv old data"),
+        ..OUTAGE
+    },
+    Fault {
+        name: "renamed directories of a majority",
+        kinds: &["files_lost"],
+        hits_majority: true,
+        inject: |lab| lab.shell_on_majority("mv data old"),
+        repair: |lab| lab.restart_majority("mv old data"),
+        ..OUTAGE
+    },
+    Fault {
+        name: "diverged log",
+        kinds: &["diverged"],
+        loses_writes: true,
+        inject: Lab::lose_write_that_victim_has,
+        repair: |lab| {
+            lab.kill();
+            lab.shell("rm -r $DIR");
+            lab.restart();
+            lab.replace_member();
+        },
+        ..OUTAGE
+    },
+    Fault {
+        name: "state hash mismatch",
+        kinds: &["diverged"],
+        inject: Lab::corrupt_memory,
+        repair: |lab| lab.ask_others(&format!("member resync {}", lab.victim().address())),
+        ..OUTAGE
+    },
+    Fault {
+        name: "failing backup",
+        kinds: &["backup"],
+        prepare: Lab::add_backup,
+        // Only the leader writes the backup.
+        inject: |lab| {
+            lab.move_leader(VICTIM);
+            lab.shell("mount --bind -o ro backup backup");
+            lab.write_until_reported("backup");
+        },
+        repair: |lab| lab.shell("umount --lazy backup"),
+        ..WARNING
+    },
     Fault {
         name: "corrupt store file",
         kinds: &["corrupt_file", "damaged"],
@@ -267,6 +342,15 @@ const FAULTS: &[Fault] = &[
         ..OUTAGE
     },
     Fault {
+        name: "filling disk",
+        kinds: &["disk_filling"],
+        inject: |lab| {
+            lab.shell("mount -o remount,size=800m $DIR/.. && fallocate -l 400m $DIR/../other");
+        },
+        repair: |lab| lab.shell("rm $DIR/../other && mount -o remount,size=4g $DIR/.."),
+        ..WARNING
+    },
+    Fault {
         name: "nearly full disk",
         kinds: &["disk_nearly_full"],
         inject: |lab| lab.shell("mount -o remount,size=250m $DIR/.."),
@@ -313,7 +397,7 @@ const CONCURRENT_ROWS: usize = 8;
 
 #[test]
 fn every_surface_names_the_faulty_member() {
-    require(&["iptables", "openssl", "prlimit", "promtool", "strace"]);
+    require(&["iptables", "openssl", "prlimit", "promtool", "python3", "strace"]);
     let filter = env::var("FAULT").unwrap_or_default();
     let rows = Mutex::new(FAULTS.iter().filter(|fault| fault.name.contains(&filter)));
     let failed = Mutex::new(Vec::new());
@@ -336,10 +420,14 @@ fn check(fault: &Fault) {
     surfaces::wait_until_healthy(&lab);
     for is_busy in [false, true] {
         lab.move_leader(if is_busy { VICTIM } else { 0 });
-        let load = is_busy.then(|| Load::start(&lab.cluster.running(), 1));
+        let start_load = |lab: &Lab| is_busy.then(|| Load::start(&lab.cluster.running(), 1));
+        let load = if fault.loses_writes { None } else { start_load(&lab) };
         (fault.inject)(&mut lab);
+        let load = load.or_else(|| start_load(&lab));
         if fault.kinds.is_empty() {
             surfaces::assert_stays_healthy(&lab);
+        } else if fault.hits_majority {
+            surfaces::wait_until_quorum_loss_is_reported(&lab, fault.kinds);
         } else {
             surfaces::wait_until_reported(&lab, fault.kinds, fault.is_ready);
         }

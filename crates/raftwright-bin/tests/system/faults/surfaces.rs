@@ -13,7 +13,7 @@ use raftwright_testkit::e2e::health::depends_on_load;
 use raftwright_testkit::e2e::{TIMEOUT, raft, run, shell};
 use serde_json::{Value, json};
 
-use super::lab::{ELECTION_TIMEOUT_MS, Lab, VICTIM};
+use super::lab::{ELECTION_TIMEOUT_MS, Lab, SECOND_VICTIM, VICTIM};
 
 /// The member and the kind of each finding. The member is empty if the finding is about the cluster.
 type Findings = BTreeSet<(String, String)>;
@@ -45,7 +45,34 @@ pub(super) fn wait_until_reported(lab: &Lab, kinds: &[&str], is_ready: Option<bo
         // The console runs on a member, so a fault of the network also hides the victim from it.
         let hidden: &[&str] = if is_ready == Some(true) { &[] } else { &["no_response"] };
         check_console(lab, |it| names_victim(it, hidden))?;
-        assert_alert_fires(lab, &series);
+        assert_alert_fires(lab, &series, "", &victim);
+        Ok(())
+    });
+}
+
+/// Waits for a moment at which no member is ready, and every surface reports that there is no leader.
+/// The surfaces that query all members must also name both victims with one of `kinds`.
+pub(super) fn wait_until_quorum_loss_is_reported(lab: &Lab, kinds: &[&str]) {
+    let address = |at: usize| lab.cluster.servers[at].address();
+    let has = |findings: &Findings, member: &str, kind: &str| {
+        findings.contains(&(member.to_owned(), kind.to_owned()))
+    };
+    let is_explained = |findings: &Findings| {
+        let is_named = |at| kinds.iter().any(|kind| has(findings, &address(at), kind));
+        has(findings, "", "no_leader")
+            && is_named(VICTIM)
+            && is_named(SECOND_VICTIM)
+            && findings.iter().all(|(member, _)| *member != address(0))
+    };
+    wait(lab, || {
+        let series = scrape(lab);
+        check("the metrics", of_series(&series), |it| has(it, &address(0), "no_leader"))?;
+        (0..3).try_for_each(|at| check_readiness(lab, at, false))?;
+        for verb in ["status", "why"] {
+            check(verb, of_command(lab, verb)?, is_explained)?;
+        }
+        check_console(lab, is_explained)?;
+        assert_alert_fires(lab, &series, r#",severity="critical",kind="no_leader""#, &address(0));
         Ok(())
     });
 }
@@ -190,19 +217,20 @@ fn of_series(series: &BTreeSet<String>) -> Findings {
     series.iter().map(|series| (label(series, "member"), label(series, "kind"))).collect()
 }
 
-/// Checks that the shipped rules fire about the victim, and no other member, if these series last.
-fn assert_alert_fires(lab: &Lab, series: &BTreeSet<String>) {
+/// Checks that the shipped rules fire about `member`, and no other member, if these series last.
+/// `labels` restricts the check to some alerts.
+fn assert_alert_fires(lab: &Lab, series: &BTreeSet<String>, labels: &str, member: &str) {
     let input = series.iter().map(|series| json!({ "series": series, "values": "1+0x5" }));
-    let victim = format!("{{member=\"{}\"}}", lab.victim().address());
+    let member = format!("{{member=\"{member}\"}}");
     let test = json!({
         "rule_files": [raftwright_testkit::in_project("packaging/alerts.yml")],
         "tests": [{
             "interval": "1m",
             "input_series": Vec::from_iter(input),
             "promql_expr_test": [{
-                "expr": r#"group by (member) (ALERTS{alertstate="firing"})"#,
+                "expr": format!(r#"group by (member) (ALERTS{{alertstate="firing"{labels}}})"#),
                 "eval_time": "3m",
-                "exp_samples": [{ "labels": victim, "value": 1 }],
+                "exp_samples": [{ "labels": member, "value": 1 }],
             }],
         }],
     });
