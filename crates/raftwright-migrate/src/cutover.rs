@@ -120,7 +120,7 @@ pub enum Probe {
 }
 
 /// A progress event of a cutover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The standby has not finished its initial import yet.
     Importing,
@@ -136,8 +136,8 @@ pub enum Progress {
     Lifted,
     /// The cutover failed and was aborted. The source accepts writes again.
     Aborted,
-    /// The cutover failed, and so did the abort. The source may still be fenced.
-    NotAborted,
+    /// The cutover failed, and so did the abort, for this reason. The source may still be fenced.
+    NotAborted(String),
 }
 
 /// The result of the checks before a cutover.
@@ -234,7 +234,7 @@ pub async fn cutover<S: Source>(
         match abort_after_failure(cluster, connect, epoch, error).await {
             Ok(false) => {}
             Ok(true) => operator.report(Progress::Aborted),
-            Err(_) => operator.report(Progress::NotAborted),
+            Err(why) => operator.report(Progress::NotAborted(why.to_string())),
         }
     }
     result

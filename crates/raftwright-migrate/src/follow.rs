@@ -104,6 +104,7 @@ pub async fn follow<S: Source>(
         let new_problem = match read_following(cluster).await {
             Err(Error::Promoted) => return log(&Error::Promoted),
             Err(error @ Error::Diverged(_)) if logged.as_ref() != Some(&error) => Some(error),
+            // The divergence is already logged, or the standby has no leader, which it reports.
             Err(_) => None,
             Ok(before) => {
                 let Err(error) = follower.follow_member(&connect).await;

@@ -207,6 +207,7 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
                 );
                 notice::emit(&Notice::Fact(what));
             }
+            // The first failure was logged.
             Err(_) => {}
         }
         if is_cancelled() {

@@ -1,7 +1,8 @@
 //! The rule that production code does not discard an error without stating why that is harmless.
 //!
 //! The rule sees tokens, not types. It therefore recognizes a `Result` by the name of the function
-//! that returned it. A reviewer must still check each `match` that has an `Err(_)` arm.
+//! that returned it. An `Err(_)` arm counts if it does nothing, or only yields an empty value. A
+//! reviewer must still check the arms that replace the error with another one.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +35,10 @@ const ADAPTERS: &str = "and_then as_mut as_ref clone into_iter map map_err or_el
 /// Methods of the standard library that return an `Option`, whatever our own functions of the same
 /// name return.
 const OPTIONAL: &str = "file_name find first get last max min next remove replace take";
+
+/// Bodies of a `match` arm that leave no trace of an error, without spaces.
+const SILENT_ARMS: &str = "() 0 None Ok(()) Ok(None) Ok(false) Ok(true) continue false \
+    return returnNone returnOk(()) returnOk(None) returnfalse returntrue true";
 
 /// Checks that each discarded error has a comment directly above its statement.
 pub(crate) fn discarded_errors_are_explained(tree: &Tree) -> Vec<Finding> {
@@ -121,9 +126,13 @@ impl Code<'_> {
         let (what, discards) = match (before, word, next) {
             (".", _, "(") => (format!("`.{word}()`"), self.method_discards(at)),
             (":", "ok" | "exists", ")") => (format!("`{word}`"), true),
+            (_, "Err", "(") => ("`Err(_)`".to_owned(), self.is_silent_arm(at)),
             ("let", "Ok", "(") => {
                 let end = self.find_outside_brackets(at, &["else", "{", "&", ";"]);
-                ("`let Ok`".to_owned(), is_in(FILE_ACCESS, self.producer(end)))
+                let name = self.producer(end);
+                // Unlike `let … else`, an `if let` needs no branch for the error.
+                let is_dropped = self.text(at.wrapping_sub(2)) == "if" && self.can_fail(name);
+                ("`let Ok`".to_owned(), is_dropped || is_in(FILE_ACCESS, name))
             }
             (_, "drop", "(") if before != "fn" => {
                 let end = self.find_outside_brackets(at + 2, &[]);
@@ -158,6 +167,30 @@ impl Code<'_> {
             "is_ok" | "is_ok_and" | "is_err" | "flatten" => is_in(FILE_ACCESS, producer()),
             _ => false,
         }
+    }
+
+    /// Returns `true` if the function with this name returns an error that matters.
+    fn can_fail(&self, name: &str) -> bool {
+        self.fallible.contains(name) && !is_in(CONVERSIONS, name) && !is_in(CHANNELS, name)
+    }
+
+    /// Returns `true` if the `Err` at `at` is a pattern that ignores its error, in one of the
+    /// [`SILENT_ARMS`].
+    fn is_silent_arm(&self, at: usize) -> bool {
+        if !self.text(at + 2).starts_with('_') || self.text(at + 3) != ")" {
+            return false;
+        }
+        let ends =
+            |at: &usize| matches!([self.text(*at), self.text(at + 1)], ["=", ">"] | [";", _]);
+        let Some(arrow) = (at..self.tokens.len()).find(ends) else { return false };
+        let start = arrow + 2;
+        let body = if self.text(start) == "{" {
+            start + 1..self.find_outside_brackets(start + 1, &[])
+        } else {
+            start..self.find_outside_brackets(start, &[","])
+        };
+        let body: String = body.map(|at| self.text(at)).filter(|word| *word != ";").collect();
+        self.text(arrow) == "=" && (body.is_empty() || is_in(SILENT_ARMS, &body))
     }
 
     /// Returns `true` if the unused expression from `start` to `end` may have an error that

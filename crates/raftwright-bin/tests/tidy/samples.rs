@@ -71,6 +71,10 @@ fn discarded_errors() {
         "if fs::rename(a, b).is_ok() {}",
         "let Ok(file) = File::open(path) else { return };",
         "if path.exists() {}",
+        "if let Ok(n) = load() {}",
+        "match g() { Ok(n) => h(n), Err(_) => {} }",
+        "match g() { Ok(None) | Err(_) => return None, Ok(n) => n }",
+        "match g() { Some(Err(_error)) if is_old => { continue; } _ => h() }",
     ] {
         red(rule, &[(CORE, &file(statement))], &format!("{CORE}:3"));
         let unrelated = format!("// About g.\ng();\n{statement}");
@@ -88,6 +92,8 @@ fn discarded_errors() {
         "text.parse::<Vec<u8>>().ok()",
         "load()?.checked_add(1).unwrap_or_default()",
         "match n { _ => g() }",
+        "match g() { Ok(n) => Ok(n), Err(_) => Err(TimedOut) }",
+        "if let Ok(n) = text.parse() {}",
         "select! { _ = node.ended() => {} }",
     ] {
         green(rule, &[(CORE, &file(statement))]);

@@ -51,6 +51,7 @@ impl Message {
             },
             Self::ReadIndexResponse(response) => match response.result {
                 Ok(index) => index.0 <= NUMBER_MAX,
+                // A rejection has no numbers to validate.
                 Err(_) => true,
             },
             Self::PreVoteResponse(_)

@@ -254,6 +254,7 @@ impl ClusterService<'_> {
             Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
             Ok(Ok(_)) => Ok(true),
             Ok(Err(error)) => Err(change_error(error)),
+            // The time is up, and the change continues.
             Err(_) => Ok(false),
         }
     }

@@ -308,6 +308,7 @@ impl Etcd {
         loop {
             match self.update_feed(version).await {
                 Ok(newer) => version = newer,
+                // The node reports why it has stopped, and the diagnosis why it cannot read.
                 Err(_) if self.node.has_ended() => return,
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
@@ -481,6 +482,7 @@ impl Etcd {
             store.release_changes(through);
             store.oldest_revision()
         };
+        // This runs periodically, so the next call makes up for a failure.
         if let Ok(oldest) = self.read_own(release).await {
             self.long_responses.expire(oldest);
         }

@@ -63,6 +63,7 @@ pub(super) fn request_statuses(
 
     let mut statuses = Vec::new();
     for (address, response, _client) in pending {
+        // The cost covers only the members that respond.
         if let Ok(status) = response.wait() {
             statuses.push((address, status));
         }

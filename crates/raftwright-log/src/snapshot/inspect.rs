@@ -61,6 +61,7 @@ impl Snapshots {
                     row.bytes = reader.info().bytes;
                     row.lists_files = reader.lists_files();
                 }
+                // A running server has just pruned this snapshot.
                 Err(_) if !self.snapshot_exists(id)? => continue,
                 Err(fault) => row.fault = Some(fault),
             }

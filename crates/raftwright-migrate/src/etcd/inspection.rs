@@ -124,7 +124,10 @@ impl Inspector {
                 };
                 let inspection = match runtime {
                     Ok(runtime) => runtime.block_on(inspect),
-                    Err(_) => None,
+                    Err(error) => {
+                        tracing::warn!(target: "raft", "cannot inspect this server: {error}");
+                        None
+                    }
                 };
                 // Serialization cannot fail, because the inspection is plain data.
                 done(serde_json::to_value(inspection).unwrap_or_default());

@@ -336,6 +336,7 @@ impl<M: StateMachine> Extensions<M> {
             version: M::version,
             has_changes: |state, query, since| match M::Query::decode(query) {
                 Ok(query) => state.has_changes(&query, since),
+                // Let the query run, so that the client receives the error.
                 Err(_) => true,
             },
             ..self

@@ -53,12 +53,14 @@ pub(crate) async fn open_when_promoted(
                     has_warned = true;
                     tracing::warn!(target: "raft", "{error}; retrying until it can be opened");
                 }
+                // The first failure was logged.
                 Err(_) => {}
             },
             Ok((_, Some((Phase::Stopping, epoch)))) if reported_epoch != Some(epoch) => {
                 // After an error, the next iteration tries again.
                 reported_epoch = hold(&cluster, closed, &mut held).await.ok().flatten();
             }
+            // The next iteration repeats a failed read.
             Ok((_, Some((Phase::Stopping, _)))) | Err(_) => {}
             Ok(_) => held = None,
         }

@@ -356,6 +356,7 @@ impl<'a> Reactor<'a> {
     /// Passes a new inbound connection to the server, unless its socket is already broken.
     fn accept(&mut self, now: Time, connection: NewConnection, permit: ConnectionPermit) {
         let Ok(peer) = connection.stream.peer_addr() else { return };
+        // The remote end sees the connection close, and dials again.
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
             self.calls.add_connection(id, peer.ip());
             self.server.handle_inbound_connection(now, id, credential);

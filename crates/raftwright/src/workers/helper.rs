@@ -143,6 +143,7 @@ impl DirectorySize {
         let was_failing = self.is_failing.replace(measured.is_err());
         match measured {
             Ok(bytes) => self.bytes.set(bytes),
+            // The first failure was logged.
             Err(_) if was_failing => {}
             Err(error) => notice::emit(&Notice::Warning(format!(
                 "cannot measure the data directory: {error}; its reported size may be outdated"

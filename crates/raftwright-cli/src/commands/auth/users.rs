@@ -218,6 +218,7 @@ fn change(config: &ClientConfig, command: AdminCommand, output: &Printer) -> Res
     if let Some(next) = next {
         output.write_note(&next);
     }
+    // The change is done, so a failure of this extra check must not fail the command.
     if let Ok(Some(standby)) = read_standby(config, output, Consistency::Local)
         && standby.phase != Phase::Promoted
     {

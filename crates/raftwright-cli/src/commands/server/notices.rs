@@ -102,6 +102,7 @@ fn write_notices(items: &Receiver<QueuedNotice>, dropped: &AtomicU64, write: imp
                 report_dropped();
                 drop(written);
             }
+            // All senders are gone.
             Err(_) => return,
         }
     }

@@ -336,7 +336,9 @@ impl Operator for Terminal<'_> {
             Progress::Copied(revision) => {
                 format!("copied revision {revision} and the leases")
             }
-            Progress::NotAborted => format!("warning: {STILL_FENCED}"),
+            Progress::NotAborted(why) => {
+                format!("warning: the abort failed ({why}); {STILL_FENCED}")
+            }
             Progress::Aborted => "aborted: the source accepts writes again".into(),
         };
         self.output.write_note(&note);

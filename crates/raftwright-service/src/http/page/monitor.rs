@@ -206,6 +206,7 @@ async fn poll_members(asked: Admin, updates: mpsc::Sender<TimedUpdate>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
+        // The diagnosis reports a server that does not respond.
         if let Ok(view) = asked.members().await
             && updates.send((milliseconds_since_1970(), StateUpdate::Members(view))).await.is_err()
         {
