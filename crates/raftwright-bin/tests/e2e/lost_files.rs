@@ -17,7 +17,7 @@ fn a_majority_without_directories_stops_and_can_be_saved() {
         server.wait_shown("Count 2");
     }
 
-    for (server, http) in cluster.servers.iter().zip(http).take(2) {
+    for (server, http) in cluster.servers.iter().zip(http.iter().copied()).take(2) {
         fs::remove_dir_all(server.dir()).expect("removed");
         server.process().wait_err("files lost: ");
         let (code, why) = get(http, "/readyz?verbose");
@@ -33,6 +33,9 @@ fn a_majority_without_directories_stops_and_can_be_saved() {
 
     let lost = &cluster.servers[0];
     run(&cluster.test_dir, raft(["backup", "snapshot", "--endpoints", &lost.address()])).exits(0);
+    let url = format!("http://127.0.0.1:{}", http[1]);
+    run(&cluster.test_dir, raft(["backup", "snapshot", "--endpoints", &url])).exits(0);
+    assert!(cluster.servers[1].dir().join("rescued.snap").is_file());
     let [port] = free_ports();
     let mut restored = Server::new(&cluster.test_dir, &format!(":{port}"), port);
     let mut restore = raft(["backup", "restore", "--listen", &restored.address()]);

@@ -75,6 +75,8 @@ impl AdminService<'_> {
             // An operator needs these requests while there is no leader, and they reveal no keys.
             Request::AcceptLoss => true,
             _ if is_diagnosis(request) => true,
+            // A member that has lost its files never has a leader again, and its state must be saved.
+            Request::Snapshot if self.has_lost_files().await => true,
             // Reads have the same requirement as a `Range` call.
             Request::Read { .. } => etcd.wait_for_users().await,
             // These requests never reach the leader, so this member has to authorize them itself.
@@ -86,6 +88,10 @@ impl AdminService<'_> {
             // reports that.
             _ => !etcd.is_serving() || etcd.wait_for_users().await,
         }
+    }
+
+    async fn has_lost_files(&self) -> bool {
+        self.etcd.own.status().await.is_ok_and(|status| status.lost_files.is_some())
     }
 
     /// Fetches another server's status on behalf of the caller.
