@@ -142,6 +142,8 @@ pub enum ProblemKind {
     CommitsStalled,
     /// The server runs at a different address than the configuration lists for it.
     WrongAddress,
+    /// The member cannot create a log segment or a snapshot, although the disk reports free space.
+    CannotCreateFiles,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -212,7 +214,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         let details = format!("the median fsync latency is {} ms", stats.sync_p50_us / 1000);
         add(ProblemKind::SlowDisk, "slow disk", &details);
     }
-    if let Some((kind, summary, details)) = describe_disk_space(stats) {
+    if let Some((kind, summary, details)) = describe_disk_space(status) {
         add(kind, summary, &details);
     }
 
@@ -292,14 +294,18 @@ fn find_lack_of_progress(status: &NodeStatus) -> Vec<MemberProblem> {
 }
 
 /// Returns the kind, summary and details of the problem if the disk is running out of space.
-fn describe_disk_space(stats: &Stats) -> Option<(ProblemKind, &'static str, String)> {
-    let free = stats.disk_free?;
-    let details = format!("{} MiB left", free >> 20);
-    if free < DISK_FREE_LOW {
-        return Some((ProblemKind::DiskNearlyFull, "disk nearly full", details));
+fn describe_disk_space(status: &NodeStatus) -> Option<(ProblemKind, &'static str, String)> {
+    let Stats { disk_free, disk_size, .. } = *status.stats;
+    let left = |free: u64| format!("{} MiB left", free >> 20);
+    if let Some(free) = disk_free.filter(|free| *free < DISK_FREE_LOW) {
+        return Some((ProblemKind::DiskNearlyFull, "disk nearly full", left(free)));
     }
-    let is_filling = free < DISK_FREE_WARNING && stats.disk_size.is_none_or(|size| free < size / 2);
-    is_filling.then_some((ProblemKind::DiskFilling, "disk filling", details))
+    if let Some(error) = &status.signals.file_error {
+        return Some((ProblemKind::CannotCreateFiles, "cannot create files", error.clone()));
+    }
+    let free = disk_free?;
+    let is_filling = free < DISK_FREE_WARNING && disk_size.is_none_or(|size| free < size / 2);
+    is_filling.then(|| (ProblemKind::DiskFilling, "disk filling", left(free)))
 }
 
 /// Returns the kind, summary and details of the problem if the member's files are corrupt or lost.

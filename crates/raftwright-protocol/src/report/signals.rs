@@ -30,6 +30,8 @@ pub struct Signals {
     pub rejecting_ms: u64,
     /// Why writes were rejected for lack of space in the last few seconds, if any were.
     pub rejected_writes: Option<String>,
+    /// Why the latest attempt to create a log segment or a snapshot failed, if it did.
+    pub file_error: Option<String>,
     /// The address at which the server runs, if the configuration lists a different one that is not
     /// known to lead to this server.
     pub other_address: Option<String>,

@@ -351,6 +351,22 @@ const FAULTS: &[Fault] = &[
         ..WARNING
     },
     Fault {
+        name: "exhausted inodes",
+        kinds: &["cannot_create_files"],
+        inject: |lab| {
+            lab.put_marker();
+            lab.shell(
+                "mount -o remount,nr_inodes=$(df --output=iused $DIR | tail -n 1 | xargs) $DIR/..",
+            );
+            lab.shell(&format!("! $RAFT backup snapshot --endpoints {}", lab.victim().address()));
+        },
+        repair: |lab| {
+            lab.shell("mount -o remount,nr_inodes=100000 $DIR/..");
+            lab.ask_victim("backup snapshot");
+        },
+        ..WARNING
+    },
+    Fault {
         name: "nearly full disk",
         kinds: &["disk_nearly_full"],
         inject: |lab| lab.shell("mount -o remount,size=250m $DIR/.."),

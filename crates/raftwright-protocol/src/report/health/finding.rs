@@ -151,6 +151,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::DiskNearlyFull
         | Kind::WritesRejected
         | Kind::CommitsStalled
+        | Kind::CannotCreateFiles
         | Kind::Standby => Severity::Critical,
         _ => Severity::Warning,
     }
@@ -185,6 +186,9 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "keep the data directories, and compare the members with raft verify"
         }
         Kind::DiskHangs | Kind::SlowDisk => "check the member's disk, and what else is using it",
+        Kind::CannotCreateFiles => {
+            "check the volume's free inodes (df -i), its quotas and the directory's permissions"
+        }
         Kind::CommitsStalled => "check the disks and the network of all voters",
         Kind::RequestsRejected => "see the reasons with raft why, and the clients with raft top",
         Kind::DiskNearlyFull | Kind::DiskFilling => "free some disk space, or enlarge the volume",

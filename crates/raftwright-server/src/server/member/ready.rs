@@ -91,7 +91,7 @@ impl Member {
         }
 
         for (origin, reply) in replies.drain(..) {
-            self.send_reply(origin, reply);
+            self.send_reply(now, origin, reply);
         }
         for forward in forwards.drain(..) {
             self.forward_request(now, forward);
@@ -200,7 +200,7 @@ impl Member {
     }
 
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
-    fn send_reply(&mut self, origin: Origin, mut reply: Reply) {
+    fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
         if (origin.connection, origin.request) == (LOCAL, INTERNAL_REQUEST) {
             return self.handle_address_change_reply(&reply);
         }
@@ -223,6 +223,7 @@ impl Member {
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
             status.signals.other_address = self.unexpected_address();
+            status.signals.file_error = self.space.file_error(now);
             status.snapshots.transfers = self.transfers();
             self.add_member_data(&mut status.members);
             // Refresh the free disk space, so that the next status report is up to date.

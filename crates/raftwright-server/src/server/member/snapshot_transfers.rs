@@ -374,6 +374,7 @@ impl Member {
                 if let Err(what) = &result {
                     self.actions.push(Action::Log(Notice::NoSpace { what: what.clone() }));
                 }
+                self.space.note_snapshot(now, result.as_ref().err());
                 self.space.request_check(&mut self.actions);
                 self.replica.handle_snapshot_written(now, result);
             }

@@ -9,6 +9,9 @@ use super::Action;
 use crate::notice::Notice;
 use crate::replica::Replica;
 
+/// How long a failed snapshot is reported, in milliseconds. One that is needed is retried sooner.
+const SNAPSHOT_ERROR_MS: u64 = 30_000;
+
 /// Interval in milliseconds at which a nearly full disk is checked. A timer is needed because a
 /// member that rejects all writes has no write that would trigger a check.
 const POLL_INTERVAL_MS: u64 = 1000;
@@ -51,6 +54,10 @@ pub(super) struct DiskMonitor {
     /// `true` if the last attempt to create a segment failed because the disk is full. The free
     /// space that the file system reports is then ignored.
     full: bool,
+    /// Why the last attempt to create a segment failed. Only relevant while `failing` is set.
+    segment_error: Option<String>,
+    /// When and why the last snapshot failed for lack of space, if it did.
+    snapshot_error: Option<(Time, String)>,
     /// Time of the next check.
     next_check_at: Option<Time>,
 }
@@ -101,12 +108,26 @@ impl DiskMonitor {
         self.full = matches!(result, Err(SpareSegmentError::NoSpace { .. }));
         let was_failing = self.failing;
         self.failing = result.is_err();
+        self.segment_error = result.as_ref().err().map(ToString::to_string);
         if let Err(error) = result
             && !was_failing
         {
             out.push(Action::Log(Notice::NoSpace { what: error.to_string() }));
         }
         self.set_room(room);
+    }
+
+    /// Records the outcome of a snapshot.
+    pub(super) fn note_snapshot(&mut self, now: Time, error: Option<&String>) {
+        self.snapshot_error = error.map(|error| (now, error.clone()));
+    }
+
+    /// Returns why files cannot be created. The free space does not show every cause, such as a lack
+    /// of inodes.
+    pub(super) fn file_error(&self, now: Time) -> Option<String> {
+        let segment = self.segment_error.as_ref().filter(|_| self.failing);
+        let snapshot = self.snapshot_error.as_ref().filter(|(at, _)| now - *at < SNAPSHOT_ERROR_MS);
+        segment.or(snapshot.map(|(_, error)| error)).cloned()
     }
 
     pub(super) const fn handle_free_space(&mut self, free: Space) {
