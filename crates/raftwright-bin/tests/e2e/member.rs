@@ -62,6 +62,12 @@ fn initial_members_wait_until_a_wrong_list_is_corrected() {
         let mut addresses = mistyped.split(',').chain(cluster.list.split(','));
         assert!(addresses.all(|address| line.contains(address)), "{line}");
     }
+    let odd = cluster.servers[2].address();
+    let endpoints = address_list(&[2, 1, 0].map(|at| cluster.port(at)));
+    let status = run(&cluster.test_dir, raft(["status", "--endpoints", &endpoints])).exits(3);
+    let finding = format!("{odd}: different list: it was started with the initial members");
+    assert!(status.out.contains(&finding), "{status:?}");
+    status.says(["restart the server that has the wrong list"]);
     let first = cluster.servers[0].address();
     let args = ["-C", "clientcommand", "-m", "lost", "-S", &first, "--timeout", "1s"];
     run(&cluster.test_dir, raft(args)).exits(4);

@@ -144,6 +144,8 @@ pub enum ProblemKind {
     WrongAddress,
     /// The member cannot create a log segment or a snapshot, although the disk reports free space.
     CannotCreateFiles,
+    /// The servers that are to create the cluster disagree about its initial members.
+    InitialMembersDiffer,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,

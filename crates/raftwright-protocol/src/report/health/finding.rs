@@ -151,6 +151,7 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::DiskNearlyFull
         | Kind::WritesRejected
         | Kind::CommitsStalled
+        | Kind::InitialMembersDiffer
         | Kind::CannotCreateFiles
         | Kind::Standby => Severity::Critical,
         _ => Severity::Warning,
@@ -188,6 +189,10 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::DiskHangs | Kind::SlowDisk => "check the member's disk, and what else is using it",
         Kind::CannotCreateFiles => {
             "check the volume's free inodes (df -i), its quotas and the directory's permissions"
+        }
+        Kind::InitialMembersDiffer => {
+            "restart the server that has the wrong list (-c, --cluster, --initial-cluster or \
+             --initial-cluster-state); the others keep waiting"
         }
         Kind::CommitsStalled => "check the disks and the network of all voters",
         Kind::RequestsRejected => "see the reasons with raft why, and the clients with raft top",

@@ -1,6 +1,9 @@
 //! Findings about a single server: it does not respond, it is not the expected member, or it reports
 //! a problem.
 
+use std::collections::BTreeSet;
+
+use super::servers::listed_by;
 use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
 
@@ -34,6 +37,8 @@ impl Diagnosis {
         let finding = |kind, summary| Finding::new(kind, summary, format!("{summary} ({error})"));
         let silent = finding(ProblemKind::NoResponse, "no response");
         match error.absence {
+            // The address may be the typo in a list of initial members.
+            Absence::Silent if server.voter.is_none() && self.initial_members_differ() => silent,
             Absence::Silent => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
@@ -128,12 +133,41 @@ impl Diagnosis {
                 .with_remedy(Remedy::Join { state_machine });
         }
 
+        if let Some(finding) = self.find_other_initial_members(server) {
+            return finding;
+        }
+
         // If an existing cluster claims one of the servers, do not suggest creating a second one.
         let may_init =
             status.awaits_init && !self.servers.iter().filter_map(Server::status).any(is_claimed);
         let init = Remedy::InitOrJoin { address: server.address.clone(), state_machine };
         Finding::new(ProblemKind::NoCluster, "no cluster", "not in a cluster yet")
             .with_remedy(may_init.then_some(init))
+    }
+
+    /// Returns `true` if the cluster cannot be created because a server has a different list.
+    pub(super) fn initial_members_differ(&self) -> bool {
+        self.servers.iter().any(|server| self.find_other_initial_members(server).is_some())
+    }
+
+    /// Reports an initial member that was started with a different list than most of the others.
+    fn find_other_initial_members(&self, server: &Server) -> Option<Finding> {
+        let status =
+            server.status().filter(|_| self.cluster.is_none() && server.voter.is_some())?;
+        let listed = self.servers.iter().filter(|it| it.voter.is_some());
+        let expected: BTreeSet<&str> = listed.map(|it| &*it.address).collect();
+        let own = listed_by(status);
+        if own == expected {
+            return None;
+        }
+        let join = |list: BTreeSet<&str>| Vec::from_iter(list).join(",");
+        let own = if own.is_empty() {
+            "it is waiting to join an existing cluster".into()
+        } else {
+            format!("it was started with the initial members {}", join(own))
+        };
+        let cause = format!("different list: {own}, but others expect {}", join(expected));
+        Some(Finding::new(ProblemKind::InitialMembersDiffer, "different list", cause))
     }
 
     /// Reports a member that still considers itself the leader, although a later term has one.

@@ -45,6 +45,9 @@ impl Diagnosis {
         let no_leader = |cause: String| Finding::new(ProblemKind::NoLeader, "no leader", cause);
         Some(if self.servers.iter().all(|server| server.answer.is_err()) {
             no_leader(format!("no leader is known: {}", self.describe_silence()))
+        } else if self.initial_members_differ() {
+            let cause = "no cluster yet: the lists of initial members differ";
+            Finding::new(ProblemKind::InitialMembersDiffer, "no cluster", cause)
         } else if self.cluster.is_none() {
             Finding::new(ProblemKind::NoCluster, "no cluster", self.describe_no_cluster())
         } else if self.servers.iter().all(|server| server.voter.is_none()) {

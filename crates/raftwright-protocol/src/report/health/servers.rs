@@ -1,5 +1,7 @@
 //! The input of a diagnosis, and its first step: matching each report to a member of the cluster.
 
+use std::collections::BTreeSet;
+
 use raftwright_core::NodeId;
 
 use super::{Diagnosis, Finding};
@@ -260,13 +262,22 @@ fn member_statuses(
 
 /// Returns the members in the latest known configuration. That is the leader's configuration or,
 /// without a leader, that of the member with the highest term and the most up-to-date log. Before
-/// the cluster is bootstrapped, returns the initial members.
+/// the cluster is bootstrapped, returns the initial members that most servers were started with.
 fn latest_members(seen: &[Observation], cluster: Option<u128>) -> Vec<KnownMember> {
     let latest = member_statuses(seen, cluster)
         .max_by_key(|status| (status.role == ServerRole::Leader, status.term, status.last_log_id));
-    let mut all = seen.iter().filter_map(Observation::status);
-    let initial_member = || all.find(|status| cluster.is_none() && !status.members.is_empty());
+    let statuses = seen.iter().filter_map(Observation::status);
+    let listing = statuses.filter(|status| cluster.is_none() && !status.members.is_empty());
+    let support = |status: &&NodeStatus| {
+        listing.clone().filter(|other| listed_by(other) == listed_by(status)).count()
+    };
+    let initial_member = || listing.clone().rev().max_by_key(support);
     latest.or_else(initial_member).map(|status| status.members.clone()).unwrap_or_default()
+}
+
+/// Returns the addresses of the members that a server knows.
+pub(super) fn listed_by(status: &NodeStatus) -> BTreeSet<&str> {
+    status.members.iter().map(|member| &*member.address).collect()
 }
 
 pub(super) fn addresses<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Vec<String> {
