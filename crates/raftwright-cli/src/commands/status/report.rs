@@ -91,7 +91,9 @@ impl StatusReport {
     pub(super) fn format(&self) -> Option<u32> {
         let statuses = self.diagnosis.servers.iter().filter_map(Server::status);
         let members = statuses.filter(|status| status.is_member_of(self.diagnosis.cluster));
-        members.max_by_key(|status| status.applied_index).map(|status| status.format)
+        // A member that cannot read its files does not know the format.
+        let knowing = members.filter(|status| status.damage.is_none());
+        knowing.max_by_key(|status| status.applied_index).map(|status| status.format)
     }
 
     /// Describes a finding in one line. Remedies for an empty server are part of that line, because
