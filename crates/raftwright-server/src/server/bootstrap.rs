@@ -230,26 +230,28 @@ impl Bootstrap {
             return;
         }
 
-        let mut has_list_changed = false;
-        if self.formed.is_none()
-            && let Some(incarnation) = self.list.get_mut(&peer.address)
-        {
-            has_list_changed = *incarnation != Some(peer.incarnation);
-            *incarnation = Some(peer.incarnation);
-        }
-        let link = BootstrapConnection { initial_member: peer, seen: 0, agrees: false };
+        let link = BootstrapConnection { initial_member: peer.clone(), seen: 0, agrees: false };
         self.links.insert(connection, link);
-
-        if has_list_changed {
-            // The peers agreed to the previous revision, so they must all agree again.
-            self.revision += 1;
-            for link in self.links.values_mut() {
-                link.agrees = false;
-            }
-            self.send_report_to_all(out);
-        } else {
+        if !self.update_list(&peer, out) {
             self.send_report(connection, out);
         }
+    }
+
+    /// Lists `peer` as the server at its address. Returns `true` if that changed the list, which has
+    /// then been sent to all servers.
+    fn update_list(&mut self, peer: &InitialMember, out: &mut Vec<Output>) -> bool {
+        let Some(listed) = self.list.get_mut(&peer.address) else { return false };
+        if self.formed.is_some() || *listed == Some(peer.incarnation) {
+            return false;
+        }
+        *listed = Some(peer.incarnation);
+        // The peers agreed to the previous revision, so they must all agree again.
+        self.revision += 1;
+        for link in self.links.values_mut() {
+            link.agrees = false;
+        }
+        self.send_report_to_all(out);
+        true
     }
 
     /// Handles another server's bootstrap report.
@@ -293,8 +295,18 @@ impl Bootstrap {
 
     /// Handles a closed connection. The last report on that connection no longer counts as
     /// agreement.
-    pub fn handle_closed_connection(&mut self, connection: ConnectionId) {
-        self.links.remove(&connection);
+    pub fn handle_closed_connection(&mut self, connection: ConnectionId, out: &mut Vec<Output>) {
+        let Some(closed) = self.links.remove(&connection) else { return };
+        // A misconfigured server may have claimed the address of one that is still connected.
+        let address = closed.initial_member.address;
+        let connected = self.links.values().map(|link| &link.initial_member);
+        let mut remaining = connected.filter(|member| member.address == address);
+        let listed = self.list.get(&address).copied().flatten();
+        if !remaining.clone().any(|member| Some(member.incarnation) == listed)
+            && let Some(peer) = remaining.next_back().cloned()
+        {
+            self.update_list(&peer, out);
+        }
     }
 
     /// Adopts a formed cluster if this server is one of its initial members. Otherwise reports why

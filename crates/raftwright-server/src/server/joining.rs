@@ -421,9 +421,7 @@ impl Joining {
         self.actions.push(Action::Close(id));
         self.pending_init.take_if(|origin| origin.connection == id.0);
         if let RemoteRole::InitialMember(dialled) = party {
-            if let Some(bootstrap) = &mut self.bootstrap {
-                bootstrap.handle_closed_connection(id);
-            }
+            self.update_bootstrap(|bootstrap, out| bootstrap.handle_closed_connection(id, out));
             if let Some(position) = dialled {
                 self.dials.handle_lost_connection(
                     now,

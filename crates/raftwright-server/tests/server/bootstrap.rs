@@ -49,7 +49,7 @@ fn formed_bootstrap(own: InitialMember, formed: Formed) -> Bootstrap {
     bootstrap.handle_connection(connection, member, &mut out);
     let report = Report { address, incarnation, view: View::Formed(formed, AddressUse::default()) };
     bootstrap.handle_report(connection, report, &mut out);
-    bootstrap.handle_closed_connection(connection);
+    bootstrap.handle_closed_connection(connection, &mut out);
     bootstrap
 }
 
@@ -121,10 +121,13 @@ impl Network {
 
     fn disconnect(&mut self, connection: u64) {
         self.pipes.retain(|(number, _), _| *number != connection);
-        for server in self.servers.values_mut() {
-            if let Some(bootstrap) = &mut server.running {
-                bootstrap.handle_closed_connection(ConnectionId(connection));
+        for address in Vec::from_iter(self.servers.keys().cloned()) {
+            let mut out = Vec::new();
+            if let Some(bootstrap) = &mut self.servers.get_mut(&address).expect("a server").running
+            {
+                bootstrap.handle_closed_connection(ConnectionId(connection), &mut out);
             }
+            self.carry_out(&address, out);
         }
     }
 
@@ -460,6 +463,32 @@ fn a_member_with_a_wrong_hash_is_ignored() {
     bootstrap.handle_report(ConnectionId(1), report, &mut out);
     assert_eq!(out, [Output::Obstacle(Obstacle::WrongHash { member: ":9991".into() })]);
     assert!(bootstrap.waiting_notice().is_some(), "the cluster is not formed");
+}
+
+#[test]
+fn a_server_that_claimed_the_address_of_another_is_forgotten_when_it_stops() {
+    let member =
+        |address: &str, incarnation| InitialMember { address: address.into(), incarnation };
+    let (own, peer) = (member(":9990", 1), member(":9991", 2));
+    let mut out = Vec::new();
+    let mut bootstrap = Bootstrap::new(own, &[":9990".into(), ":9991".into()], &mut out);
+    bootstrap.handle_connection(ConnectionId(1), peer.clone(), &mut out);
+    bootstrap.handle_connection(ConnectionId(2), member(":9991", 3), &mut out);
+    out.clear();
+
+    bootstrap.handle_closed_connection(ConnectionId(2), &mut out);
+    let Some(Output::Send(
+        _,
+        Report { view: View::Gathering { revision, initial_members, .. }, .. },
+    )) = out.pop()
+    else {
+        panic!("the list was not sent again");
+    };
+    assert_eq!(initial_members[":9991"], Some(peer.incarnation));
+    let view = View::Gathering { revision: 1, seen: revision, initial_members };
+    let report = Report { address: peer.address, incarnation: peer.incarnation, view };
+    bootstrap.handle_report(ConnectionId(1), report, &mut out);
+    assert!(out.iter().any(|output| matches!(output, Output::Formed(_))), "{out:?}");
 }
 
 #[test]
