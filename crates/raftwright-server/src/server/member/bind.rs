@@ -69,7 +69,7 @@ impl Member {
         if self.is_impostor(id, hello) {
             return self.drop_connection(now, id);
         }
-        self.note_addresses_in_hello(now, credential, hello);
+        self.note_addresses_in_hello(now, id, credential, hello);
         let checked =
             self.with_handshake_context(|known| hello::check_hello(known, credential, hello));
         let welcome = match checked {

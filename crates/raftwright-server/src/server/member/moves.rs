@@ -323,6 +323,7 @@ impl Member {
     pub(super) fn note_addresses_in_hello(
         &mut self,
         now: Time,
+        id: ConnectionId,
         credential: Credential,
         hello: &Hello,
     ) {
@@ -346,7 +347,10 @@ impl Member {
             return;
         }
         self.moves.is_dialled_here |= self.settings.is_own_address(&to.address);
-        self.moves.reached_at = Some(to.address.clone());
+        // A connection that this member has opened for the peer says nothing about the address.
+        if self.connections.other_end(id).is_some_and(|end| end.opened_for.is_none()) {
+            self.moves.reached_at = Some(to.address.clone());
+        }
         if self.moves.wait.take().is_some() {
             let membership = self.members().clone();
             self.dial_members(now, &membership);
