@@ -1,4 +1,4 @@
-//! Detects a standby or a fence that needs an operator's attention. Only the store knows about
+//! Detects a standby, a fence or an alarm that needs an operator's attention. Only the store knows about
 //! these, so the [diagnosis](raftwright_protocol::health) receives the problem from here.
 
 use raftwright_protocol::{MemberProblem, ProblemKind};
@@ -8,15 +8,20 @@ use raftwright_store::standby::{Phase, Standby};
 pub const STILL_FENCED: &str = "the source may still be fenced and reject writes; to lift the \
     fence, run: raft standby cutover --abort --source URLS";
 
-/// Returns the problem of a store, given its standby state and whether it is fenced. `date_ms` is
-/// the wall-clock time.
+/// Returns the problem of a store, given its standby state and whether it is fenced or has a
+/// `NOSPACE` alarm. `date_ms` is the wall-clock time.
 #[must_use]
 pub fn store_problem(
     standby: Option<&Standby>,
     is_fenced: bool,
+    has_alarm: bool,
     date_ms: u64,
 ) -> Option<MemberProblem> {
     let Some(standby) = standby.filter(|standby| standby.phase != Phase::Promoted) else {
+        if has_alarm && !is_fenced {
+            let summary = "a client has set the NOSPACE alarm, so the cluster rejects puts";
+            return Some(MemberProblem::new(ProblemKind::Alarm, summary, ""));
+        }
         let summary = "the cluster is fenced and rejects writes";
         let details =
             "unless a cutover is in progress, lift the fence with raft standby fence --lift";

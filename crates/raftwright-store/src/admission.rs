@@ -146,6 +146,13 @@ impl Admission for Store {
         if fences.bytes > 0 {
             quotas.push(fences);
         }
+        if !self.alarms.0.is_empty() {
+            quotas.push(Quota {
+                what: status::ALARMS,
+                bytes: 8 * self.alarms.0.len() as u64,
+                ..fences
+            });
+        }
         quotas
             .into_iter()
             .map(|Quota { what, bytes, bytes_max }| Usage {

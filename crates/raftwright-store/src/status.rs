@@ -13,6 +13,8 @@ pub(crate) const MEMORY: &str = "memory";
 pub(crate) const STAGED: &str = "staged";
 /// This row is present only while the store is fenced (made read-only by a `CORRUPT` alarm).
 pub(crate) const FENCES: &str = "fences";
+/// This row is present only while a `NOSPACE` alarm is set.
+pub(crate) const ALARMS: &str = "alarms";
 
 /// The state of a member's store, according to the member's status report. Unlike a query, a status
 /// request needs no permissions on keys.
@@ -27,6 +29,8 @@ pub struct StoreStatus {
     pub is_standby: bool,
     /// Whether the store rejects writes because a standby is taking over from this cluster.
     pub is_fenced: bool,
+    /// Whether a client has set a `NOSPACE` alarm.
+    pub has_alarm: bool,
 }
 
 impl StoreStatus {
@@ -40,6 +44,7 @@ impl StoreStatus {
             text_log_bytes: row(TEXT_LOG)?.bytes,
             is_standby: row(STAGED).is_some(),
             is_fenced: row(FENCES).is_some(),
+            has_alarm: row(ALARMS).is_some(),
         })
     }
 }

@@ -244,7 +244,8 @@ impl Etcd {
     /// cannot be read within 1 s.
     pub async fn store_problem(&self) -> Option<MemberProblem> {
         let read = |store: &Store| {
-            store_problem(store.standby(), store.fences().next().is_some(), date_ms())
+            let has_alarm = store.alarms().next().is_some();
+            store_problem(store.standby(), store.fences().next().is_some(), has_alarm, date_ms())
         };
         let own = self.own.with_timeout(TIMEOUT);
         // Whatever keeps the state from being read is a problem in the status.

@@ -146,6 +146,8 @@ pub enum ProblemKind {
     CannotCreateFiles,
     /// The servers that are to create the cluster disagree about its initial members.
     InitialMembersDiffer,
+    /// A client has set etcd's `NOSPACE` alarm, so the cluster rejects puts.
+    Alarm,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,

@@ -21,6 +21,7 @@ pub(in crate::commands) struct StoreState {
     /// The standby's state, or `None` if the cluster is not a standby or has been promoted.
     standby: Option<Standby>,
     is_fenced: bool,
+    has_alarm: bool,
 }
 
 impl StoreState {
@@ -48,12 +49,13 @@ impl StoreState {
         Self {
             standby: standby.filter(|it| it.phase != Phase::Promoted),
             is_fenced: store.is_fenced,
+            has_alarm: store.has_alarm,
         }
     }
 
     /// Returns the store's problem, if it has one.
     pub(super) fn problem(&self) -> Option<MemberProblem> {
-        store_problem(self.standby.as_ref(), self.is_fenced, date_ms())
+        store_problem(self.standby.as_ref(), self.is_fenced, self.has_alarm, date_ms())
     }
 
     /// Describes the standby's progress in one line. Returns `None` if the cluster is not a

@@ -96,9 +96,10 @@ pub(super) fn explain_findings(
     let explain = |finding: &Finding| Statement {
         about: match finding.kind {
             _ if finding.member.is_some() => Subject::Member,
-            ProblemKind::Standby | ProblemKind::StandbyBehind | ProblemKind::Fenced => {
-                Subject::Requests
-            }
+            ProblemKind::Standby
+            | ProblemKind::StandbyBehind
+            | ProblemKind::Fenced
+            | ProblemKind::Alarm => Subject::Requests,
             _ => Subject::Leader,
         },
         says: report.describe(finding),

@@ -151,6 +151,8 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::DiskNearlyFull
         | Kind::WritesRejected
         | Kind::CommitsStalled
+        | Kind::Alarm
+        | Kind::Fenced
         | Kind::InitialMembersDiffer
         | Kind::CannotCreateFiles
         | Kind::Standby => Severity::Critical,
@@ -194,6 +196,7 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "restart the server that has the wrong list (-c, --cluster, --initial-cluster or \
              --initial-cluster-state); the others keep waiting"
         }
+        Kind::Alarm => "find out who has set the alarm, and clear it with etcdctl alarm disarm",
         Kind::CommitsStalled => "check the disks and the network of all voters",
         Kind::RequestsRejected => "see the reasons with raft why, and the clients with raft top",
         Kind::DiskNearlyFull | Kind::DiskFilling => "free some disk space, or enlarge the volume",
