@@ -253,7 +253,17 @@ impl Observed {
     }
 
     pub(crate) fn set_resources(&self, memory: Option<Resource>, descriptors: Option<Resource>) {
-        *lock(&self.host) = fill!(Host { memory, descriptors });
+        let mut host = lock(&self.host);
+        (host.memory, host.descriptors) = (memory, descriptors);
+    }
+
+    /// Sets [`Host::read_wait_ms`].
+    pub(crate) fn set_read_wait(&self, ms: Option<u64>) {
+        lock(&self.host).read_wait_ms = ms;
+    }
+
+    pub(crate) fn has_hanging_read(&self) -> bool {
+        lock(&self.host).hanging_read_ms().is_some()
     }
 
     /// Records the corrupt block that the log has now, if any. Logs it unless it is known already.

@@ -4,6 +4,7 @@
 
 pub mod budget;
 mod inventory;
+mod reads;
 mod system;
 mod trash;
 
@@ -24,6 +25,7 @@ use rustix::io::Errno;
 use crate::format::segment::WAL_DIR;
 use budget::{Space, Volume};
 use inventory::Inventory;
+use reads::Reads;
 use trash::{RemovedFile, Trash};
 
 /// Access to the files below one directory. A simulator can provide its own implementation.
@@ -63,6 +65,10 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Returns the size of the file system. It is only used in reports.
     fn total_space(&self) -> io::Result<Space> {
         Ok(Space::Unknown)
+    }
+    /// Returns `true` if a read from before the previous call is still in progress.
+    fn has_old_read(&self) -> bool {
+        false
     }
     /// Returns the full path for a relative name, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
@@ -146,6 +152,7 @@ pub struct RealDisk {
     /// directory.
     owner: Option<(Uid, Gid)>,
     staging: Arc<Mutex<AlignedBuffer>>,
+    reads: Arc<Reads>,
     trash: OnceLock<Trash>,
     inventory: Inventory,
 }
@@ -157,6 +164,7 @@ struct RealFile {
     /// or the file system does not support direct I/O.
     direct: Option<File>,
     staging: Arc<Mutex<AlignedBuffer>>,
+    reads: Arc<Reads>,
     read_only: bool,
 }
 
@@ -241,6 +249,7 @@ impl RealDisk {
             read_only,
             owner: None,
             staging: Arc::default(),
+            reads: Arc::default(),
             trash: OnceLock::new(),
             inventory: Inventory::default(),
         })
@@ -336,7 +345,7 @@ impl RealDisk {
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
         // Not all file systems support direct I/O. Writes then go through the page cache.
         let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
-        Ok(RealFile { file, direct, staging, read_only })
+        Ok(RealFile { file, direct, staging, reads: Arc::clone(&self.reads), read_only })
     }
 
     fn remove_and_keep_open(&self, name: &str) -> io::Result<RemovedFile> {
@@ -561,6 +570,10 @@ impl Disk for RealDisk {
         Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).size)
     }
 
+    fn has_old_read(&self) -> bool {
+        self.reads.has_old_read()
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         if name == "." { self.root.clone() } else { self.root.join(name) }
     }
@@ -586,7 +599,7 @@ impl DiskFile for RealFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            match self.file.read_at(rest, offset + done as u64) {
+            match self.reads.count(|| self.file.read_at(rest, offset + done as u64)) {
                 Ok(0) => break,
                 Ok(count) => done += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

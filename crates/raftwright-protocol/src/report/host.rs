@@ -48,8 +48,20 @@ pub struct Host {
     /// For how long in the window the state machine was in a job that was already
     /// [slow](slow_ms).
     pub slow_apply_ms: u64,
+    /// A lower bound for how long the oldest read from the data directory has been in progress.
+    /// `None` unless that is more than about a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_wait_ms: Option<u64>,
     /// The peers that have responded to a probe in the window.
     pub links: Vec<Link>,
+}
+
+impl Host {
+    /// Returns for how many milliseconds a read has been in progress, if the disk counts as hung.
+    #[must_use]
+    pub fn hanging_read_ms(&self) -> Option<u64> {
+        self.read_wait_ms.filter(|ms| *ms > super::status::HUNG_DISK_MS)
+    }
 }
 
 /// The usage of a resource that the operating system limits.
@@ -105,6 +117,10 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
     if let Some(Resource { used, max }) = host.descriptors.filter(|files| files.percent() >= 80) {
         let details = format!("using {used} of {max} file descriptors");
         add(ProblemKind::LowDescriptors, "too many open files", details);
+    }
+    if let Some(ms) = host.hanging_read_ms() {
+        let details = format!("a read from the disk has been in progress for {} s", ms / 1000);
+        add(ProblemKind::ReadHangs, "read hangs", details);
     }
     if host.paused_ms >= 3 * PAUSE_MS_MAX {
         let details = format!(

@@ -148,6 +148,8 @@ pub enum ProblemKind {
     InitialMembersDiffer,
     /// A client has set etcd's `NOSPACE` alarm, so the cluster rejects puts.
     Alarm,
+    /// A read from the data directory has been in progress for several seconds.
+    ReadHangs,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,

@@ -11,9 +11,9 @@ use super::json::{self, LastEntry, Leader, SnapshotEntry};
 use super::signals::Signals;
 use crate::stats::Stats;
 
-/// If a log write takes longer than this many milliseconds, the member reports that it cannot serve
-/// clients.
-const HUNG_DISK_MS: u64 = 5000;
+/// If a log write or a read takes longer than this many milliseconds, the member reports that it
+/// cannot serve clients.
+pub(super) const HUNG_DISK_MS: u64 = 5000;
 
 /// Name of the file in the data directory to which a member that has [lost
 /// files](NodeStatus::lost_files) writes its snapshots.
@@ -219,13 +219,13 @@ impl NodeStatus {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }
             MembershipState::Member => {
-                use crate::ProblemKind::{Damaged, DiskHangs, Diverged, FilesLost};
+                use crate::ProblemKind::{Damaged, DiskHangs, Diverged, FilesLost, ReadHangs};
                 // A slow disk makes the member unavailable only after a long stall, because the
                 // other members' disks may be no faster.
                 let kinds: &[crate::ProblemKind] = if self.stats.log_write_ms > HUNG_DISK_MS {
-                    &[FilesLost, Damaged, Diverged, DiskHangs]
+                    &[FilesLost, Damaged, Diverged, ReadHangs, DiskHangs]
                 } else {
-                    &[FilesLost, Damaged, Diverged]
+                    &[FilesLost, Damaged, Diverged, ReadHangs]
                 };
                 kinds.iter().find_map(|kind| self.stats.problem(*kind)).map(ToString::to_string)
             }

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use raftwright_log::{Disk, LogFault, LogScrub};
 use tokio::sync::mpsc::UnboundedSender;
@@ -24,7 +25,10 @@ pub(crate) fn start(
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<()>> {
     let mut suspected: Vec<String> = Vec::new();
+    let mut waiting_since: Option<Instant> = None;
     Worker::start("raft-host", answers, move |(), _| {
+        waiting_since = disk.has_old_read().then(|| waiting_since.unwrap_or_else(Instant::now));
+        observed.set_read_wait(waiting_since.map(|since| since.elapsed().as_millis() as u64));
         observed.set_resources(memory_usage(), descriptor_usage());
         // A corrupt block is only reported. The member may well compact it before anything needs it,
         // so stopping would turn a few flipped bits on a majority into an outage.

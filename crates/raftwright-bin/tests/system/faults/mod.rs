@@ -99,6 +99,20 @@ const FAULTS: &[Fault] = &[
         ..WARNING
     },
     Fault {
+        name: "hanging reads",
+        kinds: &["read_hangs"],
+        prepare: |lab| lab.cluster.servers[VICTIM].add_arguments(&["--cache", "64KiB"]),
+        inject: |lab| {
+            lab.stall_state_machine();
+            lab.ask_others("put key value");
+        },
+        repair: |lab| {
+            lab.stop_tracing();
+            lab.restart();
+        },
+        ..OUTAGE
+    },
+    Fault {
         name: "slow state machine",
         kinds: &["slow_state_machine"],
         is_ready: None,

@@ -188,7 +188,9 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Diverged | Kind::StateDiffers => {
             "keep the data directories, and compare the members with raft verify"
         }
-        Kind::DiskHangs | Kind::SlowDisk => "check the member's disk, and what else is using it",
+        Kind::DiskHangs | Kind::ReadHangs | Kind::SlowDisk => {
+            "check the member's disk, and what else is using it"
+        }
         Kind::CannotCreateFiles => {
             "check the volume's free inodes (df -i), its quotas and the directory's permissions"
         }

@@ -461,6 +461,15 @@ impl Member {
         self.space.report(now, &mut self.replica);
     }
 
+    /// Handles a read from the disk that does not finish. A leader transfers leadership, because all
+    /// writes of the cluster would wait for its state machine.
+    pub fn handle_hanging_read(&mut self, now: Time) {
+        let raft = self.replica.raft();
+        if raft.is_leader() && raft.handing_over().is_none() && self.space.may_transfer(now) {
+            self.replica.handle_input(now, Input::TransferLeadership { to: None });
+        }
+    }
+
     /// Handles a log write that is blocked because the disk is full.
     pub fn handle_no_space(&mut self, what: String) {
         self.actions.push(Action::Log(Notice::NoSpace { what }));
