@@ -123,6 +123,7 @@ impl LogScrub {
         result: Result<T, LogFault>,
     ) -> Result<Option<T>, LogFault> {
         match result {
+            // The file may already hold another segment.
             Err(_) if !self.reader.is_current(segment) => Ok(None),
             result => result.map(Some),
         }
