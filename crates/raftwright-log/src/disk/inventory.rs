@@ -30,8 +30,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use super::RealFile;
 use crate::format::segment::{WAL_DIR, segment_number};
 
-/// The only file outside of the log that a member cannot recreate.
-pub(super) const IDENTITY: &str = "NODE";
+/// The only files outside of the log that a member cannot recreate.
+pub(super) const IDENTITY: [&str; 2] = ["NODE", "KEY"];
 
 /// The files that this process expects in its data directory.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ struct Expected {
     handles: Vec<Weak<RealFile>>,
     /// The largest size that the file was seen to have. This process never shrinks a listed file.
     bytes: u64,
-    /// The contents of [`IDENTITY`], which is not kept open, and changes only by a rename.
+    /// The contents of an [`IDENTITY`] file, which is not kept open, and never changes in place.
     contents: Option<Vec<u8>>,
 }
 
@@ -60,12 +60,12 @@ impl Inventory {
     /// Adds a file of the directory `root`. Temporary files are listed too, although they are not
     /// checked, so that their handles are known after a rename.
     pub(super) fn add(&self, root: &Path, name: &str, handles: Vec<Weak<RealFile>>) {
-        if name != IDENTITY && !Path::new(name).starts_with(WAL_DIR) {
+        if !IDENTITY.contains(&name) && !Path::new(name).starts_with(WAL_DIR) {
             return;
         }
         // If the file cannot be examined now, the checks have less to compare it with.
         let bytes = root.join(name).metadata().map_or(0, |found| found.len());
-        let contents = if name == IDENTITY { fs::read(root.join(name)).ok() } else { None };
+        let contents = if IDENTITY.contains(&name) { fs::read(root.join(name)).ok() } else { None };
         let contents = contents.filter(|contents| !contents.is_empty());
 
         let mut files = self.files();
@@ -144,7 +144,7 @@ impl Expected {
 fn is_needed(name: &str) -> bool {
     match name.split_once('/') {
         Some((WAL_DIR, file)) => segment_number(file).is_some(),
-        _ => name == IDENTITY,
+        _ => IDENTITY.contains(&name),
     }
 }
 
@@ -201,6 +201,7 @@ mod tests {
         fs::create_dir_all(root.join("wal")).unwrap();
         fs::write(root.join("wal/01.seg"), "spare").unwrap();
         fs::write(root.join("NODE"), "n1").unwrap();
+        fs::write(root.join("KEY"), "key").unwrap();
         let disk = RealDisk::open(root).unwrap();
         disk.expect_present_files().unwrap();
         disk.create_dir("snap").unwrap();
@@ -226,6 +227,7 @@ mod tests {
         assert!(loss_after(|root| fs::remove_file(root.join("wal/01.seg"))).contains("01.seg"));
         assert!(loss_after(|root| fs::write(root.join("wal/00.seg"), "g")).contains("truncated"));
         assert!(loss_after(|root| fs::write(root.join("wal/01.seg"), "")).contains("truncated"));
+        assert!(loss_after(|root| fs::remove_file(root.join("KEY"))).contains("KEY was deleted"));
         assert!(loss_after(|root| fs::write(root.join("NODE"), "n2")).contains("overwritten"));
         assert!(loss_after(|root| fs::rename(root.join("wal"), root.join("old"))).contains("wal"));
         let copied = loss_after(|root| {

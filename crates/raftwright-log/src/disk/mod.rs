@@ -259,8 +259,10 @@ impl RealDisk {
     /// this process creates. Lock the directory first, because its previous user may still remove
     /// files.
     pub fn expect_present_files(&self) -> io::Result<()> {
-        if self.list(".")?.iter().any(|name| name == inventory::IDENTITY) {
-            self.inventory.add(&self.canonical_root, inventory::IDENTITY, Vec::new());
+        for name in
+            self.list(".")?.iter().filter(|name| inventory::IDENTITY.contains(&name.as_str()))
+        {
+            self.inventory.add(&self.canonical_root, name, Vec::new());
         }
         // Recovery lists the directory too, and reports an error with more context.
         for name in self.list(WAL_DIR).unwrap_or_default() {
