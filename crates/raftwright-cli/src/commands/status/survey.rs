@@ -20,6 +20,10 @@ use crate::values::address;
 /// for long, but allows for the five round trips that a request takes.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// Default timeout at a client URL. A server that has had no leader since its startup delays each
+/// connection there by a second, and connecting may take only a third of the timeout.
+const URL_TIMEOUT: Duration = Duration::from_millis(4500);
+
 /// Maximum number of rounds, including the first.
 const ROUNDS_MAX: usize = 4;
 
@@ -117,7 +121,8 @@ pub(in crate::commands) fn ask_servers(
     sections: Sections,
 ) -> Result<Vec<SurveyedServer>, Problem> {
     let mut asked = Vec::new();
-    let timeout = config.timeout.unwrap_or(TIMEOUT);
+    let default = if config.route.uses_client_urls() { URL_TIMEOUT } else { TIMEOUT };
+    let timeout = config.timeout.unwrap_or(default);
     for address in targets {
         let options = fill!(ClientOptions { timeout, fail_fast: true, ..config.options() });
         let client = Client::new([address.clone()], options).map_err(|error| {
