@@ -4,6 +4,7 @@
 
 pub mod budget;
 mod inventory;
+mod reads;
 mod system;
 mod trash;
 
@@ -24,6 +25,7 @@ use rustix::io::Errno;
 use crate::format::segment::WAL_DIR;
 use budget::{Space, Volume};
 use inventory::Inventory;
+use reads::Reads;
 use trash::{RemovedFile, Trash};
 
 /// Access to the files below one directory. A simulator can provide its own implementation.
@@ -60,6 +62,14 @@ pub trait Disk: fmt::Debug + Send + Sync {
     }
     /// Returns the free space of the file system.
     fn free_space(&self) -> io::Result<Space>;
+    /// Returns the size of the file system. It is only used in reports.
+    fn total_space(&self) -> io::Result<Space> {
+        Ok(Space::Unknown)
+    }
+    /// Returns `true` if a read from before the previous call is still in progress.
+    fn has_old_read(&self) -> bool {
+        false
+    }
     /// Returns the full path for a relative name, for use in messages.
     fn path(&self, name: &str) -> PathBuf;
     /// Revokes other users' access to the directory, as far as this process is permitted to.
@@ -142,6 +152,7 @@ pub struct RealDisk {
     /// directory.
     owner: Option<(Uid, Gid)>,
     staging: Arc<Mutex<AlignedBuffer>>,
+    reads: Arc<Reads>,
     trash: OnceLock<Trash>,
     inventory: Inventory,
 }
@@ -153,6 +164,7 @@ struct RealFile {
     /// or the file system does not support direct I/O.
     direct: Option<File>,
     staging: Arc<Mutex<AlignedBuffer>>,
+    reads: Arc<Reads>,
     read_only: bool,
 }
 
@@ -237,6 +249,7 @@ impl RealDisk {
             read_only,
             owner: None,
             staging: Arc::default(),
+            reads: Arc::default(),
             trash: OnceLock::new(),
             inventory: Inventory::default(),
         })
@@ -246,8 +259,10 @@ impl RealDisk {
     /// this process creates. Lock the directory first, because its previous user may still remove
     /// files.
     pub fn expect_present_files(&self) -> io::Result<()> {
-        if self.list(".")?.iter().any(|name| name == inventory::IDENTITY) {
-            self.inventory.add(&self.canonical_root, inventory::IDENTITY, Vec::new());
+        for name in
+            self.list(".")?.iter().filter(|name| inventory::IDENTITY.contains(&name.as_str()))
+        {
+            self.inventory.add(&self.canonical_root, name, Vec::new());
         }
         // Recovery lists the directory too, and reports an error with more context.
         for name in self.list(WAL_DIR).unwrap_or_default() {
@@ -332,7 +347,7 @@ impl RealDisk {
         let (file, staging) = (File::from(fd), Arc::clone(&self.staging));
         // Not all file systems support direct I/O. Writes then go through the page cache.
         let direct = if read_only { None } else { system::open_direct(&self.directory, name).ok() };
-        Ok(RealFile { file, direct, staging, read_only })
+        Ok(RealFile { file, direct, staging, reads: Arc::clone(&self.reads), read_only })
     }
 
     fn remove_and_keep_open(&self, name: &str) -> io::Result<RemovedFile> {
@@ -552,6 +567,15 @@ impl Disk for RealDisk {
         Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).free)
     }
 
+    fn total_space(&self) -> io::Result<Space> {
+        let stat = rustix::fs::fstatvfs(&self.directory)?;
+        Ok(Volume::from_blocks(stat.f_frsize, stat.f_blocks, stat.f_bavail).size)
+    }
+
+    fn has_old_read(&self) -> bool {
+        self.reads.has_old_read()
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         if name == "." { self.root.clone() } else { self.root.join(name) }
     }
@@ -577,7 +601,7 @@ impl DiskFile for RealFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            match self.file.read_at(rest, offset + done as u64) {
+            match self.reads.count(|| self.file.read_at(rest, offset + done as u64)) {
                 Ok(0) => break,
                 Ok(count) => done += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

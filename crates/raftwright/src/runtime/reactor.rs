@@ -234,6 +234,11 @@ impl<'a> Reactor<'a> {
     fn probe(&mut self, now: Time, now_us: u64) {
         let Some(member) = self.server.member() else { return };
         self.prober.probe((now, now_us), self.job_began_at, member, &mut self.sockets);
+        if self.context.observed.has_hanging_read()
+            && let Some(member) = self.server.member_mut()
+        {
+            member.handle_hanging_read(now);
+        }
         if self.host_checked.elapsed() >= HOST_CHECK_INTERVAL {
             self.host_checked = Instant::now();
             self.with_workers(|workers| workers.host.submit(()));
@@ -356,6 +361,7 @@ impl<'a> Reactor<'a> {
     /// Passes a new inbound connection to the server, unless its socket is already broken.
     fn accept(&mut self, now: Time, connection: NewConnection, permit: ConnectionPermit) {
         let Ok(peer) = connection.stream.peer_addr() else { return };
+        // The remote end sees the connection close, and dials again.
         if let Ok((id, credential)) = self.sockets.add(self.context, connection, Some(permit)) {
             self.calls.add_connection(id, peer.ip());
             self.server.handle_inbound_connection(now, id, credential);
@@ -407,7 +413,7 @@ impl<'a> Reactor<'a> {
             // The job began before the loss, so its result says nothing about the files.
             ReactorEvent::Snapshot(_) if self.has_lost_files() => {}
             ReactorEvent::LogDamaged(what) => self.handle_log_damage(what),
-            ReactorEvent::Disk { used, free } => self.handle_disk_space(used, free),
+            ReactorEvent::Disk { used, free, total } => self.handle_disk_space(used, free, total),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
                     member.handle_segment_made(now, result, LogSpace::of(&workers.spares));
@@ -533,9 +539,10 @@ impl<'a> Reactor<'a> {
         self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
-    fn handle_disk_space(&mut self, used: u64, free: Space) {
+    fn handle_disk_space(&mut self, used: u64, free: Space, total: Space) {
         let observed = &self.context.observed;
         observed.disk_used.store(used, Ordering::Relaxed);
+        observed.disk_size.store(total.as_limit(), Ordering::Relaxed);
         observed.disk_free.store(free.as_limit(), Ordering::Relaxed);
         if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
             member.note_log_space(LogSpace::of(&workers.spares));

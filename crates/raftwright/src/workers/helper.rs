@@ -83,7 +83,9 @@ impl Helper {
         self.spares.fit_to_disk(self.free_space());
         let free = self.free_space();
         self.state_files.set_free_space(free);
-        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free }
+        // Without the size, the diagnosis judges by the free space alone.
+        let total = self.disk.total_space().unwrap_or(Space::Unknown);
+        ReactorEvent::Disk { used: self.size.measure(&*self.disk), free, total }
     }
 
     /// Returns the free disk space. If it cannot be determined, the disk is assumed not to be full.
@@ -141,6 +143,7 @@ impl DirectorySize {
         let was_failing = self.is_failing.replace(measured.is_err());
         match measured {
             Ok(bytes) => self.bytes.set(bytes),
+            // The first failure was logged.
             Err(_) if was_failing => {}
             Err(error) => notice::emit(&Notice::Warning(format!(
                 "cannot measure the data directory: {error}; its reported size may be outdated"

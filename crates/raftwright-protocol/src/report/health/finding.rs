@@ -150,6 +150,11 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::LostEntries
         | Kind::DiskNearlyFull
         | Kind::WritesRejected
+        | Kind::CommitsStalled
+        | Kind::Alarm
+        | Kind::Fenced
+        | Kind::InitialMembersDiffer
+        | Kind::CannotCreateFiles
         | Kind::Standby => Severity::Critical,
         _ => Severity::Warning,
     }
@@ -168,6 +173,10 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Unreachable | Kind::StaleLeader => {
             "check the network and the firewalls between these members, in both directions"
         }
+        Kind::WrongAddress => {
+            "restart the server at the expected address, or change that address with raft member \
+             update. If the server runs on a copy of a data directory, stop it"
+        }
         Kind::ConnectionsRejected => "read the member's log, and check whether it is running twice",
         Kind::Behind | Kind::NotApplied => {
             "if the member does not catch up, check its disk, its CPU load and its network"
@@ -179,8 +188,20 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Diverged | Kind::StateDiffers => {
             "keep the data directories, and compare the members with raft verify"
         }
-        Kind::DiskHangs | Kind::SlowDisk => "check the member's disk, and what else is using it",
-        Kind::DiskNearlyFull => "free some disk space, or enlarge the volume",
+        Kind::DiskHangs | Kind::ReadHangs | Kind::SlowDisk => {
+            "check the member's disk, and what else is using it"
+        }
+        Kind::CannotCreateFiles => {
+            "check the volume's free inodes (df -i), its quotas and the directory's permissions"
+        }
+        Kind::InitialMembersDiffer => {
+            "restart the server that has the wrong list (-c, --cluster, --initial-cluster or \
+             --initial-cluster-state); the others keep waiting"
+        }
+        Kind::Alarm => "find out who has set the alarm, and clear it with etcdctl alarm disarm",
+        Kind::CommitsStalled => "check the disks and the network of all voters",
+        Kind::RequestsRejected => "see the reasons with raft why, and the clients with raft top",
+        Kind::DiskNearlyFull | Kind::DiskFilling => "free some disk space, or enlarge the volume",
         Kind::StateNearlyFull | Kind::HistoryShortened => "delete data, or raise the limit",
         Kind::WritesRejected => "delete data, raise the limit, or free some disk space",
         Kind::BadLink => "check the network between these members, or raise the election timeout",
