@@ -131,7 +131,7 @@ impl Compaction {
                 set.index.levels[level].insert(remainder);
             }
             for log_file in &mut set.log_files {
-                // If the GC has swept the file in the meantime, its counter is exact already.
+                // If the GC has swept the file in the meantime, most of these records are gone.
                 if let Some(&(swept_at, bytes)) = dead.by_end.get(&log_file.end)
                     && swept_at == log_file.swept_at
                 {

@@ -69,6 +69,7 @@ impl LsmTree {
             log_files[at].add_to_cache(change.rev, change.record);
         }
 
+        self.note_flush();
         Ok(self.publish(0, |set| {
             set.log_files.extend(log_files);
             set.index.push_flushed(run);

@@ -153,9 +153,9 @@ impl Index {
 
     /// Counts the keys in `keys` that exist at `revision`.
     pub(crate) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<i64> {
-        let mut sum = 0_i64;
+        let (mut sum, mut visited) = (0_i64, 0);
         for file in self.files_of(keys) {
-            sum = sum.wrapping_add(file.count(keys, revision, mode)?);
+            sum = sum.wrapping_add(file.count(keys, revision, mode, &mut visited)?);
         }
         Ok(sum)
     }

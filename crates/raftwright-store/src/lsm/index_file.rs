@@ -28,7 +28,7 @@ const BOUND_BYTES_MAX: usize = 1024;
 /// Number of equal parts into which a file's obsolete entries are divided by revision.
 const QUANTILES: usize = 8;
 
-/// Maximum number of entries that a count may visit in one file in [`ReadMode::Fast`].
+/// Maximum number of entries that a count may visit in [`ReadMode::Fast`].
 const FAST_ENTRIES_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -154,7 +154,14 @@ impl IndexFile {
 
     /// Returns the net number of keys in `keys` that this file's changes up to `revision` have
     /// added. The result is negative if they deleted more keys than they created.
-    pub(super) fn count(&self, keys: &Keys, revision: u64, mode: ReadMode) -> io::Result<i64> {
+    /// Adds the number of entries that it has to read to `visited`.
+    pub(super) fn count(
+        &self,
+        keys: &Keys,
+        revision: u64,
+        mode: ReadMode,
+        visited: &mut usize,
+    ) -> io::Result<i64> {
         if revision < self.summary.oldest {
             return Ok(0);
         }
@@ -167,13 +174,12 @@ impl IndexFile {
         let later = Summary::of_revisions(revision + 1, u64::MAX);
         let start = newest_at(keys.first(), u64::MAX);
         let mut cursor = Cursor::searching(&self.table, start, later, mode)?;
-        let mut visited = 0;
         while let Some(entry) = cursor.entry().filter(|entry| !keys.is_before(entry.key.bytes)) {
             if revision_of(entry) > revision {
                 sum = sum.wrapping_sub(entry.weight);
             }
-            visited += 1;
-            if visited == FAST_ENTRIES_MAX {
+            *visited += 1;
+            if *visited == FAST_ENTRIES_MAX {
                 mode.allow_waiting()?;
             }
             cursor.advance()?;

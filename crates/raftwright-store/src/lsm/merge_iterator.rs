@@ -118,7 +118,9 @@ impl MergeIterator {
         let mut found = None;
         self.begin_key();
         while self.key() == Some(&self.key) {
-            if found.is_none() && self.entry().is_some_and(|it| revision_of(it) <= revision) {
+            // No seek gets past a version of revision 0. Decoding it reports the corruption.
+            let is_wanted = |at: u64| at == 0 || found.is_none() && at <= revision;
+            if self.entry().map(revision_of).is_some_and(is_wanted) {
                 found = self.version()?.map(|(version, _)| version);
             }
             let next =

@@ -54,6 +54,8 @@ impl Goal {
 pub(super) struct Planner<'a> {
     pub(super) set: &'a FileSet,
     pub(super) sizes: FileSizes,
+    /// Whether the value-log GC may wait for LSM compaction to update the counters of dead bytes.
+    pub(super) waits_for_counters: bool,
 }
 
 /// Returns `part / whole` as a fixed-point number, for comparisons.
@@ -208,20 +210,20 @@ impl Planner<'_> {
 
     /// Returns the positions of the value-log files to collect next.
     pub(super) fn value_log_gc(&self, goal: Goal) -> Option<Range<usize>> {
-        // The oldest file comes first, because that lets the later ones drop their tombstones.
+        let is_wasteful = self.is_wasteful(goal);
         let mostly_dead = Goal { garbage_percent: MOSTLY_DEAD_PERCENT, ..goal };
-        if let Some((at, _)) = self.log_files_above(mostly_dead).next() {
+        // Among about equally empty files the oldest comes first, because that lets the later ones
+        // drop their tombstones.
+        let live_tenths =
+            |(_, it): &(usize, &ValueLogFile)| 10 * it.live_bytes() / it.record_bytes();
+        let candidates = self.log_files_above(if is_wasteful { goal } else { mostly_dead });
+        if let Some((at, _)) = candidates.min_by_key(live_tenths) {
             return Some(self.with_small_neighbors(at));
         }
-        if !self.is_wasteful(goal) {
+        if !is_wasteful {
             return None;
         }
-        let dead_share =
-            |(_, file): &(usize, &ValueLogFile)| ratio(file.dead_bytes, file.record_bytes());
-        if let Some((at, _)) = self.log_files_above(goal).max_by_key(dead_share) {
-            return Some(self.with_small_neighbors(at));
-        }
-        if self.compaction_of_garbage(goal).is_some() {
+        if self.waits_for_counters && self.compaction_of_garbage(goal).is_some() {
             return None;
         }
 

@@ -17,6 +17,7 @@ use raftwright_server::disk_budget::{DiskUsage, Space};
 use raftwright_server::{FileWork, StateFiles, is_full};
 
 use super::compaction::{Compaction, CompactionPlan};
+use super::file_set::FileSizes;
 use super::planner::{FLUSHED_RUNS, Goal, OVERLAP_MAX, Planner};
 use super::sorted_run::SortedRun;
 use super::value_log::ValueLogFile;
@@ -53,6 +54,11 @@ struct Shared {
     shortage: usize,
     /// Size of the records that were flushed since the value log last met its goal.
     overdue_bytes: u64,
+    /// Whether an LSM compaction has run out of disk space. The GC then goes first, because it needs
+    /// little or no space, until it fails too or has nothing left to do.
+    has_compaction_failed: bool,
+    /// Whether a checkpoint that deletes replaced files has yet to finish its flush.
+    awaits_flush: bool,
     is_compaction_due: bool,
     is_gc_due: bool,
     is_task_running: bool,
@@ -159,11 +165,11 @@ impl LsmTree {
         }
     }
 
-    /// Records that the files replaced so far are about to be deleted, usually because a checkpoint
-    /// is being taken. It will list the current files or newer ones.
+    /// Records that a checkpoint is being taken. It will list the current files or newer ones, so
+    /// the files replaced so far are deleted soon after its flush.
     pub(crate) fn release_replaced_files(&self) {
         let shared = &mut *locked(&self.shared);
-        shared.status.replaced_bytes = 0;
+        shared.awaits_flush |= mem::take(&mut shared.status.replaced_bytes) > 0;
         shared.status.has_defragmented = false;
         shared.refresh(&self.storage);
     }
@@ -212,6 +218,11 @@ impl LsmTree {
         set
     }
 
+    /// Records that a flush has written its files, and is about to publish them.
+    pub(super) fn note_flush(&self) {
+        locked(&self.shared).awaits_flush = false;
+    }
+
     /// Abandons the tasks in progress, which deletes their unfinished files.
     pub(super) fn abandon_tasks(&self) {
         *locked(&self.tasks) = Tasks::default();
@@ -232,15 +243,22 @@ impl LsmTree {
         }
     }
 
-    /// Starts any task that is due, and performs one step of a task.
+    fn set_compaction_failed(&self, has_failed: bool) {
+        let shared = &mut *locked(&self.shared);
+        shared.has_compaction_failed = has_failed;
+        shared.refresh(&self.storage);
+    }
+
+    /// Starts any task that is due, and performs one step of a task. A task that fails is dropped,
+    /// which deletes its unfinished files.
     fn advance(&self, tasks: &mut Tasks, dir: &StateFiles) -> io::Result<()> {
         let shared = locked(&self.shared);
         let (set, goals) = (Arc::clone(&shared.newest), shared.goals());
         let starts_compaction = shared.is_compaction_due && tasks.compaction.is_none();
         let starts_gc = shared.is_gc_due && tasks.gc.is_none();
+        let planner = shared.planner(&set, &self.storage);
         drop(shared);
 
-        let planner = Planner { set: &set, sizes: set.file_sizes(&self.storage) };
         if starts_compaction && let Some(plan) = next_compaction(&planner, &goals) {
             tasks.compaction = Some(Compaction::begin(plan, &set, self, dir)?);
         }
@@ -251,13 +269,21 @@ impl LsmTree {
         let bytes = self.storage.options.step_bytes();
         tasks.is_turn_of_gc = !tasks.is_turn_of_gc || tasks.compaction.is_none();
         if let Some(gc) = tasks.gc.take_if(|_| tasks.is_turn_of_gc) {
-            tasks.gc = gc.advance(bytes, self, dir)?;
+            let result = gc.advance(bytes, self, dir);
+            tasks.gc = result.inspect_err(|_| self.set_compaction_failed(false))?;
         } else if let Some(mut compaction) = tasks.compaction.take() {
-            if compaction.advance(bytes)? {
-                compaction.finish(self)?;
-            } else {
-                tasks.compaction = Some(compaction);
+            let result = match compaction.advance(bytes) {
+                Ok(false) => {
+                    tasks.compaction = Some(compaction);
+                    Ok(())
+                }
+                Ok(true) => compaction.finish(self),
+                Err(error) => Err(error),
+            };
+            if result.as_ref().is_err_and(is_full) {
+                self.set_compaction_failed(true);
             }
+            result?;
         }
         Ok(())
     }
@@ -284,15 +310,31 @@ impl Shared {
         goals
     }
 
+    fn planner<'a>(&self, set: &'a FileSet, storage: &Storage) -> Planner<'a> {
+        let is_overdue = self.gc_debt(storage) > 0;
+        let waits_for_counters = !self.has_compaction_failed && !is_overdue;
+        Planner { set, sizes: set.file_sizes(storage), waits_for_counters }
+    }
+
+    /// Returns how far the value-log GC is behind, in degrees of backpressure.
+    fn gc_debt(&self, storage: &Storage) -> u64 {
+        let live_bytes = self.status.record_bytes.saturating_sub(self.status.dead_bytes);
+        self.overdue_bytes / storage.fitted_options().memtable_bytes.max(live_bytes / 16).max(1)
+    }
+
     /// Recomputes the status, and which tasks are due.
     fn refresh(&mut self, storage: &Storage) {
         let set = Arc::clone(&self.newest);
-        let planner = Planner { set: &set, sizes: set.file_sizes(storage) };
         let memtable_bytes = storage.fitted_options().memtable_bytes;
         let garbage_percent = GARBAGE_PERCENT[self.shortage];
         let goal = Goal { garbage_percent, garbage_bytes: memtable_bytes / 8, through: u64::MAX };
         self.status.goal = Some(goal);
-        self.measure_files(&planner, memtable_bytes);
+        self.measure_files(&set, set.file_sizes(storage), memtable_bytes);
+        let excess_bytes = goal.excess_bytes(self.status.dead_bytes, self.status.record_bytes);
+        // History compaction makes many records dead at once. The GC is behind only if much has
+        // been written since.
+        self.overdue_bytes = self.overdue_bytes.min(excess_bytes);
+        let planner = self.planner(&set, storage);
 
         if let [_, defragmentation] = self.goals()[..]
             && planner.compaction_of_garbage(defragmentation).is_none()
@@ -304,22 +346,21 @@ impl Shared {
 
         // On a nearly full disk, more tasks could use up the space that the next checkpoint needs
         // before it can delete the replaced files.
-        let waits = self.shortage > 0 && self.status.replaced_bytes >= memtable_bytes;
+        let has_much_to_delete = self.awaits_flush || self.status.replaced_bytes >= memtable_bytes;
+        let waits = self.shortage > 0 && has_much_to_delete;
         let goals = self.goals();
-        self.is_compaction_due = !waits && next_compaction(&planner, &goals).is_some();
-        self.is_gc_due = !waits && next_gc(&planner, &goals).is_some();
+        let has_gc = next_gc(&planner, &goals).is_some();
+        self.has_compaction_failed &= has_gc;
+        self.is_gc_due = !waits && has_gc;
+        self.is_compaction_due =
+            !waits && !self.has_compaction_failed && next_compaction(&planner, &goals).is_some();
 
-        let status = &mut self.status;
-        let excess_bytes = goal.excess_bytes(status.dead_bytes, status.record_bytes);
-        // History compaction makes many records dead at once. The GC is behind only if much has
-        // been written since.
-        self.overdue_bytes = self.overdue_bytes.min(excess_bytes);
-        let live_bytes = status.record_bytes.saturating_sub(status.dead_bytes);
         let debts = [
             set.index.flushed.len().saturating_sub(2 * FLUSHED_RUNS) as u64,
-            self.overdue_bytes / memtable_bytes.max(live_bytes / 16).max(1),
+            self.gc_debt(storage),
             self.shortage.saturating_sub(1) as u64,
         ];
+        let status = &mut self.status;
         // Squaring makes the first degrees gentle, and still lets the work catch up with any load.
         let is_due = self.is_compaction_due || self.is_gc_due;
         status.backpressure =
@@ -333,8 +374,7 @@ impl Shared {
         self.update_has_work();
     }
 
-    fn measure_files(&mut self, planner: &Planner<'_>, memtable_bytes: u64) {
-        let Planner { set, sizes } = planner;
+    fn measure_files(&mut self, set: &FileSet, sizes: FileSizes, memtable_bytes: u64) {
         let status = &mut self.status;
         status.value_log_files = set.log_files.len() as u64;
         status.value_log_bytes = set.log_files.iter().map(ValueLogFile::bytes).sum();
@@ -346,7 +386,9 @@ impl Shared {
         status.deletion_bytes = set.index.deletion_bytes(&Keys::ALL);
 
         let flushed_bytes: u64 = set.index.flushed.iter().map(SortedRun::bytes).sum();
-        let compaction_bytes = flushed_bytes.max((OVERLAP_MAX as u64 + 2) * sizes.index);
+        let largest_bytes = set.index.files().map(|file| file.bytes()).fold(0, u64::max);
+        let compaction_bytes =
+            flushed_bytes.max((OVERLAP_MAX as u64 + 1) * sizes.index + largest_bytes);
         let gc_bytes =
             set.log_files.iter().map(ValueLogFile::bytes).fold(sizes.value_log, u64::max);
         status.work_bytes = compaction_bytes.min(status.index_bytes)
@@ -369,11 +411,6 @@ impl FileWork for LsmTree {
             Some(dir) => self.advance(&mut tasks, &dir),
             None => Ok(()),
         };
-        if result.is_err() {
-            // Abandon all tasks. This deletes their unfinished files, which helps if the disk is
-            // full.
-            *tasks = Tasks::default();
-        }
 
         let mut shared = locked(&self.shared);
         shared.is_task_running = tasks.compaction.is_some() || tasks.gc.is_some();

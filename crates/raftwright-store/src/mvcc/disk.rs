@@ -136,8 +136,9 @@ impl MvccMap {
         // if a defragmentation waits for that flush, or if it would make a value-log GC due.
         let known = flusher.checkpoint_gc_watermark;
         let is_awaited = |through| known < through && through <= self.released_through;
-        let has_garbage =
-            known < self.released_through && status.would_need_gc(self.bytes + self.history_bytes);
+        let has_garbage = known < self.released_through
+            && self.released_through >= self.oldest
+            && status.would_need_gc(self.bytes + self.history_bytes);
         FileNeeds {
             wants_checkpoint: flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
                 || status.has_space_to_free

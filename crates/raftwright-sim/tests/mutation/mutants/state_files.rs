@@ -18,6 +18,17 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
+        name: "gc-drops-a-visible-record",
+        what: "value-log GC keeps only the newest version of a key, not the one at the watermark",
+        escaped: "synthetic",
+        caught_by: "snapshots agree",
+        edits: &[Edit {
+            file: "raftwright-store/src/lsm/value_log_gc.rs",
+            find: "set.index.get(record.key(), gc_watermark, ReadMode::Blocking)?;",
+            replace: "set.index.get(record.key(), if MUTATED { u64::MAX } else { gc_watermark }, ReadMode::Blocking)?;",
+        }],
+    },
+    Mutant {
         name: "checkpoint-lists-later-files",
         what: "a checkpoint lists files that contain changes from after its index",
         escaped: "synthetic",
