@@ -296,13 +296,15 @@ impl Store {
     ///
     /// A member may apply a change and the compaction that removes it in the same batch. Without
     /// this hold, the member's watchers would miss the change.
+    ///
+    /// The hold applies to all stores that share this store's [`Storage`].
     pub fn hold_changes(&self, after: u64) {
-        self.map.held_after.fetch_min(after, Ordering::Relaxed);
+        self.storage.held_after.0.fetch_min(after, Ordering::Relaxed);
     }
 
     /// Releases the held changes up to and including the revision `through`.
     pub fn release_changes(&self, through: u64) {
-        self.map.held_after.fetch_max(through, Ordering::Relaxed);
+        self.storage.held_after.0.fetch_max(through, Ordering::Relaxed);
     }
 
     /// Returns the lease with this ID, if it exists.
@@ -669,6 +671,6 @@ impl Maintenance for Store {
     }
 
     fn reclaim(&mut self) -> bool {
-        self.map.free_slice()
+        self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
     }
 }

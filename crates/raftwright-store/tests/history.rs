@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftwright_core::LogId;
 use raftwright_server::{Admission, Entry, Maintenance, NotAdmitted, Output, StateMachine};
 use raftwright_store::watcher::{Selection, compacted_revision};
-use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Store, Txn};
+use raftwright_store::{Answer, Command, Keys, Limits, Query, Retention, Storage, Store, Txn};
 
 use support::saved;
 
@@ -157,6 +157,18 @@ fn held_changes_outlast_their_compaction_only_for_the_watchers() {
     assert_eq!((count(&store, 599), count(&store, 600)), (None, Some(401)));
     store.release_changes(1001);
     assert!(!store.reclaim());
+}
+
+#[test]
+fn a_store_that_replaces_another_keeps_the_held_changes() {
+    let storage = std::sync::Arc::<Storage>::default();
+    let [old, mut new] = [(); 2].map(|()| Store::default().with_storage(&storage));
+    old.hold_changes(4);
+    (0..10).for_each(|_| apply(&mut new, 0, put("k", 100)));
+    apply(&mut new, 0, Command::Compact(11).encode());
+    new.reclaim();
+    assert_eq!(new.changes(&all(), 4, u64::MAX).expect("held").0.len(), 7);
+    assert!(new.changes(&all(), 3, u64::MAX).is_err());
 }
 
 #[test]

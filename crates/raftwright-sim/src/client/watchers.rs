@@ -131,10 +131,16 @@ impl Watchers {
         self.feeds.retain(|member, _| {
             let is_used = self.watchers.iter().any(|one| one.member == Some(*member));
             let host = &hosts[member.0];
-            if !is_used && world.settings.has_files && host.member_start() == Some(*member) {
-                host.read_store(|state| state.store.release_changes(u64::MAX));
+            if is_used || !world.settings.has_files || host.member_start() != Some(*member) {
+                return is_used;
             }
-            is_used
+            // A blocked store is not accessible, and its hold outlasts the repair.
+            let mut is_holding = true;
+            host.read_store(|state| {
+                state.store.release_changes(u64::MAX);
+                is_holding = false;
+            });
+            is_holding
         });
     }
 

@@ -275,10 +275,13 @@ mod tests {
     #[test]
     fn files_that_all_running_members_lose_are_recreated() {
         use super::state_files::Loss;
-        for (seed, loss) in [(1, Loss::StateFiles), (2, Loss::Directory), (4, Loss::Ends)] {
+        let losses = [(1, Loss::StateFiles), (2, Loss::Directory), (4, Loss::Ends)];
+        for ((seed, loss), is_idle) in losses.into_iter().flat_map(|it| [(it, false), (it, true)]) {
             let mut cluster = cluster_with_checkpoints(seed);
-            // Without writes, no checkpoint replaces the files by chance.
-            cluster.finish_and_compare_members();
+            if is_idle {
+                // Without writes, no checkpoint replaces the files by chance.
+                cluster.finish_and_compare_members();
+            }
             cluster.lose_files_everywhere(&[0, 1, 2], loss);
             cluster.end_all_faults();
             cluster.wait_for_agreement(cluster.recovery_timeout());

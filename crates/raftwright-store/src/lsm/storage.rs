@@ -64,11 +64,24 @@ pub struct Storage {
     pub(crate) options: StorageOptions,
     /// The quota in bytes, or 0 if none is set. See [`Self::set_quota`].
     quota: AtomicU64,
+    /// Shared because a repair replaces the store while its watchers stay connected. The new store
+    /// would otherwise free their changes before they can hold them again.
+    pub(crate) held_after: HeldAfter,
     /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
     /// Created lazily by the first read from a file. A store that fits in memory may never need it.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,
+}
+
+/// The server's watchers still need the changes after this revision. `u64::MAX` if nothing is held.
+#[derive(Debug)]
+pub(crate) struct HeldAfter(pub(crate) AtomicU64);
+
+impl Default for HeldAfter {
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
 }
 
 /// Identifies a cached item by the name of its file and its position in that file.

@@ -104,7 +104,6 @@ mod view;
 mod whole;
 
 use std::io;
-use std::sync::atomic::AtomicU64;
 
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
@@ -139,11 +138,8 @@ pub(crate) struct MvccMap {
     /// must still be reported.
     pub(crate) marked_compacted: u64,
     /// The revision up to which this member may free changes. It follows `oldest`, but does not
-    /// advance beyond `held_after`.
+    /// advance beyond the changes that watchers hold.
     released_through: u64,
-    /// This member's watchers still need the changes after this revision. `u64::MAX` if nothing is
-    /// held.
-    pub(crate) held_after: AtomicU64,
     layers: Layers,
     /// The first unused position in the history.
     end: Revision,
@@ -166,7 +162,6 @@ impl Default for MvccMap {
             oldest: 1,
             marked_compacted: 0,
             released_through: 1,
-            held_after: AtomicU64::new(u64::MAX),
             layers: Layers::default(),
             end: Revision::default(),
             bytes: 0,
@@ -292,9 +287,10 @@ impl MvccMap {
     }
 
     /// Does a bounded amount of cleanup: releases the memtables that have been flushed, or frees a
-    /// slice of the compacted changes. Returns `true` if more is left to do.
-    pub(crate) fn free_slice(&mut self) -> bool {
-        let unneeded = self.oldest.min(*self.held_after.get_mut());
+    /// slice of the compacted changes. Keeps the changes after the revision `held_after`. Returns
+    /// `true` if more is left to do.
+    pub(crate) fn free_slice(&mut self, held_after: u64) -> bool {
+        let unneeded = self.oldest.min(held_after);
         // A watcher may ask to hold changes that are already freed, so never let this revision
         // decrease.
         self.released_through = self.released_through.max(unneeded);
