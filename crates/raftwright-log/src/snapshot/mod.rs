@@ -51,7 +51,7 @@ pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_fi
 /// Name of the directory that contains the snapshots and the state files.
 pub(crate) const SNAPSHOT_DIR: &str = "snap";
 
-/// [`Snapshots::check`] reads a main file of up to this size completely, and otherwise only its ends.
+/// The average number of bytes of a main file that one [`Snapshots::check`] may read.
 const CHECKED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Number of bytes read so far and in total, for a progress display.
@@ -174,16 +174,24 @@ impl Snapshots {
     /// Checks cheaply that a restart would find the snapshot `id`. Returns a description if its main
     /// file is missing or corrupt. A state file that is missing or truncated is recorded as
     /// [corrupt](StateFiles::damage).
+    ///
+    /// `skipped` counts the checks that have read only the ends of the main file. A larger file is
+    /// read completely less often. One that contains the whole state is read only if it is small,
+    /// because that could delay other work for a long time.
     #[must_use]
-    pub fn check(&self, id: LogId) -> Option<String> {
+    pub fn check(&self, id: LogId, skipped: &mut u64) -> Option<String> {
         let checked = self.open(id).and_then(|reader| {
             for row in &reader.file_rows {
                 row.id.check_presence(&self.store);
             }
-            if reader.info().file_bytes > CHECKED_BYTES_MAX {
+            let checks = if reader.file_rows.is_empty() { 1 } else { *skipped + 1 };
+            if reader.info().file_bytes > checks * CHECKED_BYTES_MAX {
+                *skipped += 1;
                 return Ok(());
             }
-            reader.verify_own_file(&mut |_| {})
+            reader.verify_own_file(&mut |_| {})?;
+            *skipped = 0;
+            Ok(())
         });
         match checked {
             Ok(()) => None,

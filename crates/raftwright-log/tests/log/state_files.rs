@@ -216,14 +216,14 @@ fn the_check_finds_lost_files_and_a_deleted_file_stays_readable_while_it_is_open
     let files = [1, 2].map(|byte| file(&snapshots, byte, 0..0));
     let (id, reader) = (LogId::new(5, 1), checkpoint(&snapshots, 5, &files));
     let path = |at: usize| dir.path().join(format!("snap/{:016x}.data", files[at].file.name()));
-    assert_eq!((snapshots.check(id), snapshots.state_files().damage()), (None, None));
+    assert_eq!((snapshots.check(id, &mut 0), snapshots.state_files().damage()), (None, None));
 
     std::fs::remove_file(path(0)).unwrap();
     std::fs::write(path(1), [2; 10]).unwrap();
-    assert_eq!(snapshots.check(id), None);
+    assert_eq!(snapshots.check(id, &mut 0), None);
     assert!(files.iter().all(|listed| listed.file.is_damaged()));
     assert_eq!(reader.state_files_despite_gaps().unwrap()[0].file.read(0, 1).unwrap(), [1]);
 
     std::fs::remove_file(dir.path().join("snap/5-1")).unwrap();
-    assert!(snapshots.check(id).is_some_and(|loss| loss.contains("snap/5-1")));
+    assert!(snapshots.check(id, &mut 0).is_some_and(|loss| loss.contains("snap/5-1")));
 }

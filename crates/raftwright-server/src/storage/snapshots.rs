@@ -164,6 +164,8 @@ pub struct SnapshotWorker {
     sent: BTreeMap<NodeId, SnapshotReader>,
     received: Option<(u64, SnapshotReceiver)>,
     scrub: Scrub,
+    /// See [`Snapshots::check`].
+    skipped_checks: u64,
     repair: RepairWorker,
     /// The last snapshot that was written or installed.
     newest: Option<LogId>,
@@ -179,6 +181,7 @@ impl SnapshotWorker {
             sent: BTreeMap::new(),
             received: None,
             scrub: Scrub::default(),
+            skipped_checks: 0,
             repair: RepairWorker::default(),
             newest: None,
         }
@@ -217,7 +220,9 @@ impl SnapshotWorker {
                 let error = self.scrub.take_error().map(|error| error.to_string());
                 SnapshotDone::Scrubbed { has_more, error }
             }
-            SnapshotJob::Check(at) => SnapshotDone::Checked(at, self.snapshots.check(at)),
+            SnapshotJob::Check(at) => {
+                SnapshotDone::Checked(at, self.snapshots.check(at, &mut self.skipped_checks))
+            }
             SnapshotJob::Repair(job) => {
                 return Ok(self.repair.run(&self.snapshots, job)?.map(SnapshotDone::Repair));
             }
