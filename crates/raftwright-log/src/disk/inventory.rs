@@ -1,6 +1,6 @@
 //! Detects that someone else has deleted, truncated or replaced the log or the identity of a data
-//! directory. A member cannot recreate those. It can recreate its snapshots, which
-//! [`Snapshots::check`](crate::Snapshots::check) therefore covers instead.
+//! directory. A member cannot recreate its log. It keeps its identity in memory, and can write it
+//! again. [`Snapshots::check`](crate::Snapshots::check) covers the snapshots.
 //!
 //! Writes and fsyncs to an open file succeed even after the file was deleted, and so do those to a
 //! directory that was renamed or is hidden under a mount. The data is then missing at the next
@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use super::RealFile;
 use crate::format::segment::{WAL_DIR, segment_number};
 
-/// The only files outside of the log that a member cannot recreate.
+/// The files that identify the member. A restart needs them.
 pub(super) const IDENTITY: [&str; 2] = ["NODE", "KEY"];
 
 /// The files that this process expects in its data directory.
@@ -65,13 +65,18 @@ impl Inventory {
         }
         // If the file cannot be examined now, the checks have less to compare it with.
         let bytes = root.join(name).metadata().map_or(0, |found| found.len());
-        let contents = if IDENTITY.contains(&name) { fs::read(root.join(name)).ok() } else { None };
-        let contents = contents.filter(|contents| !contents.is_empty());
+        let read = |name| fs::read(root.join(name)).ok().filter(|contents| !contents.is_empty());
+        let contents = if IDENTITY.contains(&name) { read(name) } else { None };
+        // A new key is still empty when it is added, and is complete before `NODE` is written.
+        let key = if name == "NODE" { read("KEY") } else { None };
 
         let mut files = self.files();
         files.last_number += 1;
         let number = files.last_number;
         files.by_name.insert(name.into(), Expected { number, handles, bytes, contents });
+        if let Some(expected) = files.by_name.get_mut("KEY").filter(|it| it.contents.is_none()) {
+            expected.contents = key;
+        }
     }
 
     /// Removes a file, or a directory with all its files. Returns the handles of the file if it was
@@ -103,11 +108,56 @@ impl Inventory {
     /// Describes the first loss that it finds. `directory` is the open directory, and `root` is the
     /// absolute path at which a restart would look for it.
     pub(super) fn find_loss(&self, root: &Path, directory: impl AsFd) -> Option<String> {
+        self.find_loss_among(root, directory, is_needed)
+    }
+
+    /// Returns the name, the entry number and the contents of each lost [`IDENTITY`] file. Returns
+    /// nothing if anything else is lost too, because the identity is of no use without its log.
+    pub(super) fn lost_identity(
+        &self,
+        root: &Path,
+        directory: impl AsFd,
+    ) -> Vec<(&'static str, u64, Vec<u8>)> {
+        let is_log = |name: &str| is_needed(name) && !IDENTITY.contains(&name);
+        if self.find_loss_among(root, directory, is_log).is_some() {
+            return Vec::new();
+        }
+        let if_lost = |name: &'static str| {
+            let expected = self.files().by_name.get(name)?.clone();
+            let is_lost = expected.check(&root.join(name)).is_err();
+            Some((name, expected.number, expected.contents.filter(|_| is_lost)?))
+        };
+        IDENTITY.into_iter().filter_map(if_lost).collect()
+    }
+
+    /// Runs `replace` if `name` still has the entry `number`, and returns `false` otherwise. Holds
+    /// the lock meanwhile, so that old contents never replace what this process has written since.
+    pub(super) fn replace_if_current(
+        &self,
+        name: &str,
+        number: u64,
+        replace: impl FnOnce() -> rustix::io::Result<()>,
+    ) -> rustix::io::Result<bool> {
+        let mut files = self.files();
+        let Some(expected) = files.by_name.get_mut(name).filter(|it| it.number == number) else {
+            return Ok(false);
+        };
+        replace()?;
+        expected.handles.clear();
+        Ok(true)
+    }
+
+    fn find_loss_among(
+        &self,
+        root: &Path,
+        directory: impl AsFd,
+        is_checked: impl Fn(&str) -> bool,
+    ) -> Option<String> {
         if let Err(loss) = compare(root, [directory]) {
             return Some(loss);
         }
         let mut expected = self.files().by_name.clone();
-        expected.retain(|name, _| is_needed(name));
+        expected.retain(|name, _| is_checked(name));
         expected.into_iter().find_map(|(name, expected)| {
             let checked = expected.check(&root.join(&name));
             let mut files = self.files();
@@ -235,6 +285,30 @@ mod tests {
             fs::rename(root.join("copy"), root.join("wal/00.seg"))
         });
         assert!(copied.contains("wal/00.seg was replaced"), "{copied}");
+    }
+
+    #[test]
+    fn the_identity_is_rewritten_only_beside_an_intact_log() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name: &str| temp.path().join(name);
+        let disk = RealDisk::open(temp.path()).unwrap();
+        disk.create("KEY").unwrap().write_at(&[b"key"], 0).unwrap();
+        disk.create("NODE.tmp").unwrap().write_at(&[b"n1"], 0).unwrap();
+        disk.rename("NODE.tmp", "NODE").unwrap();
+        disk.create_dir("wal").unwrap();
+        disk.create("wal/00.seg").unwrap();
+        assert!(!disk.rewrite_identity().unwrap());
+
+        fs::remove_file(at("KEY")).unwrap();
+        fs::write(at("NODE"), "n3").unwrap();
+        assert!(disk.rewrite_identity().unwrap());
+        assert_eq!(disk.find_loss(), None);
+        assert_eq!(fs::read_to_string(at("KEY")).unwrap(), "key");
+        assert_eq!(fs::read_to_string(at("NODE")).unwrap(), "n1");
+
+        fs::remove_file(at("NODE")).unwrap();
+        fs::remove_file(at("wal/00.seg")).unwrap();
+        assert!(!disk.rewrite_identity().unwrap() && !at("NODE").exists());
     }
 
     #[test]

@@ -79,6 +79,11 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn find_loss(&self) -> Option<String> {
         None
     }
+    /// Writes `NODE` and `KEY` again from memory if they are lost, and the log is not. Returns `true`
+    /// if it has written one of them.
+    fn rewrite_identity(&self) -> io::Result<bool> {
+        Ok(false)
+    }
 }
 
 /// An open file that is read and written at explicit offsets. A simulator can replace it.
@@ -584,6 +589,25 @@ impl Disk for RealDisk {
         if !self.read_only {
             make_private(&self.directory);
         }
+    }
+
+    fn rewrite_identity(&self) -> io::Result<bool> {
+        // Another thread may be using `NODE.tmp`.
+        const TEMPORARY: &str = "IDENTITY.tmp";
+        let (dir, mut is_written) = (&self.directory, false);
+        for (name, number, contents) in self.inventory.lost_identity(&self.canonical_root, dir) {
+            match self.remove(TEMPORARY) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
+            let file = self.create(TEMPORARY)?;
+            file.write_at(&[&contents], 0)?;
+            file.sync_all()?;
+            let rename = || rustix::fs::renameat(dir, TEMPORARY, dir, name);
+            is_written |= self.inventory.replace_if_current(name, number, rename)?;
+            self.sync_dir(".")?;
+        }
+        Ok(is_written)
     }
 
     fn find_loss(&self) -> Option<String> {

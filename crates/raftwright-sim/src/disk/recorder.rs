@@ -111,6 +111,10 @@ impl Disk for RecordedDisk {
         self.recorder.record(format_args!("sync {dir}"), self.disk.sync_dir(dir))
     }
 
+    fn rewrite_identity(&self) -> io::Result<bool> {
+        self.disk.rewrite_identity()
+    }
+
     fn find_loss(&self) -> Option<String> {
         self.disk.find_loss()
     }

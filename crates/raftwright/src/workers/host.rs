@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raftwright_log::{Disk, LogFault, LogScrub};
+use raftwright_server::notice::Notice;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::budget::{descriptor_usage, memory_usage};
 use crate::event::ReactorEvent;
+use crate::notice;
 use crate::observe::Observed;
 use crate::workers::worker::Worker;
 
@@ -46,6 +48,16 @@ pub(crate) fn start(
         // must find the same loss. A deletion in progress may show another file each time, so the
         // third loss in a row always counts.
         if suspected.contains(&loss) || suspected.len() >= 2 {
+            let loss = match disk.rewrite_identity() {
+                Ok(true) => {
+                    let text = format!("{loss}; the identity was written again from memory");
+                    notice::emit(&Notice::Warning(text));
+                    suspected.clear();
+                    return None;
+                }
+                Ok(false) => loss,
+                Err(error) => format!("{loss}, and writing it again failed: {error}"),
+            };
             return Some(ReactorEvent::FilesLost(loss));
         }
         suspected.push(loss);
