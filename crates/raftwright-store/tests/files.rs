@@ -345,11 +345,12 @@ fn a_record_without_an_intact_copy_is_never_made_up_and_is_dropped_once_it_is_de
     assert!(matches!(member.store.ask(&expected), Answer::Range { found, .. } if found.count == 2));
 }
 
-/// Deletes the sorted runs of a member's newest checkpoint.
+/// Empties the index files of a member's newest checkpoint. Deleting them would not be enough,
+/// because the store has them open.
 fn remove_index(member: &Member) {
     let reader = member.snapshots.open(member.snapshots.list().unwrap()[0]).unwrap();
     for listed in reader.state_files().unwrap().iter().filter(|listed| listed.span.is_none()) {
-        member.disk.take_away(&format!("snap/{:016x}.data", listed.file.name()));
+        member.disk.damage(&format!("snap/{:016x}.data", listed.file.name()), Vec::clear);
     }
 }
 
@@ -410,7 +411,7 @@ fn a_repair_does_not_adopt_the_message_of_a_wrong_peer() {
 
     // Without the old file, nothing shows which peer is right.
     for name in member.file_names() {
-        member.disk.take_away(&name);
+        member.disk.damage(&name, Vec::clear);
     }
     let error = member.repair(&[&wrong, &right]).unwrap_err();
     assert!(error.to_string().contains("disagree on message"), "{error}");
@@ -425,7 +426,7 @@ fn a_large_record_or_message_is_fetched_in_a_response_of_its_own() {
     apply_to_all(&mut members, [put("small", small), put("large", large)].into_iter().chain(texts));
     let [mut member, peer] = members;
     for name in member.file_names() {
-        member.disk.take_away(&name);
+        member.disk.damage(&name, Vec::clear);
     }
     member.repair(&[&peer]).unwrap();
     assert!((LARGE..LARGE + 1000).contains(&member.response_bytes_max));
