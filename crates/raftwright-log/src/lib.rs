@@ -68,7 +68,7 @@ pub use format::entry::{
 pub use format::segment::{Boot, PEERS_MAX, PeerBoot};
 pub use inspect::{
     InspectError, InspectedBlock, InspectedEntry, InspectedSegment, Inspection, SegmentContents,
-    inspect, snapshots_of,
+    inspect, inspect_without_node, snapshots_of, snapshots_without_node,
 };
 pub use reader::{Chunk, LogReader};
 pub use recover::replay::TornTail;

@@ -101,6 +101,27 @@ fn a_corrupt_value_costs_one_key_and_the_original_is_untouched() {
 }
 
 #[test]
+fn a_corrupt_identity_is_rewritten_while_running_and_does_not_prevent_a_salvage() {
+    let (mut cluster, port, all) = stopped_member();
+    let [node, key] = ["member/NODE", "member/KEY"].map(|it| cluster.servers[0].dir().join(it));
+    cluster.servers[0].start(&cluster.test_dir).wait_err("listening at");
+    wait_until("it serves", || ask(port, "kv/range", r#"{"key":"a"}"#)["error"].is_null());
+    let read = || [&node, &key].map(|file| fs::read(file).unwrap_or_default());
+    let before = read();
+    fs::write(&node, "corrupt").expect("written");
+    fs::remove_file(&key).expect("removed");
+    wait_until("both files are back", || read() == before);
+    cluster.servers[0].terminate();
+
+    fs::write(&node, "corrupt").expect("written");
+    salvage(&cluster, "").exits(2).says(["--listen ADDRESS"]);
+    let text = String::from_utf8_lossy(&before[0]);
+    let address = text.lines().find_map(|line| line.strip_prefix("address ")).expect("a line");
+    salvage(&cluster, &format!(" --listen {address}")).exits(0).says(["NODE: corrupt"]);
+    serves(&mut cluster, port, &all);
+}
+
+#[test]
 fn a_missing_index_is_rebuilt_without_loss() {
     let (mut cluster, port, all) = stopped_member();
     for (file, bytes) in contents(&cluster.servers[0].dir().join("member/snap")) {

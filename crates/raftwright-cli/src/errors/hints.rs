@@ -306,6 +306,10 @@ fn hint_after_damage(address: &Address, others: &[Address], route: &Route) -> St
 /// Returns the hint for a data directory that cannot be read.
 pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
     match error {
+        OpenError::Damaged { file, .. } if file.ends_with("NODE") => {
+            "check the disk. A start does not repair this file, so replace the member. If no other \
+             member has the data, run: raft backup salvage DIR --data-dir NEW_DIR --listen ADDRESS"
+        }
         OpenError::Damaged { .. } => {
             "check the disk. If a majority of the members is healthy, starting this member repairs \
              it. Otherwise, restore the file from its original disk"

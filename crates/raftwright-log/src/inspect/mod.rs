@@ -19,11 +19,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raftwright_core::{HardState, Index, LogId, Term};
+use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use thiserror::Error;
 
 use crate::dir::damaged::refuse_interrupted_repair;
-use crate::dir::node_file::{MemberIdentity, NodeFile, NodeState};
+use crate::dir::node_file::{InitialMember, MemberIdentity, NodeFile, NodeState};
 use crate::dir::read_node_file;
 use crate::dir::shown::{SHOWN_NAME, Shown, ShownMark};
 use crate::disk::{Disk, DiskFile};
@@ -36,14 +36,14 @@ use crate::format::segment::{
 use crate::recover::replay::{Replay, TornTail};
 use crate::recover::scan::{Block, SegmentScan};
 use crate::recover::{
-    LogOwner, RecoveredLog, SegmentSet, find_segments, load_and_check_segment, replay_segment,
-    select_snapshots_for_log,
+    LogOwner, RecoveredLog, SegmentSet, find_segments, load_and_check_segment, owner_of_segments,
+    replay_segment, select_snapshots_for_log,
 };
 use crate::snapshot::{InspectedSnapshot, ReadProgress, Snapshots};
 use crate::write::catalog::Catalog;
 
 use snapshots::snapshot_list_error;
-pub use snapshots::snapshots_of;
+pub use snapshots::{snapshots_of, snapshots_without_node};
 
 /// Maximum number of passes. If no two consecutive passes agree, the last result is returned.
 const PASSES_MAX: usize = 8;
@@ -175,10 +175,30 @@ pub fn inspect(
     disk: &Arc<dyn Disk>,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
+    inspect_with(disk, read_identity, progress)
+}
+
+/// Like [`inspect`], but does not read the file `NODE`. The identity is that of
+/// [`snapshots_without_node`].
+pub fn inspect_without_node(
+    disk: &Arc<dyn Disk>,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> Result<Inspection, InspectError> {
+    inspect_with(disk, infer_identity, progress)
+}
+
+/// A member's identity, the index at which it was removed (if it was), and its whole file `NODE`.
+type FoundIdentity = (MemberIdentity, Option<Index>, NodeFile);
+
+fn inspect_with(
+    disk: &Arc<dyn Disk>,
+    identify: fn(&dyn Disk) -> Result<FoundIdentity, InspectError>,
+    progress: &mut dyn FnMut(ReadProgress),
+) -> Result<Inspection, InspectError> {
     let mut previous = None;
     let mut pass = 1;
     loop {
-        let result = inspect_once(disk, progress);
+        let result = inspect_once(disk, identify, progress);
         let findings = match &result {
             Ok(inspection) => inspection.unconfirmed_findings(),
             Err(error) => vec![error.to_string()],
@@ -193,12 +213,13 @@ pub fn inspect(
 
 fn inspect_once(
     disk: &Arc<dyn Disk>,
+    identify: fn(&dyn Disk) -> Result<FoundIdentity, InspectError>,
     progress: &mut dyn FnMut(ReadProgress),
 ) -> Result<Inspection, InspectError> {
     // Read `NODE` before the segments, so that a concurrent restart cannot make its boot epoch
     // appear ahead of theirs.
     let (identity, removed_at, NodeFile { state_machine, has_database, epoch, .. }) =
-        read_identity(&**disk)?;
+        identify(&**disk)?;
     refuse_interrupted_repair(&**disk, identity.id)?;
     let shown = ShownMark::read_shown_index(&**disk, identity.cluster)
         .map_err(io_error(&**disk, SHOWN_NAME, "read"))?;
@@ -250,11 +271,20 @@ fn inspect_once(
     })
 }
 
-/// Reads the file `NODE`. Returns the member's identity, the index at which it was removed (if it
-/// was), and the whole file.
-fn read_identity(
-    disk: &dyn Disk,
-) -> Result<(MemberIdentity, Option<Index>, NodeFile), InspectError> {
+/// Makes up an identity from the segment headers, which contain the cluster ID and the incarnation.
+fn infer_identity(disk: &dyn Disk) -> Result<FoundIdentity, InspectError> {
+    let what = "the file is unreadable, and so are the headers of all log segments";
+    let (cluster, incarnation) =
+        owner_of_segments(disk)?.ok_or_else(|| damage_error(disk, "NODE", what))?;
+    let address = String::from("unknown");
+    let initial_members = vec![InitialMember { address: address.clone(), incarnation }];
+    let identity = MemberIdentity { incarnation, cluster, id: NodeId(1), address, initial_members };
+    let state = NodeState::Member(identity.clone());
+    Ok((identity, None, NodeFile { state_machine: None, has_database: false, state, epoch: 0 }))
+}
+
+/// Reads the file `NODE`.
+fn read_identity(disk: &dyn Disk) -> Result<FoundIdentity, InspectError> {
     let dir = || disk.path(".");
     let node = read_node_file(disk)?.ok_or_else(|| InspectError::Absent { dir: dir() })?;
     match node.state.clone() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raftwright_core::{Index, LogId};
 
-use super::{InspectError, Inspection, ReadProgress, read_identity};
+use super::{InspectError, Inspection, ReadProgress, infer_identity, read_identity};
 use crate::dir::node_file::MemberIdentity;
 use crate::disk::Disk;
 use crate::error::{OpenError, SnapshotError};
@@ -17,6 +17,18 @@ use crate::snapshot::{InspectedSnapshot, SNAPSHOT_DIR, SnapshotReader, Snapshots
 /// log.
 pub fn snapshots_of(disk: &Arc<dyn Disk>) -> Result<(MemberIdentity, Snapshots), InspectError> {
     let (identity, ..) = read_identity(&**disk)?;
+    let snapshots = Snapshots::new(Arc::clone(disk), identity.cluster);
+    Ok((identity, snapshots))
+}
+
+/// Like [`snapshots_of`], for a directory whose file `NODE` is corrupt or missing.
+///
+/// Only the cluster ID and the incarnation of the identity are real. The rest describes a cluster
+/// with a single initial member.
+pub fn snapshots_without_node(
+    disk: &Arc<dyn Disk>,
+) -> Result<(MemberIdentity, Snapshots), InspectError> {
+    let (identity, ..) = infer_identity(&**disk)?;
     let snapshots = Snapshots::new(Arc::clone(disk), identity.cluster);
     Ok((identity, snapshots))
 }

@@ -425,6 +425,20 @@ fn list_segments(disk: &dyn Disk) -> Result<BTreeMap<u32, String>, OpenError> {
     Ok(numbers.map(|number| (number, segment_name(number))).collect())
 }
 
+/// Returns the cluster ID and the incarnation in the first intact segment header, if there is one.
+pub(crate) fn owner_of_segments(disk: &dyn Disk) -> Result<Option<(u128, u128)>, OpenError> {
+    for name in list_segments(disk)?.into_values() {
+        let file = disk.open(&name).map_err(io_error(disk, &name, "open"))?;
+        for offset in [0, PAGE_BYTES as u64] {
+            let page = read_page(disk, &name, &*file, offset)?;
+            if let HeaderCopy::Valid(header) = SegmentHeader::decode(&page, offset) {
+                return Ok(Some((header.cluster, header.incarnation)));
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// Reads the header of a segment file and checks that the segment belongs to this member's log.
 pub(crate) fn load_and_check_segment(
     disk: &dyn Disk,

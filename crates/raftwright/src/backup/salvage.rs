@@ -7,7 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raftwright_log::{
-    Disk, InspectError, OpenError, OtherStateMachine, RealDisk, SnapshotError, inspect, member_dir,
+    Disk, InspectError, OpenError, OtherStateMachine, RealDisk, SnapshotError, inspect,
+    inspect_without_node, member_dir, snapshots_without_node,
 };
 use raftwright_server::DynStateMachine;
 use raftwright_server::replica::{Revisions, initial_membership};
@@ -41,7 +42,10 @@ impl Builder {
         state: impl DynStateMachine + 'static,
     ) -> Result<Restore, Failure> {
         stopping::wait_for(dir);
-        let (old, snapshots) = open_member_dir(dir)?;
+        let member = match open_member_dir(dir) {
+            Err(failure) if failure.class != FailureClass::Damaged => return Err(failure),
+            member => member,
+        };
         let _lock = exclude_server(dir)?;
         refuse_target_inside(&self.dir, dir)?;
         let finish = self.begin_restore(source.token)?;
@@ -49,12 +53,22 @@ impl Builder {
         let disk = RealDisk::open_data_dir_read_only(dir);
         let disk: Arc<dyn Disk> =
             Arc::new(disk.map_err(|error| Failure::of_directory("open", dir, error))?);
-        let log = match inspect(&disk, &mut |read| (source.progress)(Progress::Reading(read))) {
+        let mut reading = |read| (source.progress)(Progress::Reading(read));
+        let (log, (old, snapshots), node_damage) = match member {
+            Ok(member) => (inspect(&disk, &mut reading), member, None),
+            Err(damage) => {
+                let member = snapshots_without_node(&disk)?;
+                (inspect_without_node(&disk, &mut reading), member, Some(damage))
+            }
+        };
+        let log = match log {
             Ok(inspection) => Ok(inspection),
             Err(InspectError::Refused(damage @ OpenError::Damaged { .. })) => Err(damage),
             Err(error) => return Err(error.into()),
         };
-        if let Ok(inspection) = &log {
+        if let Ok(inspection) = &log
+            && node_damage.is_none()
+        {
             OtherStateMachine::check(dir.into(), inspection.state_machine.as_deref(), state.name())
                 .map_err(SnapshotError::from)?;
         }
@@ -64,7 +78,13 @@ impl Builder {
         let Salvage { machine, at, missing_entries, mut warnings } =
             apply_readable_log(log.as_ref(), &snapshots, machine, &mut progress)?;
         let (_, membership) = machine.final_membership();
-        if membership.members.keys().any(|id| *id != old.id) {
+        if let Some(damage) = node_damage {
+            warnings.push(format!(
+                "{}; if the old cluster has other members, writes that they acknowledged after \
+                 index {} are not included. Never run the old and the new cluster at the same time",
+                damage.what, at.index
+            ));
+        } else if membership.members.keys().any(|id| *id != old.id) {
             warnings.push(format!(
                 "the old cluster has other members, and writes that they acknowledged after index \
                  {} are not included. Never run the old and the new cluster at the same time",

@@ -122,9 +122,14 @@ impl SalvageArgs {
 
     /// Reads the old directory, and shows the progress.
     fn read(&self, meter: &Arc<Meter>) -> Result<Restore, Problem> {
-        open_snapshots(&self.dir)?;
+        // A corrupt identity does not prevent the salvage.
+        if let Err(problem) = open_snapshots(&self.dir)
+            && problem.exit != Exit::Damaged
+        {
+            return Err(problem);
+        }
         let Some(own) = self.listen.clone().or_else(|| member_address(&self.dir)) else {
-            return Err(Problem::usage("the old member's address is invalid")
+            return Err(Problem::usage("the old member's address is unreadable or invalid")
                 .hint("pass the address of the new server: --listen ADDRESS"));
         };
         let builder =
