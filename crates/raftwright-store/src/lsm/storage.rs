@@ -64,6 +64,9 @@ pub struct Storage {
     pub(crate) options: StorageOptions,
     /// The quota in bytes, or 0 if none is set. See [`Self::set_quota`].
     quota: AtomicU64,
+    /// Shared because a repair replaces the store while its watchers stay connected. The new store
+    /// would otherwise free their changes before they can hold them again.
+    pub(crate) held_after: HeldAfter,
     /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
     pub(crate) counters: Counters,
@@ -94,6 +97,16 @@ impl Counters {
 
     pub(super) fn count_helped_step(&self) {
         self.helped_steps.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The server's watchers still need the changes after this revision. `u64::MAX` if nothing is held.
+#[derive(Debug)]
+pub(crate) struct HeldAfter(pub(crate) AtomicU64);
+
+impl Default for HeldAfter {
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
     }
 }
 
