@@ -310,6 +310,13 @@ probes! {
     WatchProgress "watch progress" "a watcher received a progress notification",
     WatchOrderOfOperations "watch in the order of operations"
         "the events of a revision arrived in operation order, which differed from key order",
+    WatchOldRevision "watch of an old revision"
+        "a watcher received a change that was at least twenty revisions old",
+    WatchLargeRevision "watch of a large revision"
+        "a watcher received a revision with sixteen or more changes",
+    WatchEmptyValue "watch of an empty value" "a watcher received a put with an empty value",
+    WatchHugeValue "watch of a huge value"
+        "a watcher received a value that is larger than any memtable",
     WatchEndOfLease "watch sees the end of a lease"
         "a watcher received the deletion of a lease's keys",
     FeedAfterSnapshot "snapshot installed under a watcher"
@@ -321,6 +328,8 @@ probes! {
     ListCompacted "list compacted"
         "the revision of a paginated list was compacted between two pages",
     HistoryCompacted "history compacted" "a client compacted the key-value history",
+    LargeRangeDeleted "large range deleted"
+        "one operation deleted sixteen or more keys, which fills several small memtables",
     LeaseRevoked "lease revoked" "a client revoked a lease",
     LeaseExpired "lease expired" "a lease's TTL passed without a renewal",
     LeaseIdle "lease ends in an idle cluster"

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, Time};
 use raftwright_protocol::users::Access;
 use raftwright_protocol::{Consistency, Outcome, ReadAnswer, Reason};
-use raftwright_store::{Answer, Keys, Query, Record, Refusal};
+use raftwright_store::{Answer, Done, Keys, Query, Record, Refusal};
 
 use super::{Checkers, applied, values};
 use crate::client::ClientResult;
+use crate::client::queue::LARGE_BATCH;
 use crate::probes::Probe;
 
 /// A client's write that is in progress.
@@ -150,7 +151,7 @@ impl Checkers {
             HistoryPlace::Txn if self.applied.map.is_compaction(at.index) => {
                 self.probe(Probe::HistoryCompacted);
             }
-            HistoryPlace::Txn => {}
+            HistoryPlace::Txn => self.probe_if(deletes_many(response), Probe::LargeRangeDeleted),
         }
         let checked = self.history.check_acknowledged_write(write.after, command, at);
         self.record_result("linearizability", checked);
@@ -273,6 +274,12 @@ impl Checkers {
     pub(crate) fn map_revision(&self) -> u64 {
         self.applied.map.revision()
     }
+}
+
+/// Returns `true` if this response is from a transaction that deleted a large range.
+fn deletes_many(response: &Bytes) -> bool {
+    let Ok(Answer::Txn { done, .. }) = Answer::decode(response) else { return false };
+    done.iter().any(|one| matches!(one, Done::Deleted(count) if *count >= LARGE_BATCH))
 }
 
 /// Returns the probe that this response to a query reaches, if any.

@@ -24,7 +24,11 @@ use raftwright_store::watcher::Selection;
 
 use super::map::{MapModel, selects_key};
 use super::{Checkers, NamedCheckResult};
+use crate::client::queue::{HUGE_VALUE_BYTES, LARGE_BATCH};
 use crate::probes::Probe;
+
+/// A revision counts as old once this many newer ones exist.
+const OLD_REVISIONS: u64 = 20;
 
 /// An event as a client receives it.
 #[derive(Clone, Debug)]
@@ -147,12 +151,28 @@ impl Checkers {
             one.mod_revision() == next.mod_revision() && one.key() > next.key()
         };
         self.probe_if(events.windows(2).any(is_unsorted), Probe::WatchOrderOfOperations);
+        self.probe_extreme_events(events);
         if events.iter().any(|event| self.applied.map.is_end_of_lease(event.record.mod_revision()))
         {
             self.probe(Probe::WatchEndOfLease);
         }
         if let Err((checker, what)) = watch.check_response(&self.applied.map, events, through) {
             self.fail_watch(checker, watch, &what);
+        }
+    }
+
+    /// Counts the probes for old revisions, large revisions, and values of extreme sizes.
+    fn probe_extreme_events(&mut self, events: &[WatchEvent]) {
+        let newest = self.map_revision();
+        let revision = |event: &WatchEvent| event.record.mod_revision();
+        for changes in events.chunk_by(|one, next| revision(one) == revision(next)) {
+            let is_old = revision(&changes[0]) + OLD_REVISIONS <= newest;
+            self.probe_if(is_old, Probe::WatchOldRevision);
+            self.probe_if(changes.len() as u64 >= LARGE_BATCH, Probe::WatchLargeRevision);
+        }
+        for WatchEvent { record, .. } in events.iter().filter(|one| !one.record.is_deleted()) {
+            self.probe_if(record.value().is_empty(), Probe::WatchEmptyValue);
+            self.probe_if(record.value().len() >= HUGE_VALUE_BYTES, Probe::WatchHugeValue);
         }
     }
 

@@ -4,6 +4,7 @@
 //! The `workload` module chooses the operations.
 
 mod local;
+pub(crate) mod queue;
 pub(crate) mod watchers;
 pub(crate) mod workload;
 

@@ -274,12 +274,14 @@ impl Watchers {
 }
 
 impl Watcher {
-    /// Creates a watcher with random keys and options that starts near the revision `newest`.
+    /// Creates a watcher with random keys and options that starts near the revision `newest`,
+    /// or at any older one, like a client that was disconnected for a long time.
     fn new(random: &mut Random, newest: u64) -> Self {
         let keys = if random.below(2) == 0 { Keys::prefix("") } else { random_keys(random) };
-        let state = match random.below(4) {
+        let state = match random.below(5) {
             0 => WatcherState::Listing(first_page(&keys)),
             1 => WatcherState::Starting(0),
+            2 => WatcherState::Starting(1 + random.below(newest)),
             _ => WatcherState::Starting((newest + 5).saturating_sub(random.below(12)).max(1)),
         };
         let (has_puts, has_deletions) =

@@ -262,6 +262,7 @@ impl Cluster {
                 15..21 => Op::Write(self.random_transaction()),
                 21..24 => self.random_range_read(),
                 24..27 => return self.watch_keys(index),
+                27..33 if self.world.settings.has_queue => self.queue_operation(),
                 // A store with files needs many writes to the key-value store to exercise them.
                 27..36 if self.world.settings.has_files => Op::Write(self.random_transaction()),
                 _ => Op::Write(self.next_message()),
@@ -505,7 +506,7 @@ impl Cluster {
     }
 }
 
-fn read(query: &Query, consistency: Consistency) -> Op {
+pub(super) fn read(query: &Query, consistency: Consistency) -> Op {
     Op::Send(Request::Read { query: query.encode(), consistency, wait: None })
 }
 
@@ -538,7 +539,7 @@ fn random_permissions(random: &mut Random) -> Vec<Permission> {
 }
 
 /// Returns a random one of the [`TXN_KEYS`] keys.
-fn random_key(random: &mut Random) -> Bytes {
+pub(super) fn random_key(random: &mut Random) -> Bytes {
     Bytes::from_static(pick(random, TXN_KEYS))
 }
 

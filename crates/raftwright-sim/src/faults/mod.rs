@@ -47,6 +47,9 @@ const LEASES_ONE_IN: u64 = 4;
 /// One run in this many has clients that compact the MVCC history.
 const COMPACTIONS_ONE_IN: u64 = 8;
 
+/// Among the runs whose stores use files, one in this many has a work queue.
+const QUEUE_ONE_IN: u64 = 3;
+
 /// One run in this many has a user with limited permissions.
 const USERS_ONE_IN: u64 = 6;
 
@@ -353,6 +356,8 @@ pub(crate) struct RunSettings {
     pub has_keys: bool,
     /// Whether clients use leases.
     pub has_leases: bool,
+    /// Whether clients use a work queue, with large revisions and values of extreme sizes.
+    pub has_queue: bool,
     /// Whether clients compact the MVCC history.
     pub has_compactions: bool,
     /// Whether administrators also add learners and invite servers.
@@ -547,6 +552,7 @@ impl RunSettings {
     fn draw_files(&mut self, seed: u64) {
         let is_possible = self.snapshots.is_some() && self.commit_interval.is_none();
         self.has_files = is_possible && random_stream(seed, "files", 0).below(5) < 3;
+        self.has_queue = self.has_files && random_stream(seed, "queue", 0).below(QUEUE_ONE_IN) == 0;
         if !self.has_files {
             self.shared_rot_one_in = 0;
         }
