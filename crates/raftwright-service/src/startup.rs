@@ -29,9 +29,9 @@ use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
 
-/// Without `--quota`, messages and leases may use one third of the process's memory. The rest is
-/// headroom: small items take twice their nominal size, and a member that receives a snapshot
-/// temporarily holds two copies of its state.
+/// Messages and leases may use one third of the process's memory. The rest is headroom: small items
+/// take twice their nominal size, and a member that receives a snapshot temporarily holds two copies
+/// of its state.
 const STATE_SHARE: u64 = 3;
 
 /// The certificates, keys and backup target that were loaded for a [`Config`].
@@ -149,14 +149,14 @@ fn store_limits(config: &Config) -> Limits {
     let defaults = Limits::default();
     let room = available_memory() / STATE_SHARE;
     let limits = Limits {
-        memory_bytes_max: if config.quota.is_none() { Some(room) } else { None },
+        memory_bytes_max: Some(room),
         text_bytes_max: config.text_log_max.unwrap_or(defaults.text_bytes_max.min(room)),
         print_bytes_max: config.print_max.unwrap_or(defaults.print_bytes_max),
         history: config.history,
         has_source: config.source.is_some(),
         ..defaults
     };
-    if config.quota.is_none() && limits.text_bytes_max > room {
+    if limits.text_bytes_max > room {
         warn!(
             target: "raft",
             "--text-log-max is {} bytes, but messages and leases are limited to {} MiB, one third \

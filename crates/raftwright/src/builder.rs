@@ -469,11 +469,16 @@ impl Builder {
     fn limits(&self, budget: &Budget) -> Limits {
         // The limit must leave room for at least one response of the maximum size.
         let unread_bytes_max = (budget.bytes_max() / 4).max(FRAME_BYTES_MAX);
+        let defaults = Limits::default();
+        // The log buffer holds up to three times this much.
+        let uncommitted_bytes_max = (budget.bytes_max() as u64 / 2)
+            .clamp(defaults.command_bytes_max, defaults.uncommitted_bytes_max);
         Limits {
+            uncommitted_bytes_max,
             clients: ClientLimits { unread_bytes_max, ..ClientLimits::default() },
             snapshots: self.snapshots,
             verify_interval: Some(timeout_ms(self.verify_interval)).filter(|ms| *ms > 0),
-            ..Limits::default()
+            ..defaults
         }
     }
 

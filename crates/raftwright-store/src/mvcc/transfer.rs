@@ -29,8 +29,9 @@ const REVISION_MAX: u64 = 1 << 60;
 /// Maximum number of key bytes in an error message.
 const SHOWN_BYTES: usize = 200;
 
-/// If the disk is full, an import fails once this many bytes of changes have accumulated in memory.
-const UNFLUSHED_BYTES_MAX: u64 = 256 << 20;
+/// If the disk is full, an import fails once this many memtables' worth of changes have accumulated
+/// in memory. A record of the maximum size always fits.
+const UNFLUSHED_MEMTABLES_MAX: u64 = 8;
 
 /// Builds a store from external data: first add the leases, then the changes in revision order.
 ///
@@ -184,9 +185,11 @@ impl MapImport {
         // Flushes take their records from the history. If the store has files, even the compacted
         // changes must therefore be added to the history.
         map.copy_change(record, has_files || revision > self.oldest)?;
+        let unflushed_max = (UNFLUSHED_MEMTABLES_MAX * self.store.storage.options.memtable_bytes)
+            .max(CHANGE_BYTES_MAX as u64);
         if map.limit_memory()? {
             map.work_until_idle()?;
-        } else if !map.layers.sealed.is_empty() && map.unflushed_bytes() > UNFLUSHED_BYTES_MAX {
+        } else if !map.layers.sealed.is_empty() && map.unflushed_bytes() > unflushed_max {
             // The flush failed because the disk is full, and nothing else would stop memory usage
             // from growing.
             return Err(ErrorKind::StorageFull.into());
