@@ -30,7 +30,7 @@ use super::memtable::Memtable;
 const RECORD_OVERHEAD: u64 = 128;
 
 /// The [sequence](Flusher::sequence) of a store that started empty. An import from etcd's database
-/// uses 0, and a standby's copy of its source uses a higher number.
+/// or a full snapshot uses 0, and a standby's copy of its source uses a higher number.
 const FIRST_SEQUENCE: u64 = 1;
 
 /// The applying thread flushes by itself once this many memtables' worth of changes are waiting for
@@ -160,18 +160,33 @@ impl CheckpointFiles {
 }
 
 impl MvccMap {
-    /// Sets the directory for new files.
-    ///
-    /// An empty store starts using files from now on. A store that was already filled without files
-    /// stays in memory.
+    /// Sets the directory for new files. The store uses files from now on.
     pub(crate) fn use_files(&mut self, dir: StateFiles, storage: &Arc<Storage>) {
-        if self.flusher.is_none() && self.revision == 1 && self.bytes == 0 {
-            self.end = Revision::after(self.revision);
-            self.flusher = Some(Flusher::new(storage, FileSet::default(), FIRST_SEQUENCE));
+        if self.flusher.is_none() {
+            self.prepare_first_flush(storage).expect("a store without files reads no disk");
         }
         if let Some(flusher) = &self.flusher {
             flusher.tree.set_dir(dir);
         }
+    }
+
+    /// Gives a flusher to a store that is empty or was read from a full snapshot.
+    ///
+    /// A flush takes its records from the history, so the memtable is rebuilt with all records in
+    /// its history. Members that read the same snapshot number those records identically.
+    fn prepare_first_flush(&mut self, storage: &Arc<Storage>) -> io::Result<()> {
+        let sequence = if self.revision == 1 { FIRST_SEQUENCE } else { 0 };
+        let old = mem::take(&mut self.layers);
+        let leases = mem::take(&mut self.leases);
+        self.flusher = Some(Flusher::new(storage, FileSet::default(), sequence));
+        (self.end, self.bytes, self.history_bytes) = (Revision::default(), 0, 0);
+        for record in old.all_records(self.oldest, self.revision, 1) {
+            self.copy_change(record?, true)?;
+        }
+        self.end = Revision::after(self.revision);
+        self.released_through = self.oldest;
+        self.leases = leases;
+        Ok(())
     }
 
     /// Returns `true` if the store uses files. The result is the same on all members.
