@@ -25,6 +25,8 @@ mod options;
 mod password;
 mod refusal_log;
 mod services;
+mod sort;
+mod source;
 mod status;
 mod store_problem;
 pub mod top;

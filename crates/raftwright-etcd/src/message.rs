@@ -13,21 +13,23 @@
 //! Encoded   the 5-byte gRPC frame header, with the total length
 //! Encoded   the response header and the other small fields
 //! Records   200 references to records in memory
-//! Unread    a key range with the 800 records that are still on disk
+//! Unread    a cursor for the other 800 records
 //! ```
 //!
 //! The sender calls [`Message::next_chunk`] repeatedly. When the `Unread` part reaches the front,
-//! the sender reads a batch of its records from disk and passes the batch to
-//! [`Message::add_batch`], which inserts a new `Records` part in front of the remaining range.
+//! the sender reads a batch of its records and passes the batch to
+//! [`Message::add_batch`], which inserts a new `Records` part in front of the remaining ones.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::vec;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use raftwright::budget::Charge;
-use raftwright_store::{Batch, KeyChange, ReadError, Record};
+use raftwright_store::{KeyChange, ReadError, Record};
 
+use crate::locked;
 use crate::unread::{Listed, Unread};
 
 /// Target size of a chunk. Once a chunk has reached this size, no more records are added to it.
@@ -56,12 +58,11 @@ pub(crate) struct Message {
     items: usize,
     /// Encoded size of the largest record or event.
     largest: usize,
-    /// How much of `len` and of `items` belongs to records that are still on disk.
+    /// How much of `len` and of `items` belongs to records that have not been read yet.
     unread_len: usize,
     unread_items: usize,
-    /// If set, the store's history also references all these records for as long as it retains this
-    /// revision, so they cost no extra memory until then. `None` if the records are copies.
-    pub(crate) shared_at: Option<u64>,
+    /// Memory in bytes that is needed to find those records, for example to sort them.
+    working_bytes: usize,
     pub(crate) kind: Kind,
 }
 
@@ -83,7 +84,7 @@ pub(crate) enum Kind {
 enum Part {
     Encoded(Vec<u8>),
     Records { field: u32, has_values: bool, records: vec::IntoIter<Record> },
-    Unread { field: u32, has_values: bool, records: Box<Unread> },
+    Unread { field: u32, has_values: bool, records: Unread },
     Events(vec::IntoIter<KeyChange>),
 }
 
@@ -91,8 +92,8 @@ enum Part {
 #[derive(Debug)]
 pub(crate) struct Records {
     list: Vec<Record>,
-    /// The records that follow those in `list` and are still on disk.
-    unread: Option<Box<Unread>>,
+    /// The records that follow those in `list` and have not been read yet.
+    pub(crate) unread: Option<Unread>,
     has_values: bool,
     len: usize,
     largest: usize,
@@ -182,28 +183,33 @@ impl Records {
     }
 
     pub(crate) fn push(&mut self, listed: Listed<'_>) {
-        let len = match listed {
-            Listed::Read(record) => {
-                let len = field_len(record_len(&record, self.has_values));
-                self.list.push(record);
-                len
+        let (len, largest) = match listed {
+            Listed::Read(mut list) => {
+                let lengths = list.iter().map(|record| record_len(record, self.has_values));
+                let lengths = sum_and_max(lengths);
+                if self.list.is_empty() {
+                    self.list = list;
+                } else {
+                    self.list.append(&mut list);
+                }
+                lengths
             }
-            Listed::Unread { head, value_len, source } => {
-                let len =
-                    field_len(len_with_value(&head, if self.has_values { value_len } else { 0 }));
-                let unread =
-                    self.unread.get_or_insert_with(|| source.starting_at(head.key()).into());
-                unread.range.limit += 1;
+            Listed::Unread { head, pending } => {
+                let value_len = if self.has_values { head.value_len } else { 0 };
+                let len = field_len(len_with_value(&head.record, value_len));
+                let new = || Unread { pending: Arc::clone(pending), count: 0, len: 0 };
+                let unread = self.unread.get_or_insert_with(new);
+                unread.count += 1;
                 unread.len += len;
-                len
+                (len, len)
             }
         };
         self.len += len;
-        self.largest = self.largest.max(len);
+        self.largest = self.largest.max(largest);
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.list.len() + self.unread.as_deref().map_or(0, Unread::count)
+        self.list.len() + self.unread.as_ref().map_or(0, |unread| unread.count)
     }
 
     /// Returns the encoded length of all records.
@@ -211,10 +217,9 @@ impl Records {
         self.len
     }
 
-    /// Returns the records that are in memory. For a sorted or filtered range, these are all of its
-    /// records.
-    pub(crate) fn list(&self) -> &[Record] {
-        &self.list
+    /// Returns the records that are in memory.
+    pub(crate) fn into_list(self) -> Vec<Record> {
+        self.list
     }
 }
 
@@ -233,9 +238,13 @@ impl Message {
         self.items
     }
 
-    /// Returns the encoded length of the records that are still on disk.
+    /// Returns the encoded length of the records that have not been read yet.
     pub(crate) const fn unread_len(&self) -> usize {
         self.unread_len
+    }
+
+    pub(crate) const fn working_bytes(&self) -> usize {
+        self.working_bytes
     }
 
     /// Returns the number of records and events that are in memory.
@@ -259,38 +268,47 @@ impl Message {
     pub(crate) fn with_records(mut self, field: u32, records: Records) -> Self {
         let Records { list, unread, has_values, len, largest } = records;
         self.count(len, list.len(), largest);
-        self.parts.push_back(Part::Records { field, has_values, records: list.into_iter() });
+        if !list.is_empty() {
+            self.parts.push_back(Part::Records { field, has_values, records: list.into_iter() });
+        }
         if let Some(records) = unread {
-            self.items += records.count();
-            self.unread_items += records.count();
+            self.items += records.count;
+            self.unread_items += records.count;
             self.unread_len += records.len;
+            let working_bytes = locked(&records.pending.cursor).working_bytes();
+            self.working_bytes = self.working_bytes.max(working_bytes);
             self.parts.push_back(Part::Unread { field, has_values, records });
         }
         self
     }
 
-    /// Returns the range of records that must be read from disk and passed to [`Self::add_batch`]
-    /// before the next chunk can be encoded, if there is one.
+    /// Returns the position of the first part with records or events.
+    fn first_list(&self) -> Option<usize> {
+        self.parts.iter().position(|part| !matches!(part, Part::Encoded(_)))
+    }
+
+    /// Returns the next records if they have not been read yet. Pass them to [`Self::add_batch`]
+    /// before encoding the next chunk.
     pub(crate) fn next_unread(&self) -> Option<&Unread> {
-        match self.parts.front()? {
+        match &self.parts[self.first_list()?] {
             Part::Unread { records, .. } => Some(records),
             _ => None,
         }
     }
 
-    /// Adds a batch of records that was read from the start of [`Self::next_unread`].
+    /// Adds the first records of [`Self::next_unread`].
     ///
     /// Fails if the records do not have the length that was computed from the store's index.
-    pub(crate) fn add_batch(&mut self, batch: Batch) -> Result<(), ReadError> {
-        let Some(Part::Unread { field, has_values, records: unread }) = self.parts.front_mut()
-        else {
+    pub(crate) fn add_batch(&mut self, batch: Vec<Record>) -> Result<(), ReadError> {
+        let Some(at) = self.first_list().filter(|_| !batch.is_empty()) else { return Ok(()) };
+        let Part::Unread { field, has_values, records: unread } = &mut self.parts[at] else {
             return Ok(());
         };
-        let Records { list, len, .. } = Records::new(batch.records, *has_values);
-        let rest = batch.next.filter(|_| list.len() < unread.count());
+        let Records { list, len, .. } = Records::new(batch, *has_values);
+        let is_last = list.len() == unread.count;
         // The total length has already been sent to the client, so the records must match it
         // exactly.
-        let fits = if rest.is_some() { len < unread.len } else { len == unread.len };
+        let fits = if is_last { len == unread.len } else { len < unread.len };
         if !fits {
             return Err(ReadError::Failed(
                 "the records on disk do not match the lengths in the index".into(),
@@ -300,17 +318,22 @@ impl Message {
         self.unread_len -= len;
         self.unread_items -= list.len();
         unread.len -= len;
-        unread.range.limit -= list.len() as u64;
+        unread.count -= list.len();
         let read =
             Part::Records { field: *field, has_values: *has_values, records: list.into_iter() };
-        match rest {
-            Some(next) => unread.range.keys = unread.range.keys.starting_at(next),
-            None => {
-                self.parts.pop_front();
-            }
+        if is_last {
+            self.parts[at] = read;
+        } else {
+            self.parts.insert(at, read);
         }
-        self.parts.push_front(read);
         Ok(())
+    }
+
+    /// Removes and returns the fields that were passed to [`Self::of`].
+    pub(crate) fn take_fields(&mut self) -> Vec<u8> {
+        let Some(Part::Encoded(fields)) = self.parts.front_mut() else { return Vec::new() };
+        self.len -= fields.len();
+        std::mem::take(fields)
     }
 
     /// Appends `events` to a `WatchResponse`.
@@ -346,13 +369,13 @@ impl Message {
         self.count(other.len, other.items, other.largest);
         self.unread_len += other.unread_len;
         self.unread_items += other.unread_items;
-        self.shared_at = self.shared_at.into_iter().chain(other.shared_at).min();
+        self.working_bytes = self.working_bytes.max(other.working_bytes);
         self.parts.append(&mut other.parts);
     }
 
     /// Encodes the next [`CHUNK_BYTES`] bytes, or slightly more, and removes them from the message.
     ///
-    /// Encoding stops early at records that are still on disk, so the chunk may be empty.
+    /// Encoding stops early at records that have not been read yet, so the chunk may be empty.
     pub(crate) fn next_chunk(&mut self) -> Chunk {
         let bytes = Vec::with_capacity(self.len.min(256 + 96 * self.items).min(CHUNK_BYTES / 8));
         let mut to = ChunkWriter { bytes, ..ChunkWriter::default() };
@@ -360,6 +383,14 @@ impl Message {
             && let Some(part) = self.parts.front_mut()
         {
             let item = match part {
+                // Move a long part, such as a list of leases, so that it is not in memory twice.
+                Part::Encoded(bytes) if bytes.len() > 4 * CHUNK_BYTES => {
+                    if !to.bytes.is_empty() {
+                        break;
+                    }
+                    to.bytes = std::mem::take(bytes);
+                    None
+                }
                 Part::Encoded(bytes) => {
                     to.bytes.extend_from_slice(bytes);
                     None

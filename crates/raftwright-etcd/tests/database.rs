@@ -93,7 +93,7 @@ fn an_import_into_files_has_the_same_state_and_quota_as_one_in_memory() {
         let place = raftwright::frontend::scratch_files(&std::env::temp_dir().join("not/there"))?;
         database.files = has_files.then(|| (place, Storage::new(sizes)));
         let store = database.import(keeps_history, quota)?.store;
-        assert_eq!(store.is_in_memory(), !has_files);
+        assert_eq!(store.file_stats().index_files > 0, has_files);
         let mut hash = Vec::new();
         store.snapshot()?.hash(&mut hash)?;
         let records: io::Result<Vec<_>> = store.map_view().records().collect();

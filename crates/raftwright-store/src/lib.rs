@@ -224,12 +224,6 @@ impl Store {
         self.map.key_count()
     }
 
-    /// Returns `true` if the key-value store keeps all records in memory until they are compacted.
-    #[must_use]
-    pub fn is_in_memory(&self) -> bool {
-        self.map.is_in_memory()
-    }
-
     /// Returns measurements of the files and the cache, without reading the disk.
     #[must_use]
     pub fn file_stats(&self) -> FileStats {

@@ -178,7 +178,7 @@ fn stores_with_any_files_answer_like_one_in_memory() {
 }
 
 #[test]
-fn a_store_that_was_filled_without_files_stays_in_memory() {
+fn a_store_that_was_filled_without_files_moves_to_them() {
     let mut member = Member::new(1, TINY);
     let put = |key: u32| Command::from(Txn::put(key.to_string(), vec![7; 1000])).encode();
     member.apply(&put(0));
@@ -188,7 +188,7 @@ fn a_store_that_was_filled_without_files_stays_in_memory() {
     }
     member.checkpoint();
     member.restart().unwrap();
-    assert_eq!((member.store.key_count(), member.file_bytes()), (20, 0));
+    assert!(member.store.key_count() == 20 && member.file_bytes() > 20_000);
 }
 
 /// Returns a member that has applied `count` random commands, its oracle, and the command
@@ -559,7 +559,7 @@ fn an_import_into_files_gives_the_store_of_one_in_memory() {
         let oracle = import(new());
         member.store =
             import(new().with_files(member.snapshots.state_files(), &Storage::new(TINY)));
-        assert!(!member.store.newest_view().is_in_memory());
+        assert!(member.store.file_stats().index_files > 0);
         compare_all(&member.store, &oracle);
         member.checkpoint();
         member.restart().unwrap();
@@ -607,7 +607,7 @@ fn a_standby_stages_and_imports_in_files() {
     assert_eq!(oracle.revision(), source.revision());
     for member in [&mut leader, &mut follower] {
         assert_eq!(member.apply(import), answer);
-        assert!(!member.store.is_in_memory());
+        assert!(member.store.file_stats().index_files > 0);
         compare_all(&member.store, &oracle);
         member.settle();
         member.restart().unwrap();
@@ -648,4 +648,43 @@ fn what_the_leader_does_before_it_appends_reads_no_file() {
     }
     drop((store.usage(), store.key_count(), store.file_needs()));
     assert_eq!(member.snapshots.state_files().damage(), None);
+}
+
+/// A state that was rescued from a member without files is a full snapshot.
+#[test]
+fn a_store_from_a_full_snapshot_moves_to_files() {
+    for seed in 0..4 {
+        let (_, mut oracle, _) = after_random_commands(seed, 300);
+        if seed == 0 {
+            oracle.bump_revision(0);
+        }
+        let mut member = Member::new(seed, TINY);
+        member.store.restore(&mut &saved(&oracle)[..]).unwrap();
+        member.use_files();
+        compare_all(&member.store, &oracle);
+        member.checkpoint();
+        member.restart().unwrap();
+        assert!(member.store.file_stats().index_files > 0);
+        compare_all(&member.store, &oracle);
+    }
+}
+
+#[test]
+fn a_cached_list_needs_no_disk_and_no_allocation_per_key() {
+    let mut member = Member::new(1, StorageOptions::default());
+    member.use_files();
+    for number in 0..500 {
+        member.apply(&Command::from(Txn::put(format!("key{number:03}"), vec![0; 1024])).encode());
+    }
+    member.checkpoint();
+    let (view, all) = (member.store.newest_view(), Range::of(Keys::ALL));
+    assert!(member.store.file_stats().index_files > 0 && view.memtable_bytes() == 0);
+    view.read(&all, ReadMode::Blocking).unwrap();
+    let used = allocation_counter::measure(|| {
+        assert_eq!(view.read(&all, ReadMode::Fast).unwrap().records.len(), 500);
+    });
+    assert!(used.count_total < 20, "{used:?}");
+
+    let none = view.read_within(&all, 1000, ReadMode::Fast).unwrap();
+    assert!(none.is_full && none.records.is_empty() && none.next == Some("key000".into()));
 }

@@ -162,10 +162,14 @@ fn a_range_streams_more_than_the_memory_for_clients() {
     let txn = [field(2, field(1, &limited)), field(2, field(1, all_keys()))].concat();
     assert!(records(&client.ask("KV/Txn", &txn), &[3, 1, 2]) == [&all[..120], &all].concat());
 
-    // A JSON response is not streamed, so it must fit in memory. A sorted range reads only the
-    // values that it returns.
+    // The fields are `sort_order: DESCEND` and `sort_target: KEY`.
+    let descending = [&all_keys()[..], b"\x28\x02\x30\x00"].concat();
+    assert!(records(&client.ask("KV/Range", &descending), &[2]).iter().eq(all.iter().rev()));
+
+    // The JSON response to a transaction is not streamed, so it must fit in memory.
     assert!(list(port, json!({ "limit": 70 })) == all[..70]);
-    assert_eq!(ask_range(port, json!({}))["error"], "etcdserver: too many requests");
+    let txn = r#"{"success":[{"request_range":{"key":"key/","range_end":"key0"}}]}"#;
+    assert_eq!(ask(port, "kv/txn", txn)["error"], "etcdserver: too many requests");
     assert!(list(port, json!({ "limit": 1, "sort_order": "DESCEND" })) == all[899..]);
     assert!(list(port, json!({ "max_mod_revision": 4 })) == all[..72]);
 

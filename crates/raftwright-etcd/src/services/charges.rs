@@ -6,15 +6,18 @@
 //! the other connections on its thread.
 //!
 //! Memory is reserved with [`Etcd::charge`], which fails if the connection would exceed its share
-//! of `--client-memory`. Dropping the returned [`Charge`] releases the reservation.
+//! of `--client-memory`. Dropping the returned [`Charge`] releases the reservation. Large reads use
+//! [`Etcd::reserve`] instead, which waits until the reads ahead of them have finished.
 
 use std::time::Duration;
 
-use raftwright::budget::Charge;
-use tokio::time::sleep;
+use raftwright::budget::{Charge, OverBudget};
+use raftwright::frontend::Frontend;
+use tokio::time::{Instant, sleep};
 
 use crate::message::{Kind, Message};
-use crate::services::Etcd;
+use crate::services::long_responses::STALL_MAX;
+use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
 /// Work below this many units is too small to be worth throttling.
@@ -35,6 +38,14 @@ const GUARANTEED_BYTES_MAX: usize = 4096;
 /// whenever any call releases memory.
 const ROOM_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Memory that only makes a read faster is used while clients hold less than this part of the
+/// budget. The rest remains for the buffers that let reads finish and release their memory.
+const SPARE_SHARE: usize = 4;
+
+/// The part of the budget that one read may use to be faster, and also the part that large reads
+/// leave to a connection's small calls.
+const SMALL_SHARE: usize = 16;
+
 impl Etcd {
     /// Waits until this connection may do `bytes` units of work.
     ///
@@ -49,6 +60,45 @@ impl Etcd {
     /// Reserves `bytes` of this connection's memory budget until the returned charge is dropped.
     pub(crate) fn charge(&self, bytes: usize) -> Result<Charge, Status> {
         Ok(self.caller.account.charge(bytes)?)
+    }
+
+    /// Returns how many bytes a read may use beyond what it needs, in order to be faster.
+    pub(crate) fn spare_bytes(&self) -> usize {
+        let budget = self.node.budget();
+        let spare = (budget.bytes_max() / SPARE_SHARE).saturating_sub(budget.bytes());
+        spare.min(budget.bytes_max() / SMALL_SHARE)
+    }
+
+    /// Like [`Self::charge`], but also fails if little would remain for the connection's other
+    /// calls. A charge so large that it could never succeed in this way need not leave anything.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Result<Charge, OverBudget> {
+        let bytes_max = self.node.budget().bytes_max();
+        let remaining = if bytes < bytes_max / 3 { bytes_max / SMALL_SHARE } else { 0 };
+        let mut charge = self.caller.account.charge(bytes + remaining)?;
+        charge.set(bytes);
+        Ok(charge)
+    }
+
+    /// Reserves `bytes` for a large read. If they are not available, this waits for up to
+    /// [`STALL_MAX`], as long as other large reads make progress.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Charge, OverBudget> {
+        if bytes <= GUARANTEED_BYTES_MAX {
+            return self.caller.account.charge(bytes);
+        }
+        let can_fit = bytes < self.node.budget().bytes_max() / 2;
+        let began = Instant::now();
+        let mut progress = (self.long_responses.progress(), began);
+        loop {
+            let result = self.try_reserve(bytes);
+            if self.long_responses.progress() != progress.0 {
+                progress = (self.long_responses.progress(), Instant::now());
+            }
+            let gives_up = progress.1.elapsed() > REQUEST_TIMEOUT || began.elapsed() > STALL_MAX;
+            if result.is_ok() || !can_fit || gives_up {
+                return result;
+            }
+            sleep(ROOM_INTERVAL).await;
+        }
     }
 
     /// Accounts for building a list of `items` keys or leases: throttles the connection, and then
@@ -73,13 +123,7 @@ impl Etcd {
         match message.kind {
             Kind::Read => charge.resize(total)?,
             Kind::Write if message.len() > GUARANTEED_BYTES_MAX => {
-                if let Err(error) = charge.resize(total) {
-                    let text = format!(
-                        "applied, but the response is dropped: {error}; do not send the request \
-                         again"
-                    );
-                    return Err(Status::refusal(Code::Internal, text));
-                }
+                charge.resize(total).map_err(|error| no_room_for(Kind::Write, error))?;
             }
             Kind::Write | Kind::Stream => charge.set(total),
         }
@@ -93,4 +137,14 @@ impl Etcd {
             sleep(ROOM_INTERVAL).await;
         }
     }
+}
+
+/// Returns the error for a response that does not fit into the connection's memory budget.
+pub(crate) fn no_room_for(kind: Kind, error: OverBudget) -> Status {
+    if kind != Kind::Write {
+        return error.into();
+    }
+    let text =
+        format!("applied, but the response is dropped: {error}; do not send the request again");
+    Status::refusal(Code::Internal, text)
 }

@@ -211,9 +211,9 @@ async fn find_match(
         *work += KEY_WORK + record.key().len();
         if String::from_utf8_lossy(record.key()).contains(search) || *work > WORK_MAX {
             found = Some(record);
-            return None;
+            return false;
         }
-        Some(0)
+        true
     };
     // An empty search matches the first key, so read only one. A limit of 0 means no limit.
     let limit = u64::from(search.is_empty());
@@ -245,7 +245,7 @@ async fn key_row(
     let mut value_bytes = 0;
     let measure = |whole: Record| {
         value_bytes = whole.value().len() as u64;
-        Some(0)
+        true
     };
     view.scan(&Range::of(Keys::One(Bytes::copy_from_slice(key))), measure).await?;
     let row = KeyRow {

@@ -79,7 +79,7 @@ impl ElectionService<'_> {
         let kv = KvService { etcd: self.etcd };
         let (revision, found) = kv.find(&first).await?;
         let header = self.etcd.header(revision).await?;
-        let first = found.records.list().first();
+        let first = found.first();
         Ok(first.map(|record| LeaderResponse { header, kv: Some(key_value(record)) }))
     }
 

@@ -75,6 +75,7 @@ use crate::services::maintenance::MaintenanceService;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
 use crate::services::watch::feed::Feed;
+use crate::source::Sources;
 use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
 
@@ -151,8 +152,6 @@ pub struct Shared {
     pub(crate) options: ApiOptions,
     /// The feed has read all changes up to and including this revision.
     feed_revision: Sender<u64>,
-    /// `true` if the store held all its records in memory when the feed last read from it.
-    is_in_memory: AtomicBool,
     /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
     /// A rate-limited log of rejected calls and connections.
@@ -178,6 +177,8 @@ pub struct Shared {
     pub(crate) snapshots: Arc<Semaphore>,
     /// Large responses in progress, which expire if their clients stop reading.
     pub(crate) long_responses: LongResponses,
+    /// The views of the store that long reads use.
+    pub(crate) sources: Sources,
     /// Call statistics for this server.
     pub call_counts: CallCounts,
     /// Builds the reports of `raft top`.
@@ -238,7 +239,6 @@ impl Etcd {
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
             feed_revision: Sender::new(0),
-            is_in_memory: AtomicBool::new(true),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             refusals: Arc::default(),
@@ -250,6 +250,7 @@ impl Etcd {
             learner_cache: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             long_responses: LongResponses::default(),
+            sources: Sources::default(),
             call_counts: CallCounts::default(),
             collector,
             options,
@@ -326,7 +327,6 @@ impl Etcd {
             let read = |store: &Store| {
                 // Prevent a compaction from discarding changes that the feed has not read yet.
                 store.hold_changes(after);
-                self.is_in_memory.store(store.is_in_memory(), Ordering::Relaxed);
                 // Without watchers, only the revision is needed.
                 let view = has_watchers.then(|| store.changes_view(after));
                 (view, store.revision(), store.oldest_revision(), store.replaced_revisions())
@@ -474,18 +474,19 @@ impl Etcd {
         self.node.set_gauge("watchers", counts.watchers as u64);
     }
 
-    /// Lets the store free compacted changes up to the revision `through`. Also expires the long
-    /// responses that have stalled, or that pin more compacted records than their connection's
-    /// budget allows.
+    /// Lets the store free compacted changes up to the revision `through`. Also makes long reads
+    /// release old memtables and files, and expires the responses that have stalled.
     async fn release_history(&self, through: u64) {
         let release = |store: &Store| {
+            let replaced = self.sources.renew(store);
             store.release_changes(through);
-            store.oldest_revision()
+            replaced
         };
-        // This runs periodically, so the next call makes up for a failure.
-        if let Ok(oldest) = self.read_own(release).await {
-            self.long_responses.expire(oldest);
-        }
+        // If the state cannot be read, the next interval tries again.
+        let _replaced = self.read_own(release).await;
+        let now = tokio::time::Instant::now();
+        self.sources.expire(now, self.node.budget().bytes_max() as u64 / 2);
+        self.long_responses.expire(now);
     }
 
     /// Returns the cluster ID. Once this has succeeded, it never fails again, and the member ID is

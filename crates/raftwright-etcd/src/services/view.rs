@@ -9,16 +9,17 @@
 //! 1. The view checks that the user may read the whole range.
 //! 2. It reads a batch of up to [`BATCH_KEYS`] keys on the serving thread. If the batch needs the
 //!    disk, the read is repeated on a thread that may block.
-//! 3. It passes the records to the handler, and charges the connection for the records that the
-//!    handler keeps.
+//! 3. It passes the records to the handler.
 //! 4. It pauses so that other calls can run, and then continues with step 2.
 //!
-//! Writes proceed during the pauses, but the view does not see them. Because the view pins the old
-//! state, it expires after [`VIEW_TIMEOUT`]. A view of a store on disk gets extra time in
-//! proportion to the work that it has done.
+//! Writes proceed during the pauses, but the view does not see them.
+//!
+//! A [list](View::list) keeps its first records in memory, as far as memory is plentiful, so that
+//! an ordinary response is read only once. The other records are [read while they are
+//! sent](crate::unread).
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright::budget::Charge;
@@ -30,61 +31,63 @@ use raftwright_store::{
     BATCH_BYTES, BATCH_KEYS, Batch, Keys, Only, Range, ReadError, ReadMode, ReadView, Record,
     Refusal, Store,
 };
-use tokio::time::Instant;
 
+use crate::locked;
+use crate::message::CHUNK_BYTES;
 use crate::services::Etcd;
+use crate::sort::{Head, Sort};
+use crate::source::Source;
 use crate::status::Status;
-use crate::unread::{Listed, Source};
+use crate::unread::{Cursor, Listed, Pending, Selection, continue_at};
 
-/// Work units for each key that a scan visits, and for each revision that it goes back in the
-/// history. One unit is roughly the time that it takes to copy one byte.
+/// Work units for each key that a scan visits. One unit is roughly the time that it takes to copy
+/// one byte.
 const KEY_WORK: usize = 64;
-const REVISION_WORK: usize = 16;
 
 /// Work units for a read that misses the cache, which costs two thread switches and a disk read.
 const DISK_WORK: usize = 32 * 1024;
 
-/// Bytes of memory that a view is charged at its first pause. This covers the tree nodes that the
-/// store has to copy on write while the view exists.
-pub(crate) const VIEW_BYTES: usize = 128 * 1024;
+/// Bytes of memory per record or event for the references that a response holds, allowing for the
+/// spare capacity of a `Vec`.
+pub(crate) const ITEM_BYTES: usize = 32;
 
-/// Bytes of memory for each record that a read keeps: one pointer, doubled to allow for the spare
-/// capacity of a `Vec`.
-pub(crate) const FOUND_BYTES: usize = 2 * size_of::<Record>();
+/// A call may always keep this many bytes of records, which is less than it is charged anyway.
+const KEPT_BYTES_MIN: usize = 4096;
+
+/// The memory that a sort asks for per key, in bytes. Longer keys make it scan more often.
+const SORT_BYTES_PER_KEY: usize = 512;
+
+/// One sort may use this part of the client budget.
+const SORT_SHARE: usize = 8;
 
 /// A read with more work units than this stops filling the cache, because it would evict more
 /// useful data.
 const CACHED_WORK_MAX: usize = 16 << 20;
 
-/// A view of a store on disk gets one extra second for each this many work units. A large read may
-/// therefore take a long time, as long as it makes steady progress.
-const WORK_PER_SECOND: usize = 128 * 1024;
-
 /// Pass this to [`Etcd::view`] if the view needs only the latest revision.
 pub(crate) const NEWEST_ONLY: u64 = u64::MAX;
-
-/// How long a view may be used after its first pause.
-const VIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A consistent view of the keys and values, restricted to what the calling user may read.
 pub(crate) struct View<'a> {
     etcd: &'a Etcd,
-    map: Arc<ReadView>,
-    /// The users and their permissions. These are at least as recent as `map`.
+    source: Arc<Source>,
+    compacted: u64,
+    /// The users and their permissions. These are at least as recent as `source`.
     users: Arc<Users>,
-    memory: ViewMemory,
-}
-
-/// Tracks the memory and the work of a view, including the records that were read from it.
-struct ViewMemory {
-    charge: Charge,
-    /// Number of keys visited since the last pause. Every [`KEY_WORK`] bytes that are read from
-    /// disk count as one more key.
-    visited: usize,
+    /// Pays for the records that [`Self::list`] has kept in memory.
+    kept: Charge,
+    /// Work units since the last pause.
+    recent_work: usize,
     /// Total work units up to the last pause.
     work: usize,
-    /// Time of the first pause.
-    paused: Option<Instant>,
+    /// `true` once `source` is [renewed](crate::source) regularly.
+    is_long: bool,
+}
+
+/// The `count` and `more` fields of a range response.
+pub(crate) struct Totals {
+    pub(crate) count: u64,
+    pub(crate) more: bool,
 }
 
 /// The range of revisions in the store's history.
@@ -102,10 +105,9 @@ pub(crate) const fn mode_for(work: usize) -> ReadMode {
     if work > CACHED_WORK_MAX { ReadMode::Streaming } else { ReadMode::Blocking }
 }
 
-/// Returns how much longer a view of a store on disk may live after it has done `work` units of
-/// work.
-pub(crate) const fn extra_time_for(work: usize) -> Duration {
-    Duration::from_secs((work / WORK_PER_SECOND) as u64)
+/// Returns the work units that it took to read `batch`.
+pub(crate) const fn work_of(batch: &Batch) -> usize {
+    batch.visited * KEY_WORK + batch.read_bytes as usize
 }
 
 impl Etcd {
@@ -115,21 +117,47 @@ impl Etcd {
         consistency: Consistency,
         oldest_wanted: u64,
     ) -> Result<View<'_>, Status> {
+        self.view_from(consistency, |store| Ok(store.read_view(oldest_wanted))).await
+    }
+
+    /// Returns a view that has all acknowledged writes, and can read every revision from `oldest`
+    /// on. A large write may cause a compaction at once, so this also uses the compacted history
+    /// that this member holds for its watchers.
+    pub(crate) async fn view_of_own_write(&self, oldest: u64) -> Result<View<'_>, Status> {
+        self.view_from(Consistency::Linearizable, |store| store.changes_view(oldest)).await
+    }
+
+    async fn view_from(
+        &self,
+        consistency: Consistency,
+        take: impl FnOnce(&Store) -> Result<ReadView, Refusal>,
+    ) -> Result<View<'_>, Status> {
         if consistency == Consistency::Local {
             self.wait_for_own_writes().await?;
         }
-        let read = |store: &Store| (store.read_view(oldest_wanted), store.is_standby());
+        let read = |store: &Store| {
+            let source = take(store).map(|view| (view.compacted(), Source::new(store, view)));
+            (source, store.is_standby())
+        };
         // No permission is needed yet, because each read from the view checks its own keys.
-        let (map, is_standby) = self.node.read_inline_for_any_user(consistency, read).await?;
+        let (source, is_standby) = self.node.read_inline_for_any_user(consistency, read).await?;
         if is_standby && consistency == Consistency::Linearizable {
             // A standby cannot serve linearizable reads, because its source cluster may have
             // acknowledged newer writes.
             return Err(Refusal::Standby.into());
         }
 
-        let charge = self.caller.account.empty_charge();
-        let memory = ViewMemory { charge, visited: 0, work: 0, paused: None };
-        Ok(View { etcd: self, map: Arc::new(map), users: self.node.users(), memory })
+        let (compacted, source) = source?;
+        Ok(View {
+            etcd: self,
+            source,
+            compacted,
+            users: self.node.users(),
+            kept: self.caller.account.empty_charge(),
+            recent_work: 0,
+            work: 0,
+            is_long: false,
+        })
     }
 
     /// Runs `read` against a view of the store. The first attempt runs on the current thread and
@@ -190,12 +218,12 @@ impl Etcd {
 
 impl View<'_> {
     pub(crate) fn revision(&self) -> u64 {
-        self.map.revision()
+        self.source.newest
     }
 
     /// Returns the compacted revision, or 0 if the history has never been compacted.
     pub(crate) fn compacted(&self) -> u64 {
-        self.map.compacted()
+        self.compacted
     }
 
     /// Checks that `permits` accepts the user's permissions. Administrators always pass.
@@ -207,192 +235,241 @@ impl View<'_> {
         self.check(|user| user.allow(Access::Read, &keys.scope()))
     }
 
-    pub(crate) fn is_in_memory(&self) -> bool {
-        self.map.is_in_memory()
+    /// Checks that this view can read `revision`, and resolves 0 to the latest revision.
+    fn resolve(&self, revision: u64) -> Result<u64, Refusal> {
+        let Source { oldest, newest, .. } = *self.source;
+        match revision {
+            0 => Ok(newest),
+            _ if revision > newest => Err(Refusal::Future { revision: newest }),
+            _ if revision < oldest => Err(Refusal::Compacted { oldest }),
+            _ => Ok(revision),
+        }
     }
 
-    /// Returns the value of `Message::shared_at` for a response that is built from this view. That
-    /// is the view's revision if the records share their memory with the store, and `None`
-    /// otherwise.
-    pub(crate) fn shared_at(&self) -> Option<u64> {
-        self.map.is_in_memory().then(|| self.revision())
+    /// Runs one step of a read.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&ReadView, ReadMode) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        Ok(self.etcd.read_view_in(mode_for(self.work), &self.source.view()?, read).await?)
     }
 
     /// Counts the keys in `keys` at `revision`. A revision of 0 means the latest one.
     pub(crate) async fn count(&self, keys: &Keys, revision: u64) -> Result<u64, Status> {
         self.check_keys(keys)?;
-        let keys = keys.clone();
-        let count = move |map: &ReadView, mode| map.count(&keys, revision, mode);
-        let count = self.etcd.read_view(&self.map, count).await?;
-        if revision != 0 && revision != self.revision() {
+        let (keys, revision) = (keys.clone(), self.resolve(revision)?);
+        let count = self.read(move |view, mode| view.count(&keys, revision, mode)).await?;
+        if revision != self.revision() {
             // Counting at an older revision has to visit every key.
             self.etcd.throttle(count as usize * KEY_WORK).await;
         }
         Ok(count)
     }
 
-    /// Calls `visit` for each record in `range`, in key order and up to the range's limit. Returns
-    /// `true` if the scan reached the end of the range.
-    ///
-    /// `visit` returns one of these values:
-    ///
-    /// - `None` to stop the scan.
-    /// - `Some(0)` if it has dropped the record.
-    /// - `Some(bytes)` if it keeps the record and uses `bytes` of memory to do so. The connection
-    ///   is charged for those bytes, and also for the record itself if the store is on disk.
+    /// Calls `visit` for each record in `range`, in key order and up to the range's limit, until it
+    /// returns `false`. The records are not charged, so `visit` must not collect them.
     pub(crate) async fn scan(
         &mut self,
         range: &Range,
-        mut visit: impl FnMut(Record) -> Option<usize>,
-    ) -> Result<bool, Status> {
-        let is_shared = self.is_in_memory();
-        let mut charged = |record: Record| {
-            let own_bytes = if is_shared { 0 } else { record.as_bytes().len() };
-            let taken = visit(record)?;
-            Some(if taken > 0 { taken + own_bytes } else { 0 })
-        };
-        let visit_batch =
-            |batch: Batch, _: &mut Only| batch.records.into_iter().map(&mut charged).sum();
-        self.scan_batches(range, visit_batch).await
-    }
-
-    /// Like [`Self::scan`], but for a response that includes every record in the range.
-    ///
-    /// If the store is on disk, only the first batch is read in full. For the remaining records,
-    /// this reads just the keys and the value lengths from the index. Their values are loaded
-    /// later, while the response is being sent.
-    pub(crate) async fn list(
-        &mut self,
-        range: &Range,
-        mut visit: impl FnMut(Listed<'_>),
-    ) -> Result<bool, Status> {
-        let mut files = (!self.is_in_memory()).then(|| Arc::clone(&self.map));
-        let mut source = None;
-        let visit_batch = |batch: Batch, only: &mut Only| {
-            // `source` is set after the first batch from disk. All later records stay unread.
-            if let Some(source) = &source {
-                for (head, value_len) in batch.records.into_iter().zip(batch.value_lengths) {
-                    visit(Listed::Unread { head, value_len, source });
-                }
-                return Some(0);
-            }
-            if let Some(view) = files.take() {
-                source = Some(Source { view, range: range.clone() });
-                *only = Only::Keys;
-            }
-            let taken = batch.records.len() * FOUND_BYTES + batch.read_bytes as usize;
-            for record in batch.records {
-                visit(Listed::Read(record));
-            }
-            Some(taken)
-        };
-        self.scan_batches(range, visit_batch).await
-    }
-
-    /// Reads the full records for `heads`, which an earlier scan at `revision` returned without
-    /// their values.
-    pub(crate) async fn add_values(
-        &mut self,
-        heads: &[Record],
-        revision: u64,
-    ) -> Result<Vec<Record>, Status> {
-        let mut records = Vec::with_capacity(heads.len());
-        while records.len() < heads.len() {
-            let rest: Vec<_> = heads[records.len()..].iter().take(BATCH_KEYS).cloned().collect();
-            let read = move |map: &ReadView, mode| read_values_batch(map, &rest, revision, mode);
-            let batch = self.etcd.read_view_in(mode_for(self.memory.work), &self.map, read).await?;
-            let taken = batch.records.len() * FOUND_BYTES + batch.read_bytes as usize;
-            self.memory.charge.grow(taken)?;
-            self.count_work(batch.records.len(), batch.read_bytes).await?;
-            records.extend(batch.records);
-        }
-        Ok(records)
-    }
-
-    /// Calls `visit` for each batch of records in `range`. Returns `true` if the scan reached the
-    /// end of the range.
-    ///
-    /// `visit` returns the bytes of memory that it keeps, or `None` to stop the scan. It can change
-    /// its `Only` argument to select what the later batches contain.
-    async fn scan_batches(
-        &mut self,
-        range: &Range,
-        mut visit: impl FnMut(Batch, &mut Only) -> Option<usize>,
-    ) -> Result<bool, Status> {
+        mut visit: impl FnMut(Record) -> bool,
+    ) -> Result<(), Status> {
         self.check_keys(&range.keys)?;
-        // An in-memory store has to go back through its history to reach an old revision, so
-        // throttle for the distance. There is no such cost on disk, or for a compacted revision,
-        // which is rejected immediately.
-        if self.map.is_in_memory() && range.revision >= self.compacted().max(1) {
-            let distance = self.revision().saturating_sub(range.revision);
-            self.etcd.throttle(distance as usize * REVISION_WORK).await;
-        }
-
-        let mut rest = range.clone();
+        let mut rest = Range { revision: self.resolve(range.revision)?, ..range.clone() };
         loop {
             let part = rest.clone();
-            let read = move |map: &ReadView, mode| map.read(&part, mode);
-            let mut batch =
-                self.etcd.read_view_in(mode_for(self.memory.work), &self.map, read).await?;
-            let Batch { visited, read_bytes, .. } = batch;
-            let found = batch.records.len() as u64;
-            let next = batch.next.take();
-            let Some(taken) = visit(batch, &mut rest.only) else { return Ok(false) };
-            self.memory.charge.grow(taken)?;
-            self.count_work(visited, read_bytes).await?;
-
-            let Some(next) = next else { return Ok(true) };
-            if rest.limit == found && found > 0 {
-                return Ok(false);
+            let batch = self.read(move |view, mode| view.read(&part, mode)).await?;
+            let (found, work) = (batch.records.len() as u64, work_of(&batch));
+            // `visit` may look at every byte.
+            let work = work + batch.bytes as usize;
+            if !batch.records.into_iter().all(&mut visit) {
+                return Ok(());
             }
+            self.count_work(work).await;
+
+            let is_at_limit = rest.limit == found && found > 0;
+            let Some(next) = batch.next.filter(|_| !is_at_limit) else { return Ok(()) };
             rest.keys = rest.keys.starting_at(next);
             rest.limit = rest.limit.saturating_sub(found);
         }
     }
 
-    /// Accounts for the work of one batch, and pauses for other calls once enough work has
-    /// accumulated. Fails if the view has expired.
-    async fn count_work(&mut self, keys: usize, read_bytes: u64) -> Result<(), Status> {
-        let memory = &mut self.memory;
-        memory.visited += keys + read_bytes as usize / KEY_WORK;
-        if memory.visited < BATCH_KEYS {
-            return Ok(());
+    /// Passes the selected records to `visit`, for a response that includes all of them.
+    pub(crate) async fn list(
+        &mut self,
+        mut selection: Selection,
+        mut visit: impl FnMut(Listed<'_>),
+    ) -> Result<Totals, Status> {
+        for part in &mut selection.parts {
+            self.check_keys(&part.keys)?;
+            part.revision = self.resolve(part.revision)?;
         }
-        let work = std::mem::take(&mut memory.visited) * KEY_WORK;
-        memory.work += work;
-        if memory.paused.is_none() {
-            memory.charge.grow(VIEW_BYTES)?;
+        if selection.parts.iter().any(|part| part.only == Only::Count) {
+            return Ok(Totals { count: self.count_all(&selection.parts).await?, more: false });
         }
-        let first_pause = memory.paused.get_or_insert_with(Instant::now);
-        let earned =
-            if self.map.is_in_memory() { Duration::ZERO } else { extra_time_for(memory.work) };
-        if first_pause.elapsed() > VIEW_TIMEOUT + earned {
-            let why = "the read was throttled and did not finish within 30 s";
-            return Err(Status::too_many_requests(why));
+        if selection.order.is_some() || !selection.filter.passes_all() {
+            return Box::pin(self.list_some(selection, visit)).await;
         }
-        self.etcd.throttle(work).await;
-        Ok(())
-    }
-}
 
-/// Reads the full records for as many of `heads` as fit into one batch. All of the keys must exist
-/// at `revision`.
-fn read_values_batch(
-    map: &ReadView,
-    heads: &[Record],
-    revision: u64,
-    mode: ReadMode,
-) -> Result<Batch, ReadError> {
-    let mut all = Batch::default();
-    for head in heads {
-        let keys = Keys::One(Bytes::copy_from_slice(head.key()));
-        let mut one = map.read(&Range { revision, ..Range::of(keys) }, mode)?;
-        let missing = || ReadError::Failed("a scanned key is missing from the index".into());
-        all.records.push(one.records.pop().ok_or_else(missing)?);
-        all.read_bytes += one.read_bytes;
-        if all.read_bytes >= BATCH_BYTES {
-            break;
+        let Selection { parts: mut rest, filter, limit, .. } = selection;
+        let mut found = 0;
+        while found < limit
+            && let Some(part) = rest.front()
+        {
+            let part = Range { limit: (limit - found) as u64, ..part.clone() };
+            let batch = self.read_to_keep(part).await?;
+            let work = work_of(&batch);
+            found += batch.records.len();
+            visit(Listed::Read(batch.records));
+            continue_at(&mut rest, batch.next);
+            self.count_work(work).await;
+            if batch.is_full {
+                let cursor = Cursor::new(rest.clone(), filter, None);
+                let pending = self.pending(cursor.clone())?;
+                let measure = self.measure(cursor, limit - found, &pending, &mut visit);
+                let (measured, has_more) = Box::pin(measure).await?;
+                let left = if has_more { self.count_all(&rest).await? } else { measured as u64 };
+                return Ok(Totals { count: found as u64 + left, more: has_more });
+            }
+        }
+        let left = self.count_all(&rest).await?;
+        Ok(Totals { count: found as u64 + left, more: left > 0 })
+    }
+
+    /// Implements [`Self::list`] for a selection that sorts or filters.
+    async fn list_some(
+        &mut self,
+        Selection { parts, filter, order, limit }: Selection,
+        mut visit: impl FnMut(Listed<'_>),
+    ) -> Result<Totals, Status> {
+        let count = self.count_all(&parts).await?;
+        // One more record is needed to set `more`. A sort trims itself less often if it has room
+        // for more records than it keeps.
+        let wanted = limit.saturating_add(1);
+        let keys = (count as usize).min(wanted.saturating_add(256).saturating_mul(2));
+        let bytes_max = self.etcd.node.budget().bytes_max() / SORT_SHARE;
+        let bytes = keys.saturating_add(8).saturating_mul(SORT_BYTES_PER_KEY).min(bytes_max);
+        let sort = order.map(|order| Sort::new(order, wanted, bytes));
+
+        let pending = self.pending(Cursor::new(parts.clone(), filter, sort.clone()))?;
+        // The order changes the length of the response only if the limit leaves records out.
+        let sort = sort.filter(|_| (limit as u64) < count);
+        let _sorting = self.etcd.reserve(if sort.is_some() { bytes } else { 0 }).await?;
+        let cursor = Cursor::new(parts, filter, sort);
+        let (_, more) = self.measure(cursor, limit, &pending, &mut visit).await?;
+        Ok(Totals { count, more })
+    }
+
+    async fn count_all(&self, parts: &VecDeque<Range>) -> Result<u64, Status> {
+        let mut count = 0;
+        for part in parts {
+            count += self.count(&part.keys, part.revision).await?;
+        }
+        Ok(count)
+    }
+
+    /// Returns how many more bytes of records this view may keep in memory to be faster.
+    fn spare_bytes(&self) -> usize {
+        self.etcd.spare_bytes().saturating_sub(self.kept.bytes())
+    }
+
+    /// Reads and charges as many of the first records of `range` as this view may keep.
+    async fn read_to_keep(&mut self, range: Range) -> Result<Batch, Status> {
+        let (kept, spare) = (self.kept.bytes(), self.spare_bytes());
+        // A small result takes no more memory than the buffer for reading it later.
+        let is_short = spare < CHUNK_BYTES && self.etcd.try_reserve(CHUNK_BYTES).is_err();
+        let small = if is_short { KEPT_BYTES_MIN } else { CHUNK_BYTES };
+        let room = spare.max(small.saturating_sub(kept)) as u64;
+        // Records that are in memory already can be charged afterward.
+        let cached = self.source.view()?.read_within(&range, room, ReadMode::Fast);
+        let mut batch = match cached {
+            Err(ReadError::WouldBlock) => {
+                let room = room.min(BATCH_BYTES);
+                self.kept.set(kept + room as usize);
+                Box::pin(self.read(move |view, mode| view.read_within(&range, room, mode))).await?
+            }
+            batch => batch?,
+        };
+        // Without values, a batch has one record even if there is no room for it.
+        batch.is_full |= batch.bytes > room;
+        if batch.is_full && batch.bytes > spare as u64 {
+            // The response will wait for its buffer. If waiting responses held the memory, none of
+            // them would get one.
+            batch.next = batch.records.first().map(|first| Bytes::copy_from_slice(first.key()));
+            (batch.records, batch.bytes) = (Vec::new(), 0);
+        }
+        self.kept.set(kept + batch.bytes as usize + batch.records.len() * ITEM_BYTES);
+        Ok(batch)
+    }
+
+    /// Prepares to read the records of `cursor` while the response is sent.
+    fn pending(&mut self, cursor: Cursor) -> Result<Arc<Pending>, Status> {
+        self.make_long();
+        let charge = Mutex::new(self.etcd.charge(cursor.part_bytes())?);
+        Ok(Arc::new(Pending { source: Arc::clone(&self.source), cursor: cursor.into(), charge }))
+    }
+
+    /// Passes up to `limit` records of `cursor` to `visit` as unread. Returns their number, and
+    /// whether more records follow.
+    async fn measure(
+        &mut self,
+        cursor: Cursor,
+        limit: usize,
+        pending: &Arc<Pending>,
+        visit: &mut impl FnMut(Listed<'_>),
+    ) -> Result<(usize, bool), Status> {
+        let is_sorted = cursor.is_sorted();
+        let cursor = Arc::new(Mutex::new(cursor));
+        let mut count = 0;
+        while !locked(&cursor).has_found_all() {
+            let (shared, wanted) = (Arc::clone(&cursor), (limit - count).saturating_add(1));
+            let find = move |view: &ReadView, mode| locked(&shared).find(wanted, view, mode);
+            let batch = self.read(find).await?;
+            let work = work_of(&batch) + batch.bytes as usize;
+            drop(batch);
+
+            let found = {
+                let mut cursor = locked(&cursor);
+                if is_sorted && count == 0 && cursor.has_found_all() {
+                    // One pass was enough. Keep its result if there is room, to save a second sort.
+                    let bytes: usize = cursor.found.iter().map(Head::memory_bytes).sum();
+                    if bytes <= self.spare_bytes() {
+                        let mut charge = locked(&pending.charge);
+                        let bytes = charge.bytes() + bytes;
+                        charge.set(bytes);
+                        *locked(&pending.cursor) = cursor.clone();
+                    }
+                }
+                std::mem::take(&mut cursor.found)
+            };
+            for head in found {
+                if count == limit {
+                    return Ok((count, true));
+                }
+                visit(Listed::Unread { head: &head, pending });
+                count += 1;
+            }
+            self.count_work(work).await;
+        }
+        Ok((count, false))
+    }
+
+    fn make_long(&mut self) {
+        if !std::mem::replace(&mut self.is_long, true) {
+            self.etcd.sources.add(&self.source);
         }
     }
-    Ok(all)
+
+    /// Accounts for the work of one batch, and pauses for other calls once enough work has
+    /// accumulated.
+    async fn count_work(&mut self, work: usize) {
+        self.recent_work += work;
+        if self.recent_work < BATCH_KEYS * KEY_WORK {
+            return;
+        }
+        let work = std::mem::take(&mut self.recent_work);
+        self.work += work;
+        self.make_long();
+        self.etcd.long_responses.note_progress();
+        self.etcd.throttle(work).await;
+    }
 }

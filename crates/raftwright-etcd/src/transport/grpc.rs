@@ -22,7 +22,7 @@ use crate::services::auth::login::needs_leader;
 use crate::services::health::HealthService;
 use crate::services::lease::LeaseService;
 use crate::services::lease::renewals::REQUEST_IDS_MAX;
-use crate::services::long_responses::chunks;
+use crate::services::long_responses::{chunks, read_chunks};
 use crate::services::watch::WatchService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
@@ -114,10 +114,10 @@ async fn answer_within_limits(
     etcd.counters.count_sent(message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
-    // Stream a large response in chunks. A small one that is entirely in memory fits in a single
+    // Stream a large response in chunks. A small one without unread records fits in a single
     // chunk.
     if message.len() > CHUNK_BYTES / 2 || message.unread_len() > 0 {
-        let data = chunks(Arc::clone(etcd), message)?.map_ok(Frame::data);
+        let data = Box::pin(read_chunks(Arc::clone(etcd), message)).await?.map_ok(Frame::data);
         return Ok(response(data.chain(stream::iter([end]))));
     }
     let charge = etcd.charge_response(&message, message.len())?;

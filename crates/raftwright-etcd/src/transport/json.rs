@@ -4,6 +4,7 @@
 //! response is converted back. The conversion uses the message descriptors that are generated from
 //! `proto/`.
 
+use std::future::ready;
 use std::io;
 use std::sync::{Arc, LazyLock};
 
@@ -26,7 +27,7 @@ use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::WatchRequest;
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
-use crate::services::long_responses::read_whole;
+use crate::services::long_responses::{read_chunks, read_whole};
 use crate::services::maintenance::ETCD_VERSION;
 use crate::services::request_limits::RequestLimits;
 use crate::services::watch::WatchService;
@@ -145,6 +146,50 @@ fn to_json(message: Bytes, kind: MessageDescriptor, around: [&str; 2]) -> Result
     Ok(json.into())
 }
 
+/// Returns the memory in bytes that [`convert`] needs.
+const fn conversion_bytes(message: &Message) -> usize {
+    MEMORY_PER_BYTE * message.len() + ITEM_BYTES * message.items() + message.working_bytes()
+}
+
+/// Converts a response whose records are all in the top-level field `list`, one chunk at a time.
+async fn convert_in_chunks(
+    etcd: Arc<Etcd>,
+    mut message: Message,
+    kind: MessageDescriptor,
+    list: &str,
+) -> Result<Response, Status> {
+    let fields = to_json(message.take_fields().into(), kind.clone(), ["", ""])?;
+    // Reopen the object. It is not empty, because every response has a header.
+    let mut start = [&fields[..fields.len() - 1], format!(",\"{list}\":[").as_bytes()].concat();
+    let chunks = read_chunks(Arc::clone(&etcd), message).await?;
+    let account = Arc::clone(&etcd.caller.account);
+    // A chunk has only whole records, so it is a valid response by itself: `{"kvs":[...]}`.
+    let mut to_records = move |mut chunk: Chunk| -> io::Result<Frame<Chunk>> {
+        let json = to_json(chunk.copy_to_bytes(chunk.remaining()), kind.clone(), ["", ""]);
+        let json = json.map_err(|status| io::Error::other(status.text))?;
+        let records = json.splitn(2, |byte| *byte == b'[').nth(1);
+        let records = records.and_then(|rest| rest.strip_suffix(b"]}"));
+        let mut text = std::mem::replace(&mut start, b",".to_vec());
+        text.extend_from_slice(records.ok_or(io::ErrorKind::InvalidData)?);
+        let mut charge = account.empty_charge();
+        charge.set(text.len());
+        let mut chunk = Chunk::from(Bytes::from(text));
+        chunk.charge = Some(charge);
+        Ok(Frame::data(chunk))
+    };
+    let throttled = chunks.and_then(move |chunk| {
+        let etcd = Arc::clone(&etcd);
+        async move {
+            etcd.throttle(BYTE_WORK * chunk.remaining()).await;
+            Ok(chunk)
+        }
+    });
+    let records = throttled.and_then(move |chunk| ready(to_records(chunk)));
+    let end = stream::iter([Ok(Frame::data(Bytes::from_static(b"]}").into()))]);
+    let body = StreamBody::new(records.chain(end)).boxed_unsync();
+    Ok(json_response(200, Chunk::default()).map(|_| body))
+}
+
 /// Converts a whole response to JSON. A large response is converted on a blocking thread, so that
 /// it does not delay other connections.
 async fn convert(
@@ -153,8 +198,7 @@ async fn convert(
     kind: MessageDescriptor,
     around: [&'static str; 2],
 ) -> Result<Chunk, Status> {
-    let bytes = MEMORY_PER_BYTE * message.len() + ITEM_BYTES * message.items();
-    let mut charge = etcd.charge_response(&message, bytes)?;
+    let mut charge = etcd.charge_response(&message, conversion_bytes(&message))?;
     let message = read_whole(etcd, message).await?;
     etcd.throttle(BYTE_WORK * message.len()).await;
 
@@ -246,6 +290,19 @@ pub(super) async fn answer(
         Method::Observe => observe(Arc::clone(&etcd), from_json(&json, request, limits)?)?.boxed(),
         _ => {
             let message = etcd.call(method, from_json(&json, request, limits)?, recording).await?;
+            let list = match method {
+                Method::Range => Some("kvs"),
+                Method::DeleteRange => Some("prev_kvs"),
+                _ => None,
+            };
+            let bytes = conversion_bytes(&message);
+            if let Some(list) = list
+                && message.items() > 0
+                && bytes > CHUNK_BYTES
+                && etcd.try_reserve(bytes).is_err()
+            {
+                return convert_in_chunks(Arc::clone(&etcd), message, response, list).await;
+            }
             let around = if method.is_stream() { ["{\"result\":", "}"] } else { ["", ""] };
             return Ok(json_response(200, convert(&etcd, message, response, around).await?));
         }

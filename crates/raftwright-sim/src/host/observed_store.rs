@@ -473,7 +473,7 @@ impl FileStorage for ObservedStore {
         // Do not read the store's files here. That would consume injected read faults, fill the
         // cache and detect corruption on the server's behalf. The checkers read a copy of the files
         // instead.
-        let restored = state.contents(state.store.newest_view().is_in_memory());
+        let restored = state.contents(state.store.file_stats().index_files == 0);
         state.activity =
             MachineActivity { is_known: true, restored: Some(restored), seen: Vec::new() };
         (state.alarm, state.wakes) = (alarm, wakes);

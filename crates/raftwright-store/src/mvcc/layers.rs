@@ -122,9 +122,9 @@ impl Version<'_> {
 }
 
 impl Layers {
-    /// Returns `true` if the active memtable contains all keys, so that reads need no other layer.
-    pub(super) fn is_in_memory(&self) -> bool {
-        self.sealed.is_empty() && self.files.index.is_empty()
+    /// Returns `true` if a sealed memtable or a file may contain a key.
+    fn has_lower_layers(&self) -> bool {
+        !self.sealed.is_empty() || !self.files.index.is_empty()
     }
 
     /// Returns a copy that can be read at `revision` or later, and is not affected by further
@@ -178,7 +178,7 @@ impl Layers {
     /// memtable. Returns `None` if the key does not exist there, or if the active memtable has a
     /// newer record or tombstone for it.
     pub(super) fn replaced_below_active(&self, key: &[u8]) -> io::Result<Option<Replaced>> {
-        if self.is_in_memory() || self.active.newest(key).is_some() {
+        if !self.has_lower_layers() || self.active.newest(key).is_some() {
             return Ok(None);
         }
         let version = self.get_below_active(key, NEWEST, ReadMode::Blocking)?;
@@ -310,7 +310,7 @@ impl Layers {
         Scan {
             keys,
             revision,
-            active: self.active.scan(keys, revision, !self.is_in_memory()),
+            active: self.active.scan(keys, revision, self.has_lower_layers()),
             sealed: self.sealed.iter().rev().map(|it| it.scan(keys, revision, true)).collect(),
             runs: None,
             skips: None,
@@ -432,7 +432,37 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Consumes the next key, and returns its version if the key existed at the revision.
+    /// Like [`Iterator::next`], but the version borrows its key from the scan, which saves an
+    /// allocation.
+    #[inline]
+    pub(super) fn next_borrowed(&mut self) -> Option<io::Result<Option<Version<'_>>>> {
+        let step = self.step_and_skip()?;
+        Some(match step {
+            Ok(Some(Version::InFile(_, entry))) => {
+                Ok(Some(Version::InFile(self.consumed_key().into(), entry)))
+            }
+            step => step,
+        })
+    }
+
+    fn consumed_key(&self) -> &[u8] {
+        self.runs.as_ref().map_or(&[], MergeIterator::consumed_key)
+    }
+
+    /// Calls [`Self::step`], and skips ahead after many deleted keys.
+    #[inline]
+    fn step_and_skip(&mut self) -> Option<io::Result<Option<Version<'a>>>> {
+        let step = self.step()?;
+        self.deleted_in_a_row =
+            if matches!(step, Ok(None)) { self.deleted_in_a_row + 1 } else { 0 };
+        if self.deleted_in_a_row == DELETED_BEFORE_SEARCH {
+            return Some(self.skip_deleted().map(|()| None));
+        }
+        Some(step)
+    }
+
+    /// Consumes the next key, and returns its version if the key existed at the revision. A version
+    /// from the files has an empty key, which the caller replaces with [`Self::consumed_key`].
     #[inline]
     fn step(&mut self) -> Option<io::Result<Option<Version<'a>>>> {
         if self.sealed.is_empty() && self.runs.is_none() {
@@ -473,7 +503,7 @@ impl<'a> Scan<'a> {
     fn consume_in_files(&mut self) -> io::Result<Option<Version<'a>>> {
         let Some(runs) = &mut self.runs else { return Ok(None) };
         let entry = runs.consume_key(self.revision)?.filter(|entry| !entry.is_tombstone());
-        Ok(entry.map(|entry| Version::InFile(runs.consumed_key().to_vec().into(), entry)))
+        Ok(entry.map(|entry| Version::InFile(Cow::Borrowed(&[]), entry)))
     }
 
     /// Consumes `key` in every layer that has it, and returns its version if the key existed at the
@@ -508,11 +538,9 @@ impl<'a> Iterator for Scan<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let step = self.step()?;
-        self.deleted_in_a_row =
-            if matches!(step, Ok(None)) { self.deleted_in_a_row + 1 } else { 0 };
-        if self.deleted_in_a_row == DELETED_BEFORE_SEARCH {
-            return Some(self.skip_deleted().map(|()| None));
+        let mut step = self.step_and_skip()?;
+        if let Ok(Some(Version::InFile(key, _))) = &mut step {
+            *key = self.consumed_key().to_vec().into();
         }
         Some(step)
     }

@@ -53,6 +53,14 @@ impl RecordMeta {
     }
 }
 
+fn header(key: &[u8], meta: RecordMeta) -> [u8; RECORD_BYTES] {
+    let numbers = [meta.create_revision, meta.mod_revision, meta.version, meta.lease];
+    let mut header = [0; RECORD_BYTES];
+    header[..32].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+    header[32..].copy_from_slice(&(key.len() as u32).to_le_bytes());
+    header
+}
+
 impl Record {
     fn copy_of(bytes: &[u8]) -> Self {
         Self(ThinArc::from_header_and_slice((), bytes))
@@ -62,10 +70,7 @@ impl Record {
     /// allocation is needed.
     pub(crate) fn new(scratch: &mut Vec<u8>, key: &[u8], value: &[u8], meta: RecordMeta) -> Self {
         assert!(scratch.is_empty(), "the scratch buffer still holds another record");
-        for number in [meta.create_revision, meta.mod_revision, meta.version, meta.lease] {
-            scratch.extend_from_slice(&number.to_le_bytes());
-        }
-        scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
+        scratch.extend_from_slice(&header(key, meta));
         scratch.extend_from_slice(key);
         scratch.extend_from_slice(value);
         let record = Self::copy_of(scratch);
@@ -90,7 +95,14 @@ impl Record {
 
     /// Creates a record with an empty value.
     pub(crate) fn without_value(key: &[u8], meta: RecordMeta) -> Self {
-        Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", meta)
+        // A scan of the index calls this for every key, so assemble a short record on the stack.
+        let mut buffer = [0; 256];
+        let Some(bytes) = buffer.get_mut(..RECORD_BYTES + key.len()) else {
+            return Self::new(&mut Vec::with_capacity(RECORD_BYTES + key.len()), key, b"", meta);
+        };
+        bytes[..RECORD_BYTES].copy_from_slice(&header(key, meta));
+        bytes[RECORD_BYTES..].copy_from_slice(key);
+        Self::copy_of(bytes)
     }
 
     /// Creates the placeholder that a snapshot stores for a key that did not exist. All of its

@@ -15,7 +15,7 @@ use super::{KeyChange, MvccMap, RECORD_BYTES, Record};
 /// Maximum number of keys that one [`Batch`] visits.
 pub const BATCH_KEYS: usize = 2048;
 
-/// A [`Batch`] ends once it has read this many bytes of records from files.
+/// Maximum size in bytes of the records that [`ReadView::read`] returns, unless there is only one.
 pub const BATCH_BYTES: u64 = 1 << 20;
 
 /// The keys and values as of one revision. Another thread can read the view while the store
@@ -29,6 +29,7 @@ pub struct ReadView {
     /// The oldest revision that this view can read.
     oldest: u64,
     compacted: u64,
+    memtable_bytes: u64,
     /// Includes the history after `oldest`, at the cost of one pointer per chunk of changes. A view
     /// of only the newest revision needs no history.
     layers: Layers,
@@ -37,21 +38,21 @@ pub struct ReadView {
 /// The first records of a range, as returned by [`ReadView::read`].
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// The records in key order. Their values may be omitted unless the range asks for
-    /// [`Only::All`].
+    /// The records in key order. They have values only if the range asks for [`Only::All`].
     pub records: Vec<Record>,
-    /// The length in bytes of each record's value, even if the value was omitted. Empty for
-    /// [`Only::All`] and for a view that is entirely in memory, because the records then include
-    /// their values.
+    /// The length in bytes of each omitted value. Empty for [`Only::All`].
     pub value_lengths: Vec<usize>,
     /// The key at which to continue reading, or `None` if the range is finished. The rest of the
     /// range may turn out to have no records.
     pub next: Option<Bytes>,
     /// Number of keys visited, including those that did not exist at the revision.
     pub visited: usize,
-    /// Total size in bytes of the records that were read from files. Unlike records from a
-    /// memtable, they take memory in addition to the store's own.
+    /// Total size of `records` in bytes.
+    pub bytes: u64,
+    /// The part of `bytes` that had to be read from disk.
     pub read_bytes: u64,
+    /// `true` if the batch ended because the next record would have exceeded its size limit.
+    pub is_full: bool,
 }
 
 /// The reason why a read failed.
@@ -88,10 +89,6 @@ impl From<ReadError> for Refusal {
 }
 
 impl MvccMap {
-    pub(crate) fn is_in_memory(&self) -> bool {
-        self.layers.is_in_memory()
-    }
-
     /// Returns a view that can be read at `oldest_wanted` and later revisions, as far as they are
     /// not compacted.
     pub(crate) fn read_view(&self, oldest_wanted: u64) -> ReadView {
@@ -112,6 +109,7 @@ impl MvccMap {
             revision: self.revision,
             oldest,
             compacted: self.compacted(),
+            memtable_bytes: self.unflushed_bytes(),
             layers: self.layers.copy_after(oldest),
         }
     }
@@ -130,11 +128,16 @@ impl ReadView {
         self.compacted
     }
 
-    /// Returns `true` if the view never reads files, so all records that it returns share their
-    /// memory with the store.
+    /// Returns the oldest revision that this view can read.
     #[must_use]
-    pub fn is_in_memory(&self) -> bool {
-        self.layers.is_in_memory()
+    pub const fn oldest(&self) -> u64 {
+        self.oldest
+    }
+
+    /// Returns the size in bytes of the memtables that this view keeps alive.
+    #[must_use]
+    pub const fn memtable_bytes(&self) -> u64 {
+        self.memtable_bytes
     }
 
     /// Checks that this view can read `revision`, and resolves 0 to the newest revision.
@@ -166,65 +169,93 @@ impl ReadView {
 
     /// Returns the first records of a range, up to the range's limit.
     ///
-    /// One call visits at most [`BATCH_KEYS`] keys and reads about [`BATCH_BYTES`] from files at
-    /// most, so the caller can yield between batches. Continue at [`Batch::next`]. The disk reads
+    /// One call visits at most [`BATCH_KEYS`] keys and returns at most [`BATCH_BYTES`] or a single
+    /// record, so the caller can yield between batches. Continue at [`Batch::next`]. The disk reads
     /// of one batch overlap.
     ///
     /// # Errors
     /// See [`ReadError`].
     pub fn read(&self, range: &Range, mode: ReadMode) -> Result<Batch, ReadError> {
+        self.read_batch(range, BATCH_BYTES, true, mode)
+    }
+
+    /// Like [`Self::read`], but returns at most `bytes_max`. It loads no value beyond that limit,
+    /// even if the batch then has no records. Without values, the first record is always returned.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn read_within(
+        &self,
+        range: &Range,
+        bytes_max: u64,
+        mode: ReadMode,
+    ) -> Result<Batch, ReadError> {
+        self.read_batch(range, bytes_max, range.only != Only::All, mode)
+    }
+
+    fn read_batch(
+        &self,
+        range: &Range,
+        bytes_max: u64,
+        takes_first: bool,
+        mode: ReadMode,
+    ) -> Result<Batch, ReadError> {
         let revision = self.checked(range.revision)?;
         let limit = if range.limit == 0 { usize::MAX } else { range.limit as usize };
         let mut batch = Batch::default();
-        // Values that are not cached are read at the end. `unread` lists their positions in the batch and
-        // their index entries.
+        // Values that are not cached are read at the end. `unread` lists their positions in the
+        // batch and their index entries.
         let mut unread = Vec::new();
-        let reports_lengths = range.only != Only::All && !self.is_in_memory();
-        let mut add = |batch: &mut Batch, version: Version<'_>| {
-            if reports_lengths {
-                let head_bytes = RECORD_BYTES + version.key().len();
-                batch.value_lengths.push((version.size() as usize).saturating_sub(head_bytes));
+        let mut add = |batch: &mut Batch, version: Version<'_>| -> io::Result<()> {
+            let head_bytes = (RECORD_BYTES + version.key().len()) as u64;
+            let bytes = if range.only == Only::All { version.size() } else { head_bytes };
+            if batch.bytes + bytes > bytes_max && !(takes_first && batch.records.is_empty()) {
+                batch.is_full = true;
+                batch.next = Some(Bytes::copy_from_slice(version.key()));
+                return Ok(());
             }
-            match version {
-                Version::InMemory(record) => batch.records.push(Record::clone(record)),
-                Version::InFile(_, entry) if range.only == Only::All => {
-                    batch.read_bytes += u64::from(entry.size);
-                    let record = self.layers.files.cached_record(entry.rev).unwrap_or_else(|| {
-                        unread.push((batch.records.len(), entry));
+            batch.bytes += bytes;
+            let record = match &version {
+                _ if range.only != Only::All => {
+                    batch.value_lengths.push(version.size().saturating_sub(head_bytes) as usize);
+                    version.without_value()
+                }
+                Version::InMemory(record) => Record::clone(record),
+                Version::InFile(_, entry) => match self.layers.files.cached_record(entry.rev) {
+                    Some(record) => record,
+                    None => {
+                        mode.allow_waiting()?;
+                        batch.read_bytes += bytes;
+                        unread.push((batch.records.len(), *entry));
                         version.without_value()
-                    });
-                    batch.records.push(record);
-                }
-                Version::InFile(..) => {
-                    let head = version.without_value();
-                    batch.read_bytes += head.size();
-                    batch.records.push(head);
-                }
-            }
+                    }
+                },
+            };
+            batch.records.push(record);
+            Ok(())
         };
 
         if let Keys::One(key) = &range.keys {
             batch.visited = 1;
             if let Some(version) = self.layers.get(key, revision, mode)? {
-                add(&mut batch, version);
+                add(&mut batch, version)?;
             }
         } else {
             let mut scan = self.layers.scan(&range.keys, revision, mode)?;
-            while batch.records.len() < limit
-                && batch.visited < BATCH_KEYS
-                && batch.read_bytes < BATCH_BYTES
-            {
-                let Some(step) = scan.next() else { break };
+            while batch.records.len() < limit && batch.visited < BATCH_KEYS && !batch.is_full {
+                let Some(step) = scan.next_borrowed() else { break };
                 batch.visited += 1;
                 if let Some(version) = step? {
-                    add(&mut batch, version);
+                    add(&mut batch, version)?;
                 }
             }
-            batch.next = scan.next_key().map(Bytes::copy_from_slice);
+            if !batch.is_full {
+                batch.next = scan.next_key().map(Bytes::copy_from_slice);
+            }
         }
 
         // Start all disk reads before waiting for the first, so that they overlap.
-        if unread.len() > 1 && mode != ReadMode::Fast {
+        if unread.len() > 1 {
             for (_, entry) in &unread {
                 self.layers.files.prefetch(entry, mode)?;
             }

@@ -3,26 +3,29 @@
 //! Every write becomes a transaction of the store and is replicated through the Raft log. Reads are
 //! served from a view of this member's state.
 
+mod large_results;
 pub(crate) mod range;
 pub(crate) mod range_stream;
 mod read_only_txn;
 pub(crate) mod txn;
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
-use raftwright_store::{Answer, Command, Done, Keys, Refusal, Txn};
+use raftwright_store::{Answer, Command, Keys, Refusal, Txn};
 
 use crate::message::Message;
 use crate::messages::request_op::Request;
 use crate::messages::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse,
-    RangeRequest,
+    RangeRequest, RequestOp,
 };
 use crate::method::Method;
-use crate::services::kv::txn::{PREV_KVS, Results, add_operation};
+use crate::services::kv::txn::{Results, add_operation};
 use crate::services::view::HistoryBounds;
 use crate::services::{Etcd, decode, encode};
-use crate::status::{Code, Status};
+use crate::status::Status;
 
 /// Reads and writes keys on behalf of one caller.
 pub(crate) struct KvService<'a> {
@@ -78,48 +81,30 @@ impl KvService<'_> {
             }));
         }
         let TxnOutcome { revision, mut results, .. } =
-            self.run_operation(&Request::RequestPut(request.clone())).await?;
+            self.run_operation(Request::RequestPut(request.clone())).await?;
         Ok(results.put(&request, self.etcd.header(revision).await?))
     }
 
     async fn delete_range(&self, request: DeleteRangeRequest) -> Result<Message, Status> {
         let operation = Request::RequestDeleteRange(request.clone());
-        let TxnOutcome { revision, mut results, .. } = self.run_operation(&operation).await?;
+        let TxnOutcome { revision, mut results, .. } = self.run_operation(operation).await?;
         let header = self.etcd.header(revision).await?;
-        match results.0.as_mut_slice() {
-            // The store limits the size of a command's result, so the list of previous values is
-            // incomplete. Discard the list.
-            [Done::Got(old), ..] if old.more => old.records = Vec::new(),
-            _ => return Ok(results.delete_range(&request, |_| header)),
-        }
-
-        // Read all previous values from the history instead, at the revision just before the
-        // deletion.
-        let mut message = results.delete_range(&request, |_| header);
-        let DeleteRangeRequest { key, range_end, .. } = request;
-        let revision = revision - 1;
-        let before =
-            RangeRequest { key, range_end, revision: revision.cast_signed(), ..Default::default() };
-        let text = "applied: the keys were deleted, but their previous values could not be read; \
-                    do not send the request again";
-        let (_, all) =
-            self.find(&before).await.map_err(|_| Status::refusal(Code::Internal, text))?;
-        message.shared_at = all.shared_at.map(|_| revision);
-        Ok(message.with_records(PREV_KVS, all.records))
+        Ok(results.delete_range(&request, |_| header))
     }
 
     /// Runs a single operation as a transaction without compares.
-    async fn run_operation(&self, operation: &Request) -> Result<TxnOutcome, Status> {
+    async fn run_operation(&self, operation: Request) -> Result<TxnOutcome, Status> {
         let mut txn = Txn::default();
-        add_operation(operation, &mut txn.success)?;
-        self.run(Command::Txn(txn)).await
+        add_operation(&operation, &mut txn.success)?;
+        self.run_and_read(txn, [&[RequestOp { request: Some(operation) }], &[]]).await
     }
 
     /// Replicates a transaction through the Raft log, and returns its result.
     pub(crate) async fn run(&self, command: Command) -> Result<TxnOutcome, Status> {
         match self.etcd.write(command).await? {
             Answer::Txn { revision, succeeded, done } => {
-                Ok(TxnOutcome { revision, succeeded, results: Results(done.into_iter()) })
+                let results = Results(done.into_iter(), VecDeque::new());
+                Ok(TxnOutcome { revision, succeeded, results })
             }
             _ => Err(Refusal::Malformed.into()),
         }

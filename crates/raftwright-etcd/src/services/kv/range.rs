@@ -5,30 +5,24 @@
 //! can stop reading at its limit. Any other request has to scan the whole range first.
 //!
 //! For example, to return the 10 most recently modified keys out of 100,000, the server scans all
-//! 100,000 keys, sorts them by `mod_revision` and keeps the first 10. If the store is on disk, the
-//! scan skips the values, and only the 10 selected values are read afterward.
-
-use std::cmp::Ordering;
+//! 100,000 keys in the index, keeps the 10 with the highest `mod_revision`, and reads only their
+//! values. See [`crate::sort`].
 
 use raftwright_protocol::Consistency;
-use raftwright_store::{Found, Keys, Only, Range, Record};
-use tokio::task::spawn_blocking;
+use raftwright_store::{Found, Only, Range, Record};
 
 use crate::message::{Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::kv::{KvService, keys_of};
-use crate::services::view::{FOUND_BYTES, NEWEST_ONLY, View};
+use crate::services::long_responses::Batches;
+use crate::services::view::{NEWEST_ONLY, Totals, View};
+use crate::sort::Order;
 use crate::status::{Code, Status};
+use crate::unread::{Filter, Selection};
 
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
-
-/// Maximum number of records that are sorted on the serving thread. Longer lists are sorted on a
-/// blocking thread.
-const INLINE_SORT_MAX: usize = 512;
-/// Work units for sorting, per record.
-const SORT_WORK: usize = 512;
 
 /// The result of a range request.
 #[derive(Debug)]
@@ -38,43 +32,43 @@ pub(crate) struct Selected {
     pub(super) count: u64,
     /// `true` if the result was truncated.
     pub(super) more: bool,
-    /// See [`Message::shared_at`].
-    pub(super) shared_at: Option<u64>,
 }
 
-/// Returns `true` if the request filters by modification or creation revision.
-pub(super) fn has_filters(request: &RangeRequest) -> bool {
-    let filters = [
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ];
-    filters != [0; 4]
+pub(super) const fn filter_of(request: &RangeRequest) -> Filter {
+    Filter {
+        modified: (request.min_mod_revision, request.max_mod_revision),
+        created: (request.min_create_revision, request.max_create_revision),
+    }
 }
 
-/// Returns `true` if a record's revisions are within the request's bounds. A bound of 0 means no
-/// bound.
-fn passes_filters(request: &RangeRequest, record: &Record) -> bool {
-    let is_between = |revision: u64, min: i64, max: i64| {
-        let revision = revision.cast_signed();
-        (min == 0 || revision >= min) && (max == 0 || revision <= max)
-    };
-
-    let modified = record.mod_revision();
-    let created = record.create_revision();
-    is_between(modified, request.min_mod_revision, request.max_mod_revision)
-        && is_between(created, request.min_create_revision, request.max_create_revision)
+/// Returns the request's sort order, or `None` for ascending key order.
+fn order_of(request: &RangeRequest) -> Option<Order> {
+    let (target, descends) = (request.sort_target(), request.sort_order() == SortOrder::Descend);
+    (target != SortTarget::Key || descends).then_some(Order { target, descends })
 }
 
 /// Returns `true` if the records have to be sorted or filtered after they are read.
 fn needs_selection(request: &RangeRequest) -> bool {
-    let is_sorted =
-        request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-    !is_sorted || has_filters(request)
+    order_of(request).is_some() || !filter_of(request).passes_all()
 }
 
-/// Validates a range request and converts it to a read of the store.
+fn limit_of(request: &RangeRequest) -> usize {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+/// Validates a range request and converts it to a read of a view.
+pub(super) fn selection_of(request: &RangeRequest) -> Result<Selection, Status> {
+    let range = range_of(request)?;
+    let only = if request.keys_only && range.only == Only::All { Only::Keys } else { range.only };
+    Ok(Selection {
+        parts: [Range { only, limit: 0, ..range }].into(),
+        filter: filter_of(request),
+        order: order_of(request),
+        limit: limit_of(request),
+    })
+}
+
+/// Validates a range request and converts it to a read in a transaction of the store.
 pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     let keys = keys_of(&request.key, &request.range_end)?;
     if !SortOrder::is_valid(request.sort_order) || !SortTarget::is_valid(request.sort_target) {
@@ -101,157 +95,67 @@ pub(super) const fn consistency_of(request: &RangeRequest) -> Consistency {
     if request.serializable { Consistency::Local } else { Consistency::Linearizable }
 }
 
-/// Returns `true` if it pays to read the values only after selecting the records. That is the case
-/// if a limit or filter may discard records, and the selection does not depend on the values.
-fn can_defer_values(request: &RangeRequest, range: &Range) -> bool {
-    range.only == Only::All
-        && !matches!(range.keys, Keys::One(_))
-        && request.sort_target() != SortTarget::Value
-        && (request.limit > 0 || has_filters(request))
-}
-
-/// Computes the `count` and `more` fields of a response, after a scan that returned `found`
-/// records. `has_all` says whether that scan reached the end of the range.
-pub(super) async fn count_and_more(
-    view: &View<'_>,
-    range: &Range,
-    found: usize,
-    has_all: bool,
-) -> Result<(u64, bool), Status> {
-    let found = found as u64;
-    let count = if has_all { found } else { view.count(&range.keys, range.revision).await? };
-    Ok((count, count > found && range.only != Only::Count))
-}
-
-fn compare(target: SortTarget, left: &Record, right: &Record) -> Ordering {
-    let by = |of: fn(&Record) -> u64| of(left).cmp(&of(right));
-    match target {
-        SortTarget::Key => left.key().cmp(right.key()),
-        SortTarget::Version => by(Record::version),
-        SortTarget::Create => by(Record::create_revision),
-        SortTarget::Mod => by(Record::mod_revision),
-        SortTarget::Value => left.value().cmp(right.value()),
-    }
-}
-
 impl Selected {
     /// Filters, sorts and limits the records that the store returned for [`range_of`].
     pub(crate) fn of(request: &RangeRequest, found: Found) -> Self {
         let Found { mut records, count, mut more } = found;
         if needs_selection(request) {
-            // `more` is set at this point only if the store truncated the result of a transaction.
-            // Sorting an incomplete list could select the wrong records, so return none.
-            if more {
-                records.clear();
+            let filter = filter_of(request);
+            records.retain(|record| filter.passes(record));
+            if let Some(order) = order_of(request) {
+                records.sort_unstable_by(|left, right| order.compare(left, right));
             }
-            records.retain(|record| passes_filters(request, record));
-
-            let target = request.sort_target();
-            // The sort is stable, so records that compare equal stay in key order for both
-            // directions.
-            match request.sort_order() {
-                SortOrder::Descend => records.sort_by(|left, right| compare(target, right, left)),
-                _ => records.sort_by(|left, right| compare(target, left, right)),
-            }
-
-            if let Ok(limit) = usize::try_from(request.limit)
-                && limit > 0
-                && limit < records.len()
-            {
-                records.truncate(limit);
-                more = true;
-            }
+            more = records.len() > limit_of(request);
+            records.truncate(limit_of(request));
             records.shrink_to_fit();
         }
-        Self { records: Records::new(records, !request.keys_only), count, more, shared_at: None }
+        Self { records: Records::new(records, !request.keys_only), count, more }
+    }
+
+    /// Reads `selection` from `view`.
+    pub(super) async fn read(view: &mut View<'_>, selection: Selection) -> Result<Self, Status> {
+        let mut records = Records::new(Vec::new(), selection.has_values());
+        let Totals { count, more } = view.list(selection, |listed| records.push(listed)).await?;
+        Ok(Self { records, count, more })
     }
 
     pub(crate) fn into_message(self, header: Option<ResponseHeader>) -> Message {
         let count = self.count.cast_signed();
         let more = self.more;
         let fields = RangeResponse { header, kvs: Vec::new(), more, count };
-        let mut message = Message::of(&fields).with_records(KVS, self.records);
-        message.shared_at = self.shared_at;
-        message
+        Message::of(&fields).with_records(KVS, self.records)
     }
 }
 
 impl KvService<'_> {
     pub(super) async fn range(&self, request: RangeRequest) -> Result<Message, Status> {
-        let (revision, selected) = self.find(&request).await?;
+        let (revision, selected) = self.select(&request).await?;
         let mut message = selected.into_message(self.etcd.header(revision).await?);
         message.kind = Kind::Read;
         Ok(message)
     }
 
-    /// Runs a range request. Returns the store's latest revision and the selected records.
-    pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
-        let range = range_of(request)?;
-        let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
-        Ok((view.revision(), self.select(&mut view, request, &range).await?))
-    }
-
-    /// Runs a range request against `view`. `range` must be the result of [`range_of`] for the
-    /// request.
-    pub(super) async fn select(
-        &self,
-        view: &mut View<'_>,
-        request: &RangeRequest,
-        range: &Range,
-    ) -> Result<Selected, Status> {
-        if needs_selection(request) {
-            return Box::pin(self.select_among_all(view, request, range)).await;
-        }
-        let mut records = Records::new(Vec::new(), !request.keys_only);
-        let has_all = range.only != Only::Count && view.list(range, |it| records.push(it)).await?;
-        let (count, more) = count_and_more(view, range, records.count(), has_all).await?;
-        Ok(Selected { records, count, more, shared_at: view.shared_at() })
-    }
-
-    /// Runs a range request that sorts or filters, and so has to scan the whole range.
-    async fn select_among_all(
-        &self,
-        view: &mut View<'_>,
-        request: &RangeRequest,
-        range: &Range,
-    ) -> Result<Selected, Status> {
-        let reads_values_last = !view.is_in_memory() && can_defer_values(request, range);
-        let only = if reads_values_last { Only::Keys } else { range.only };
-        let range = &Range { only, ..range.clone() };
-
-        let mut records = Vec::new();
-        let mut found = 0;
-        let keep = |record| {
-            found += 1;
-            if !passes_filters(request, &record) {
-                return Some(0);
-            }
-            records.push(record);
-            Some(FOUND_BYTES)
+    /// Runs a range request with a small limit. Returns the store's latest revision and the
+    /// selected records.
+    pub(crate) async fn find(&self, request: &RangeRequest) -> Result<(u64, Vec<Record>), Status> {
+        let (revision, Selected { mut records, .. }) = self.select(request).await?;
+        let Some(mut unread) = records.unread.take() else {
+            return Ok((revision, records.into_list()));
         };
-        let has_all = only != Only::Count && view.scan(range, keep).await?;
-        let (count, more) = count_and_more(view, range, found, has_all).await?;
-
-        let mut selected = self.sort(request, Found { records, count, more }).await?;
-        if reads_values_last {
-            let whole = view.add_values(selected.records.list(), range.revision).await?;
-            selected.records = Records::new(whole, true);
+        let _charge = self.etcd.reserve(unread.len).await?;
+        let batches = Batches::for_all(&unread);
+        let mut list = records.into_list();
+        while unread.count > 0 {
+            let batch = batches.read(self.etcd, unread.clone()).await?;
+            unread.count -= batch.len();
+            list.extend(batch);
         }
-        Ok(Selected { shared_at: view.shared_at(), ..selected })
+        Ok((revision, list))
     }
 
-    /// Runs [`Selected::of`], on a blocking thread if there are many records.
-    async fn sort(&self, request: &RangeRequest, found: Found) -> Result<Selected, Status> {
-        let count = found.records.len();
-        self.etcd.throttle(count * SORT_WORK).await;
-        if count <= INLINE_SORT_MAX {
-            return Ok(Selected::of(request, found));
-        }
-        // The blocking task owns the memory charge, because it keeps running if the client
-        // disconnects.
-        let request = request.clone();
-        let charge = self.etcd.charge(count * FOUND_BYTES)?;
-        let sorted = spawn_blocking(move || (Selected::of(&request, found), charge)).await;
-        sorted.map(|(selected, _)| selected).map_err(|error| Status::refusal(Code::Internal, error))
+    async fn select(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
+        let selection = selection_of(request)?;
+        let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
+        Ok((view.revision(), Selected::read(&mut view, selection).await?))
     }
 }

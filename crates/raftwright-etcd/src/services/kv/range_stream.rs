@@ -7,15 +7,14 @@
 
 use std::mem;
 
-use raftwright_store::Only;
-
 use crate::message::{Kind, Message, Records};
 use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::services::kv::KvService;
 use crate::services::kv::range::{
-    Selected, consistency_of, count_and_more, has_filters, oldest_wanted, range_of,
+    Selected, consistency_of, filter_of, oldest_wanted, range_of, selection_of,
 };
+use crate::services::view::Totals;
 use crate::status::{Code, Status};
 use crate::unread::Listed;
 
@@ -40,7 +39,7 @@ fn check_options(request: &RangeRequest) -> Result<(), Status> {
     );
     let what = if !has_default_order {
         "custom sort orders"
-    } else if has_filters(request) {
+    } else if !filter_of(request).passes_all() {
         "revision filters"
     } else {
         return Ok(());
@@ -70,32 +69,35 @@ impl KvService<'_> {
             // the whole sorted result in one message.
             return Ok(self.range(request).await?.into_field(RANGE_RESPONSE).into_frame());
         }
-        let range = range_of(&request)?;
+        let selection = selection_of(&request)?;
         let mut view = self.etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
-        let shared_at = view.shared_at();
 
         let no_records = || Records::new(Vec::new(), !request.keys_only);
         let mut all = Message::default();
         let mut records = no_records();
         let mut batch_size = FIRST_RECORDS;
-        let mut found = 0;
         all.kind = Kind::Read;
-        let add = |record: Listed<'_>| {
+        let mut add_one = |record: Listed<'_>| {
             if records.count() == batch_size || records.bytes() >= MESSAGE_BYTES_MAX {
                 batch_size = next_count(batch_size, records.bytes());
                 let records = mem::replace(&mut records, no_records());
-                let message =
-                    Selected { records, count: 0, more: false, shared_at }.into_message(None);
+                let message = Selected { records, count: 0, more: false }.into_message(None);
                 all.append(message.into_field(RANGE_RESPONSE).into_frame());
             }
             records.push(record);
-            found += 1;
         };
-        let has_all = range.only != Only::Count && view.list(&range, add).await?;
+        let add = |listed: Listed<'_>| match listed {
+            Listed::Read(list) => {
+                for record in list {
+                    add_one(Listed::Read(vec![record]));
+                }
+            }
+            unread @ Listed::Unread { .. } => add_one(unread),
+        };
+        let Totals { count, more } = view.list(selection, add).await?;
 
-        let (count, more) = count_and_more(&view, &range, found, has_all).await?;
         let header = self.etcd.header(view.revision()).await?;
-        let last = Selected { records, count, more, shared_at }.into_message(header);
+        let last = Selected { records, count, more }.into_message(header);
         all.append(last.into_field(RANGE_RESPONSE).into_frame());
         Ok(all)
     }

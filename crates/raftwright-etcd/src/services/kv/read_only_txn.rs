@@ -8,7 +8,7 @@ use crate::message::{Kind, Message};
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, ResponseHeader, TxnRequest};
 use crate::services::kv::KvService;
-use crate::services::kv::range::{oldest_wanted, range_of};
+use crate::services::kv::range::{Selected, oldest_wanted, selection_of};
 use crate::services::kv::txn::{add_response, compare_of, inner_header, request_of, txn_response};
 use crate::services::view::{NEWEST_ONLY, View};
 use crate::status::Status;
@@ -48,7 +48,7 @@ async fn holds(view: &mut View<'_>, compare: &Compare) -> Result<bool, Status> {
     let mut holds = test.holds(None);
     let visit = |record: Record| {
         holds = test.holds(Some(&record));
-        holds.then_some(0)
+        holds
     };
     let only = if test.needs_value() { Only::All } else { Only::Keys };
     view.scan(&Range { only, ..Range::of(compare.keys()) }, visit).await?;
@@ -76,7 +76,6 @@ impl KvService<'_> {
 
         let header = self.etcd.header(view.revision()).await?;
         let mut message = self.run_in_view(&mut view, request, header).await?;
-        message.shared_at = view.shared_at();
         message.kind = Kind::Read;
         Ok(message)
     }
@@ -98,7 +97,7 @@ impl KvService<'_> {
             let operation = request_of(operation)?;
             let response = match operation {
                 Request::RequestRange(range) => {
-                    let selected = self.select(view, range, &range_of(range)?).await?;
+                    let selected = Selected::read(view, selection_of(range)?).await?;
                     selected.into_message(inner_header(view.revision()))
                 }
                 Request::RequestTxn(txn) => {

@@ -10,17 +10,18 @@
 //! delete b                 Delete(b)            Deleted(1)
 //! ```
 
-use std::vec;
+use std::collections::VecDeque;
+use std::{mem, vec};
 
 use bytes::Bytes;
-use raftwright_store::{Command, Compare, CompareOp, Done, Found, Op, Range, Refusal, Test, Txn};
+use raftwright_store::{Compare, CompareOp, Done, Found, Op, Range, Refusal, Test, Txn};
 
 use crate::message::{Message, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::{
     Compare as CompareMessage, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 use crate::services::kv::range::{Selected, range_of};
 use crate::services::kv::read_only_txn::is_read_only;
@@ -29,10 +30,11 @@ use crate::status::{Code, Status};
 
 /// Protobuf field numbers of `PutResponse.prev_kv` and `DeleteRangeResponse.prev_kvs`.
 const PREV_KV: u32 = 2;
-pub(super) const PREV_KVS: u32 = 3;
+const PREV_KVS: u32 = 3;
 
-/// The results of a transaction's store operations, in execution order.
-pub(crate) struct Results(pub(crate) vec::IntoIter<Done>);
+/// The results of a transaction's store operations, in execution order. The second field is empty,
+/// or has one item per read, which [replaces](super::large_results) the store's result if it is set.
+pub(crate) struct Results(pub(crate) vec::IntoIter<Done>, pub(super) VecDeque<Option<Selected>>);
 
 /// Tracks which revision to report in the response header of each operation in a transaction.
 struct Revisions {
@@ -44,7 +46,7 @@ struct Revisions {
 }
 
 /// Returns `true` if the operation changed a key.
-fn has_changed(done: &Done) -> bool {
+pub(super) fn has_changed(done: &Done) -> bool {
     match done {
         Done::Put => true,
         Done::Deleted(count) => *count > 0,
@@ -193,17 +195,22 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
 
 impl Results {
     /// Consumes the result of a read.
-    fn take_found(&mut self) -> Found {
-        match self.0.next() {
+    fn take_range(&mut self, request: &RangeRequest) -> Selected {
+        let found = match self.0.next() {
             Some(Done::Got(found)) => found,
             _ => Found::default(),
-        }
+        };
+        self.1.pop_front().flatten().unwrap_or_else(|| Selected::of(request, found))
     }
 
     /// Consumes the result of the read that precedes a write with `prev_kv`. Returns no records if
     /// `is_wanted` is `false`, because there was no such read.
     fn take_previous(&mut self, is_wanted: bool) -> Records {
-        Records::new(if is_wanted { self.take_found().records } else { Vec::new() }, true)
+        if is_wanted {
+            self.take_range(&RangeRequest::default()).records
+        } else {
+            Records::new(Vec::new(), true)
+        }
     }
 
     /// Consumes the results of a put, and builds its response.
@@ -243,8 +250,9 @@ impl Results {
         for operation in if succeeded { &request.success } else { &request.failure } {
             let operation = request_of(operation)?;
             let response = match operation {
-                Request::RequestRange(request) => Selected::of(request, self.take_found())
-                    .into_message(revisions.next_header(false)),
+                Request::RequestRange(request) => {
+                    self.take_range(request).into_message(revisions.next_header(false))
+                }
                 Request::RequestPut(request) => self.put(request, revisions.next_header(true)),
                 Request::RequestDeleteRange(request) => {
                     self.delete_range(request, |has_changed| revisions.next_header(has_changed))
@@ -253,7 +261,10 @@ impl Results {
                     let Some(Done::Txn { succeeded, done }) = self.0.next() else {
                         return Err(Refusal::Malformed.into());
                     };
-                    Self(done.into_iter()).txn(request, inner_header(0), succeeded, revisions)?
+                    let outer = mem::replace(&mut self.0, done.into_iter());
+                    let response = self.txn(request, inner_header(0), succeeded, revisions)?;
+                    self.0 = outer;
+                    response
                 }
             };
             add_response(&mut message, operation, response);
@@ -269,7 +280,8 @@ impl KvService<'_> {
             return Box::pin(self.read_only_txn(&request, &txn)).await;
         }
 
-        let TxnOutcome { revision, succeeded, mut results } = self.run(Command::Txn(txn)).await?;
+        let TxnOutcome { revision, succeeded, mut results } =
+            self.run_and_read(txn, [&request.success, &request.failure]).await?;
         // A transaction creates a new revision only if it changes a key.
         let is_new = results.0.as_slice().iter().any(has_changed);
         let mut revisions = Revisions { current: revision - u64::from(is_new), last: revision };

@@ -19,6 +19,7 @@ use crate::messages::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::method::Method;
+use crate::services::charges::LISTED_BYTES;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 use crate::{TTL_MAX, TTL_MIN};
@@ -27,6 +28,12 @@ use crate::{TTL_MAX, TTL_MIN};
 /// connection can renew 80,000 leases per second before it is throttled.
 const REQUEST_WORK: usize = 256;
 const LEASE_WORK: usize = 32;
+
+/// Memory in bytes for each key of a lease in a response, apart from the encoded key itself.
+const LISTED_KEY_BYTES: usize = size_of::<Bytes>() + 4;
+
+/// Memory in bytes for each lease in a list: its ID, and its encoding.
+const LISTED_LEASE_BYTES: usize = 8 + 13;
 
 /// Grants, renews, revokes and lists leases on behalf of one caller.
 pub(crate) struct LeaseService<'a> {
@@ -44,8 +51,8 @@ impl LeaseService<'_> {
                 let responses = self.renew_leases(&[decode(request)?]).await?;
                 responses.first().map(encode).unwrap_or_default()
             }
-            Method::LeaseTimeToLive => encode(&self.lease_time(decode(request)?).await?),
-            Method::LeaseLeases => encode(&self.list_leases(decode(request)?).await?),
+            Method::LeaseTimeToLive => self.lease_time(decode(request)?).await?,
+            Method::LeaseLeases => self.list_leases(decode(request)?).await?,
             _ => return Err(Status::unknown_method()),
         })
     }
@@ -115,19 +122,19 @@ impl LeaseService<'_> {
     }
 
     /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
-    async fn lease_time(
-        &self,
-        request: LeaseTimeToLiveRequest,
-    ) -> Result<LeaseTimeToLiveResponse, Status> {
+    async fn lease_time(&self, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
         // The remaining TTL is computed from the store's cluster time, which advances only with log
         // entries. Bring that clock up to date by writing a renewal that lists no leases.
         self.etcd.write(Command::RenewLeases(Vec::new())).await?;
 
         let id = request.id;
-        let count =
-            |store: &Store| store.lease(id.cast_unsigned()).map_or(0, |lease| lease.keys.len());
-        let keys = if request.keys { self.etcd.read_own(count).await? } else { 0 };
-        let _list = self.etcd.begin_list(keys).await?;
+        let list_bytes = |store: &Store| {
+            let keys = store.lease(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
+            keys.map(|key| LISTED_KEY_BYTES + key.len()).sum()
+        };
+        let bytes = if request.keys { self.etcd.read_own(list_bytes).await? } else { 0 };
+        let _list = self.etcd.reserve(bytes).await?;
+        self.etcd.throttle(bytes).await;
 
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
@@ -148,14 +155,15 @@ impl LeaseService<'_> {
         let (revision, mut response) =
             self.etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
         response.header = self.etcd.header(revision).await?;
-        Ok(response)
+        Ok(encode(&response))
     }
 
-    async fn list_leases(&self, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
+    async fn list_leases(&self, _: LeaseLeasesRequest) -> Result<Message, Status> {
         // As in etcd, the user needs read permission for the keys of every lease.
         let user = self.etcd.node.user();
         let count = self.etcd.read_own(Store::lease_count).await?;
-        let _list = self.etcd.begin_list(count).await?;
+        let _list = self.etcd.reserve(count * LISTED_LEASE_BYTES).await?;
+        self.etcd.throttle(count * LISTED_BYTES).await;
 
         let read = |store: &Store| {
             let ids = store.lease_ids();
@@ -171,7 +179,7 @@ impl LeaseService<'_> {
         let (revision, ids) = listed.map_err(Status::permission_denied)?;
 
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
-        Ok(LeaseLeasesResponse { header: self.etcd.header(revision).await?, leases })
+        Ok(encode(&LeaseLeasesResponse { header: self.etcd.header(revision).await?, leases }))
     }
 }
 

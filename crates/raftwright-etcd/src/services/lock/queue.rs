@@ -207,7 +207,7 @@ impl Queues<'_> {
             let kv = KvService { etcd: self.etcd };
             let (revision, found) = kv.find(&request).await?;
             let without_value = |record| KeyValue { value: Bytes::new(), ..key_value(record) };
-            let kvs: Vec<KeyValue> = found.records.list().iter().map(without_value).collect();
+            let kvs: Vec<KeyValue> = found.iter().map(without_value).collect();
             // The result is this client's key, followed by the key just ahead of it, if there is
             // one.
             match &kvs[..] {

@@ -212,7 +212,7 @@ impl MaintenanceService<'_> {
         let mut hash = 1;
         let add = |record: Record| {
             hash = crc32c::crc32c_append(hash, record.as_bytes());
-            Some(0)
+            true
         };
         view.scan(&Range { revision, ..Range::of(Keys::prefix("")) }, add).await?;
 

@@ -40,6 +40,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// an old state in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 2;
 
+/// A snapshot pins old files, so its client must keep reading. It may make the server wait for
+/// [`STALL_MAX`] in total, plus one second for each this many bytes that it has received.
+const BYTES_PER_SECOND_MIN: f64 = 128.0 * 1024.0;
+
 /// The sending side of the response stream. An error terminates the stream.
 type Responses = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
@@ -93,8 +97,8 @@ impl MaintenanceService<'_> {
             if error.kind() != io::ErrorKind::BrokenPipe {
                 return Refusal::Unreadable.into();
             }
-            let text = "the snapshot is incomplete because the client stopped reading for 60 s; \
-                        take a new snapshot";
+            let text = "the snapshot is incomplete because the client stopped reading for 60 s, or \
+                        read less than 128 KiB/s; take a new snapshot";
             Status::refusal(Code::Unavailable, text)
         })
     }
@@ -106,9 +110,7 @@ fn send(
     header: Option<ResponseHeader>,
     responses: Responses,
 ) -> io::Result<()> {
-    // The size is not known yet. Report 1 remaining byte, because 0 would signal the end of the
-    // file.
-    let mut blobs = Blobs { responses, header, remaining_bytes: 1, hash: Sha256::new() };
+    let mut blobs = Blobs::new(responses, header);
     let layout = export.layout(&mut KeepAlive { blobs: &mut blobs, last: Instant::now() })?;
     blobs.remaining_bytes = layout.bytes();
     let mut to = BufWriter::with_capacity(BLOB_BYTES, blobs);
@@ -125,16 +127,27 @@ struct Blobs {
     header: Option<ResponseHeader>,
     remaining_bytes: u64,
     hash: Sha256,
+    /// How much longer the client may make the server wait.
+    patience: Duration,
 }
 
 impl Blobs {
+    fn new(responses: Responses, header: Option<ResponseHeader>) -> Self {
+        // The size is not known yet. Report 1 remaining byte, because 0 would signal the end of the
+        // file.
+        Self { responses, header, remaining_bytes: 1, hash: Sha256::new(), patience: STALL_MAX }
+    }
+
     fn send(&mut self, blob: &[u8]) -> io::Result<()> {
         let remaining_bytes = self.remaining_bytes;
+        self.patience += Duration::from_secs_f64(blob.len() as f64 / BYTES_PER_SECOND_MIN);
         let blob = Bytes::copy_from_slice(blob);
         let header = self.header.take();
         let version = ETCD_VERSION.into();
         let response = SnapshotResponse { header, remaining_bytes, blob, version };
-        let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), STALL_MAX));
+        let (began, limit) = (Instant::now(), self.patience.min(STALL_MAX));
+        let sent = Handle::current().block_on(self.responses.send_timeout(Ok(response), limit));
+        self.patience = self.patience.saturating_sub(began.elapsed());
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -184,7 +197,7 @@ mod tests {
         let runtime = runtime.expect("a runtime");
         let _entered = runtime.enter();
         let (responses, mut client) = mpsc::channel(2);
-        let blobs = &mut Blobs { responses, header: None, remaining_bytes: 1, hash: Sha256::new() };
+        let blobs = &mut Blobs::new(responses, None);
         let mut sink = KeepAlive { blobs, last: Instant::now() - KEEP_ALIVE_INTERVAL };
         sink.write_all(b"one").and_then(|()| sink.write_all(b"two")).expect("sent");
         assert!(client.try_recv().expect("a response").expect("no error").blob.is_empty());

@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -213,15 +212,7 @@ impl WatchStream {
         self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
 
         let first = events.first().map(|event| event.record.clone());
-        let mut message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        // Setting `shared_at` exempts most of the response from the client's memory limit, because
-        // the store's history holds the same records anyway. That is true only of an in-memory
-        // store. A disk-based store evicts records from memory long before they are compacted.
-        let is_shared = self.etcd.is_in_memory.load(Ordering::Relaxed);
-        message.shared_at = match &first {
-            Some(record) if is_shared => Some(record.mod_revision() - 1),
-            _ => None,
-        };
+        let message = Message::of(&WatchResponse { header, ..response }).with_events(events);
         self.etcd.record_stream_response(
             "Watch",
             first.as_ref().map_or(b"", Record::key),
