@@ -429,7 +429,7 @@ impl PartialState {
             }
             self.replay.apply(entry).map_err(|halt| match halt {
                 Halt::TooNew(why) => Error::Unsupported(why),
-                Halt::StateMachine(why, _) | Halt::Damaged(why) => Error::Local(why),
+                Halt::StateMachine(why, _) => Error::Local(why),
             })?;
             self.date_ms = date_ms.unwrap_or(self.date_ms);
             self.compare_hash()?;

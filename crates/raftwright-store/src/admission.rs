@@ -114,6 +114,11 @@ impl Admission for Store {
         if let Some(txn) = scanning_txn(command) {
             self.map.check_scans(&txn, ahead)?;
         }
+        if self.map.has_corrupt_file()
+            && let Some(txn) = txn_in(command)
+        {
+            self.map.check_values(&txn)?;
+        }
         self.check_alarms(command)?;
         self.check_memory_for_leases(command)?;
         self.admit_by_size(command, ahead)

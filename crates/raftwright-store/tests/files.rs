@@ -7,11 +7,12 @@
 mod support;
 
 use bytes::Bytes;
-use raftwright_server::{Admission, FileStorage, Maintenance, StateMachine};
+use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted, StateMachine};
 use raftwright_store::standby::{Step, stage_record};
 use raftwright_store::{
-    Answer, Command, Keys, Limits, MapImport, Only, Op, Query, Range, ReadError, ReadMode,
-    ReadView, Record, Refusal, Storage, StorageOptions, Store, Txn, message,
+    Answer, Command, Compare, CompareOp, Keys, Limits, MapImport, Only, Op, Query, Range,
+    ReadError, ReadMode, ReadView, Record, Refusal, Storage, StorageOptions, Store, Test, Txn,
+    message,
 };
 
 use support::chance::Chance;
@@ -505,6 +506,74 @@ fn a_member_fetches_what_it_has_missed_and_what_is_damaged() {
     assert!(sent < all / 4, "{sent} of {all} bytes");
     assert_eq!(member.store.ask(&everything), leader.store.ask(&everything));
     assert_eq!(member.snapshots.state_files().damage(), None);
+}
+
+/// Returns a member whose only value-log file has a corrupt value for the key `bad`.
+fn with_a_corrupt_value(cache_bytes: u64) -> Member {
+    let mut member = Member::new(1, StorageOptions { cache_bytes, page_bytes: 1, ..TINY });
+    member.use_files();
+    for (key, byte) in [("a", 1), ("bad", 7), ("good", 2)] {
+        member.apply(&Command::Txn(Txn::put(key, vec![byte; 200])).encode());
+    }
+    member.checkpoint();
+    member.restart().unwrap();
+    // If there is a cache, it now has the value.
+    let read = member.store.ask(&Query::Range(Range::of(Keys::One("bad".into()))));
+    assert!(matches!(read, Answer::Range { .. }));
+
+    let find = |bytes: &[u8]| bytes.windows(200).position(|it| it == [7; 200]);
+    let name = member.file_names().into_iter().find(|it| find(&member.disk.read(it)).is_some());
+    member.disk.damage(&name.unwrap(), |bytes| {
+        let at = find(bytes).unwrap();
+        bytes[at] ^= 1;
+    });
+    raftwright_log::Scrub::default().step(&member.snapshots, u64::MAX);
+    member
+}
+
+#[test]
+fn a_transaction_that_may_need_a_corrupt_value_is_not_admitted() {
+    let only = |op| Txn { success: vec![op], ..Txn::default() };
+    let needing = |key: &'static str| {
+        let one = Range::of(Keys::One(key.into()));
+        let value = Test::Value(CompareOp::Equal, "x".into());
+        let range = Test::Range { end: None, test: Box::new(value.clone()) };
+        let compare =
+            |test| Txn { compares: vec![Compare { key: key.into(), test }], ..Txn::default() };
+        [
+            compare(value),
+            compare(range),
+            Txn { failure: vec![Op::Get(one.clone())], ..Txn::default() },
+            only(Op::Get(Range { revision: 4, ..one.clone() })),
+            only(Op::Get(Range { revision: 99, ..one.clone() })),
+            only(Op::Get(Range::of(Keys::From(key.into())))),
+            only(Op::Txn(Box::new(only(Op::Get(one))))),
+            only(Op::Update { key: key.into(), value: None, lease: Some(0) }),
+        ]
+    };
+    for cache_bytes in [0, 1 << 20] {
+        let mut member = with_a_corrupt_value(cache_bytes);
+        // A pending deletion of `a` would make this read reach the next key.
+        let first = only(Op::Get(Range { limit: 1, ..Range::of(Keys::prefix("")) }));
+        for txn in needing("bad").into_iter().chain([first]) {
+            let result = member.store.admits(&Command::Txn(txn.clone()).encode(), 0);
+            let names_key =
+                matches!(&result, Err(NotAdmitted::Unreadable(why)) if why.contains("\"bad\""));
+            assert!(names_key, "{txn:?}: {result:?}");
+        }
+
+        let without_value = [
+            only(Op::Get(Range { only: Only::Keys, ..Range::of(Keys::prefix("")) })),
+            Txn { failure: Vec::new(), ..Txn::cas("bad", None, "new") },
+            Txn::put("bad", "new"),
+        ];
+        let after_put = Txn::cas("bad", Some("new".into()), "newer");
+        for txn in needing("good").into_iter().chain(without_value).chain([after_put]) {
+            let command = Command::Txn(txn.clone()).encode();
+            assert_eq!(member.store.admits(&command, 0), Ok(()), "{txn:?}");
+            member.apply(&command);
+        }
+    }
 }
 
 #[test]

@@ -320,6 +320,58 @@ fn the_only_member_reports_a_corrupt_value_and_restarts_with_the_other_keys() {
 }
 
 #[test]
+fn the_only_member_rejects_what_needs_a_corrupt_value_and_serves_the_rest() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    put_all(port, &pairs(0..100, "a", 20_000), 0);
+    restart(&mut cluster, 0, port);
+    damage_value(&cluster, 0, "<a90>");
+    assert_eq!(ask(port, "kv/range", r#"{"key":"key/00090"}"#)["code"], 14);
+    cluster.servers[0].process().wait_err("cannot repair a corrupt file yet");
+
+    let swap = |key| {
+        ask(port, "kv/put", &json!({ "key": key, "value": "x", "prev_kv": true }).to_string())
+    };
+    let rejected = swap("key/00090");
+    assert_eq!(rejected["code"], 9, "{rejected}");
+    for part in ["not applied", "key/00090", "raft backup salvage"] {
+        assert!(rejected.to_string().contains(part), "{rejected}");
+    }
+    assert!(swap("key/00010")["error"].is_null());
+    at_member(&cluster, 0, "why").says(["raft backup salvage"]);
+
+    // etcd's client would retry the code 14 forever.
+    let snapshot = open(port, "maintenance/snapshot", "{}").lines().map_while(Result::ok);
+    let error = snapshot.filter(|line| line.contains("the snapshot is incomplete")).last();
+    assert!(error.as_ref().is_some_and(|it| it.contains("code\":15")), "{error:?}");
+
+    put_all(port, &pairs(90..91, "b", 1), 0);
+    assert!(swap("key/00090")["error"].is_null());
+}
+
+#[test]
+fn the_only_member_stays_up_and_explains_if_a_committed_command_needs_a_corrupt_value() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    put_all(port, &pairs(0..100, "a", 20_000), 0);
+    restart(&mut cluster, 0, port);
+    let swap = r#"{"key":"key/00090","value":"x","prev_kv":true}"#;
+    assert!(ask(port, "kv/put", swap)["error"].is_null());
+    cluster.servers[0].kill();
+    damage_value(&cluster, 0, "<a90>");
+    cluster.servers[0].start(&cluster.test_dir).wait_err("cannot repair a corrupt file yet");
+
+    for path in ["kv/put", "kv/range"] {
+        wait_until("the request is rejected with the remedy", || {
+            ask(port, path, r#"{"key":"other"}"#).to_string().contains("raft backup salvage")
+        });
+    }
+    at_member(&cluster, 0, "why").says(["raft backup salvage"]);
+    assert_eq!(metric(port, "raft_damaged"), 1);
+    cluster.servers[0].terminate();
+}
+
+#[test]
 fn a_member_with_a_damaged_file_is_unavailable_and_heals() {
     let mut cluster = on_disk(3);
     let ports = start(&mut cluster);

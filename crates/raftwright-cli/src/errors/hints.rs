@@ -166,6 +166,9 @@ pub(super) fn hint_after_refusal(
             "set --endpoints to the servers' --listen addresses, or to client URLs that start with \
              http:// or https://"
         }
+        Reason::Invalid(what) if what.ends_with(raftwright_protocol::CANNOT_REPAIR_ADVICE) => {
+            return format!("to see which file is corrupt: {status}");
+        }
         Reason::Invalid(_) => "for usage, run: raft -h",
         _ => return format!("check the cluster: {status}"),
     };

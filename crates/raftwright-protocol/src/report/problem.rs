@@ -31,6 +31,11 @@ pub const LOST_FILES_ADVICE: &str = "the process may hold the only copy of its d
     rescued.snap into its data directory. Then put the original files back and restart the server, \
     or replace the member";
 
+/// What an operator should do about a corrupt file of the state machine that is not being repaired.
+pub const CANNOT_REPAIR_ADVICE: &str = "if no other member has an intact copy, restore a backup, or \
+    stop the server and save its intact data with raft backup salvage. While the member still accepts \
+    writes, you can instead overwrite or delete the unreadable keys and compact the history";
+
 /// A problem that a member has detected.
 ///
 /// Code should match on `kind` rather than on the text. The server generates the text, so that a

@@ -40,6 +40,8 @@ pub struct Signals {
     /// Whether the member cannot apply entries or serve reads until that file has been repaired. It
     /// still votes.
     pub awaits_repair: bool,
+    /// Whether several attempts in a row have failed to repair that file.
+    pub cannot_repair: bool,
 }
 
 /// What a member observes about one of its peers.

@@ -121,6 +121,10 @@ impl Replica {
         if !is_local && !self.raft.is_leader() {
             return self.forward_request(origin, request);
         }
+        if needs_sessions && self.is_stuck() {
+            let reason = self.reason_of_block();
+            return self.ready.refuse(origin, Outcome::NotApplied, reason);
+        }
         // While a job owns the state machine and the session table, `self.machine` is an empty
         // placeholder in which every session would look expired. The request must wait for the job.
         if needs_sessions && self.is_machine_busy() {
@@ -218,10 +222,10 @@ impl Replica {
         }
     }
 
-    /// Dispatches the postponed requests, if the running job has finished or this member is no
-    /// longer the leader.
+    /// Dispatches the postponed requests, if the running job has finished, if this member is no
+    /// longer the leader, or if they would wait for a repair that keeps failing.
     pub(super) fn continue_postponed_requests(&mut self, now: Time) {
-        let must_wait = self.is_machine_busy() && self.raft.is_leader();
+        let must_wait = self.is_machine_busy() && self.raft.is_leader() && !self.is_stuck();
         if self.postponed.is_empty() || must_wait {
             return;
         }
@@ -392,7 +396,8 @@ impl Replica {
             return Err(Reason::TooLarge { limit, size });
         }
         if queued.has_command() {
-            match self.machine.admit(&queued.command, self.proposals.bytes()) {
+            let cannot_repair = self.file_repair.keeps_failing();
+            match self.machine.admit(&queued.command, self.proposals.bytes(), cannot_repair) {
                 Ok(()) => {}
                 // Admit an urgent request anyway, because a lease could expire before the client
                 // retries its renewal.

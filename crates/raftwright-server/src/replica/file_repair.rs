@@ -28,11 +28,16 @@
 //! their newer states, and then a newer checkpoint does not need that record either. So before the
 //! next attempt, a member that is not blocked takes a new checkpoint. It also requests a snapshot
 //! from the leader, which can take the place of step 1.
+//!
+//! The attempts never end, because a peer with an intact copy may return. After a few failures,
+//! the member tells clients and the operator what to do if there is no such peer.
 
 use bytes::Bytes;
-use raftwright_core::{Index, Input, LogId, NodeId, Time};
+use raftwright_core::{Index, Input, LogId, NodeId, Term, Time};
 use raftwright_protocol::wire::RESPONSE_BYTES_MAX;
-use raftwright_protocol::{Answer, ClientId, Outcome, Reason, Request, UserId};
+use raftwright_protocol::{
+    Answer, CANNOT_REPAIR_ADVICE, ClientId, Outcome, Reason, Request, UserId,
+};
 
 use super::jobs::Halt;
 use super::{Forward, InstalledSnapshot, Machine, Origin, Replica, URGENT};
@@ -50,8 +55,15 @@ const DOUBLINGS_MAX: u32 = 4;
 const DOUBLINGS_ALONE_MAX: u32 = 10;
 
 /// After this many failed attempts, the cause is assumed to be permanent. A leader that is not
-/// blocked then stays the leader, and a blocked member that has no peers halts.
+/// blocked then stays the leader, and requests that need the corrupt data are rejected for good.
 const PATIENCE: u32 = 3;
+
+/// A blocked member that keeps becoming the leader stays in office four times as long each time,
+/// until one election timeout has doubled this often.
+const TENURE_DOUBLINGS_MAX: u32 = 10;
+
+/// Why a blocked member rejects requests at first.
+const REPAIRING: &str = "this member is repairing a corrupt file";
 
 /// Decides when to attempt a repair, and tracks the current attempt.
 #[derive(Debug, Default)]
@@ -78,6 +90,10 @@ pub(super) struct FileRepair {
     replaying_since: Option<Time>,
     /// The target of the last leadership transfer.
     last_successor: Option<NodeId>,
+    /// The last term in which this member was a blocked leader.
+    blocked_term: Term,
+    /// Number of such terms since the member was blocked or a peer has connected.
+    blocked_terms: u32,
     /// The applied index at which this member was last blocked.
     blocked_at: Option<Index>,
     /// Whether a leader's snapshot is being received.
@@ -133,8 +149,37 @@ impl FileRepair {
         self.last_successor
     }
 
+    /// Returns `true` if so many attempts have failed that the next is unlikely to succeed.
+    pub(super) const fn keeps_failing(&self) -> bool {
+        self.failures >= PATIENCE
+    }
+
+    /// Records that this member is blocked while it is the leader of `term`.
+    ///
+    /// If leadership keeps coming back, the other voters are blocked too. Every transfer then only
+    /// adds an entry to a log that nobody applies, so the transfers slow down. They do not stop,
+    /// because a leader cannot be repaired by a snapshot.
+    fn note_blocked_leader(&mut self, now: Time, term: Term) {
+        if std::mem::replace(&mut self.blocked_term, term) == term {
+            return;
+        }
+        self.blocked_terms = self.blocked_terms.saturating_add(1);
+        if self.blocked_terms >= PATIENCE {
+            let doublings = (self.blocked_terms - PATIENCE + 1).saturating_mul(2);
+            self.next_transfer_at =
+                now + (self.election_timeout << doublings.min(TENURE_DOUBLINGS_MAX));
+        }
+    }
+
+    /// Ends the slowdown of leadership transfers, because the next one may help.
+    fn hasten_transfers(&mut self, now: Time) {
+        self.blocked_terms = 0;
+        self.next_transfer_at = self.next_transfer_at.min(now + 2 * self.election_timeout);
+    }
+
     /// Shortens the pause before the next attempt, because the new peer may have the missing data.
     pub(super) fn note_new_peer(&mut self, now: Time) {
+        self.hasten_transfers(now);
         self.next_attempt_at = self.next_attempt_at.min(now + self.election_timeout);
     }
 }
@@ -167,6 +212,7 @@ impl Replica {
         if repair.blocked_at.replace(applied) != Some(applied) {
             repair.failures = 0;
             repair.next_attempt_at = Time(0);
+            repair.hasten_transfers(repair.last_step);
         }
     }
 
@@ -208,19 +254,41 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this member is blocked, and its repair keeps failing.
+    pub(super) const fn is_stuck(&self) -> bool {
+        self.machine.is_blocked() && self.file_repair.keeps_failing()
+    }
+
+    /// Returns why a blocked member rejects a request. Clients retry unless that cannot help.
+    pub(super) fn reason_of_block(&self) -> Reason {
+        if !self.is_stuck() {
+            return Reason::Busy { what: REPAIRING.into() };
+        }
+        let what = format!(
+            "this member cannot continue without data from a corrupt file; {CANNOT_REPAIR_ADVICE}"
+        );
+        if self.membership().members.len() == 1 {
+            Reason::Invalid(what)
+        } else {
+            Reason::Busy { what }
+        }
+    }
+
     /// Rejects the requests that a blocked member cannot serve, so that clients try another member,
     /// and transfers leadership.
     fn step_aside(&mut self, now: Time) {
-        let what = "this member is repairing a corrupt file";
-        let reason = Reason::Busy { what: what.into() };
+        let reason = self.reason_of_block();
         self.queries.refuse_all(&reason, &mut self.ready);
         self.refuse_snapshot_requests(&reason);
         if let Some((_, origin)) = self.verifier.hash_request.take() {
-            self.refuse_hash(now, origin, what);
+            self.refuse_hash(now, origin, REPAIRING);
         }
         // Let the core evict the committed entries from memory, however long the repair takes. They
         // are read back from the disk afterward.
         self.step_core(now, Input::Applied(self.log.bound));
+        if self.raft.is_leader() {
+            self.file_repair.note_blocked_leader(now, self.raft.term());
+        }
         self.transfer_if_due(now);
     }
 
@@ -267,16 +335,6 @@ impl Replica {
         let me = self.raft.id();
         let others = self.raft.membership().members.keys().filter(|id| **id != me);
         repair.peers = others.map(|id| Some(*id)).collect();
-        if let Some(damage) = &self.machine.blocked_by
-            && repair.peers.is_empty()
-            && repair.failures >= PATIENCE
-        {
-            let why = repair.error.as_deref().unwrap_or("the repair did not help");
-            let what =
-                format!("{damage}; this member is the only one, and cannot repair it: {why}");
-            return self.halt(Halt::Damaged(what));
-        }
-
         repair.attempt += 1;
         repair.error = None;
         let at = self.snapshots.newest;
@@ -479,10 +537,8 @@ impl Replica {
         if failures == PATIENCE
             && let Some(why) = &repair.error
         {
-            self.ready.warning = Some(format!(
-                "cannot repair a corrupt file yet: {why}; if no other member has this data, \
-                 restore a backup or salvage the data directory"
-            ));
+            self.ready.warning =
+                Some(format!("cannot repair a corrupt file yet: {why}; {CANNOT_REPAIR_ADVICE}"));
         }
         if self.raft.is_leader() {
             if failures <= PATIENCE {
@@ -527,6 +583,7 @@ impl Replica {
         repair.wants_checkpoint = false;
         repair.failures = 0;
         repair.error = None;
+        repair.hasten_transfers(now);
         // If the corruption keeps coming back, do not spend all the time on repairs.
         repair.next_attempt_at = now + repair.election_timeout;
     }
@@ -534,7 +591,27 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use super::{FileRepair, NodeId};
+    use super::{FileRepair, NodeId, Term, Time};
+
+    #[test]
+    fn leadership_slows_down_among_blocked_members_until_a_peer_connects() {
+        let mut repair = FileRepair::new(10);
+        let mut now = Time(0);
+        let mut tenures = Vec::new();
+        for term in 1..=8 {
+            repair.note_blocked_leader(now, Term(term));
+            // Later steps in the same term change nothing.
+            repair.note_blocked_leader(now + 1, Term(term));
+            let end = repair.next_transfer_at.max(now);
+            tenures.push(end - now);
+            now = end;
+        }
+        assert_eq!(tenures, [0, 0, 40, 160, 640, 2560, 10_240, 10_240]);
+
+        repair.note_blocked_leader(now, Term(9));
+        repair.note_new_peer(now);
+        assert_eq!(repair.next_transfer_at, now + 20);
+    }
 
     #[test]
     fn a_leader_whose_transfers_fail_tries_every_voter_in_turn() {

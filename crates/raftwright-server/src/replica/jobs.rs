@@ -112,10 +112,6 @@ pub enum Halt {
     /// failure. If the state machine returned an error, it is available as the source.
     #[error("{0}")]
     StateMachine(String, #[source] Option<ErrorSource>),
-    /// The state machine cannot continue without data from a corrupt file, and the cluster has no
-    /// other member that could have a copy. The string describes the corruption.
-    #[error("{0}")]
-    Damaged(String),
 }
 
 impl MachineJob {

@@ -26,7 +26,7 @@ use raftwright_protocol::payload::{CommandKey, EntryTime, Payload, time_of};
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
-use raftwright_protocol::{Answer, Reason, Refusal, RequestName, UserId};
+use raftwright_protocol::{Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId};
 
 use super::backup::AWAITED_NONCE;
 use super::commit_record::Database;
@@ -322,8 +322,13 @@ impl Machine {
 
     /// Asks the state machine whether it admits a command. `ahead` is the size in bytes of the
     /// entries that are admitted but not applied yet. Updates `was_full` if the command is rejected
-    /// for lack of space.
-    pub(super) fn admit(&mut self, command: &Bytes, ahead: u64) -> Result<(), Reason> {
+    /// for lack of space. `cannot_repair` makes the rejection for a corrupt file final.
+    pub(super) fn admit(
+        &mut self,
+        command: &Bytes,
+        ahead: u64,
+        cannot_repair: bool,
+    ) -> Result<(), Reason> {
         let version = commands_version(self.format);
         let Err(why) = self.apply.admits(command, version, ahead) else { return Ok(()) };
         Err(match why {
@@ -331,7 +336,10 @@ impl Machine {
                 self.was_full = self.is_full();
                 Reason::Full { what }
             }
-            NotAdmitted::Undecided(what) => Reason::Busy { what },
+            NotAdmitted::Unreadable(what) if cannot_repair => {
+                Reason::Invalid(format!("{what}; {CANNOT_REPAIR_ADVICE}"))
+            }
+            NotAdmitted::Undecided(what) | NotAdmitted::Unreadable(what) => Reason::Busy { what },
             NotAdmitted::Invalid(what) => Reason::Invalid(what),
         })
     }

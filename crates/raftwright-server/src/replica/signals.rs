@@ -176,6 +176,7 @@ impl Replica {
             rejected_writes: self.rejected_writes(now),
             corrupt_file: self.corrupt_file(),
             awaits_repair: self.machine.is_blocked(),
+            cannot_repair: self.file_repair.keeps_failing(),
         })
     }
 

@@ -85,6 +85,10 @@ pub enum NotAdmitted {
     Undecided(String),
     /// The bytes are not a valid command for this state machine.
     Invalid(String),
+    /// The command may need data from a [corrupt file](crate::StateFile::report_damage). Clients
+    /// retry while the file is being repaired, and get a final error once several attempts have
+    /// failed.
+    Unreadable(String),
 }
 
 /// Fine-grained access control: decides which commands and queries a user's permissions allow.

@@ -103,5 +103,5 @@ pub(crate) fn entry_in_database(disk: &dyn Disk) -> LogId {
 /// Returns `true` if an injected disk fault caused the member to halt. The error messages of
 /// injected faults contain the word "simulated".
 pub(super) fn is_disk_fault(why: &Halt) -> bool {
-    matches!(why, Halt::StateMachine(what, _) | Halt::Damaged(what) if what.contains("simulated"))
+    matches!(why, Halt::StateMachine(what, _) if what.contains("simulated"))
 }

@@ -92,6 +92,7 @@ mod layers;
 mod leases;
 mod list;
 mod memtable;
+mod needed_values;
 mod read;
 mod record;
 mod restore;

@@ -154,9 +154,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Entry(Halt::StateMachine(..)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }
-            RecoveryError::Missing { .. } | RecoveryError::Entry(Halt::Damaged(_)) => {
-                FailureClass::Damaged
-            }
+            RecoveryError::Missing { .. } => FailureClass::Damaged,
         };
         Self::from_error(class, error)
     }

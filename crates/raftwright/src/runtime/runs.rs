@@ -162,9 +162,7 @@ fn end_run(
         Next::Halted(Halt::StateMachine(what, source)) => {
             Err(Failure { class: FailureClass::StateMachine, what, source })
         }
-        Next::Damaged(what) | Next::Halted(Halt::Damaged(what)) => {
-            Err(Failure::new(FailureClass::Damaged, what))
-        }
+        Next::Damaged(what) => Err(Failure::new(FailureClass::Damaged, what)),
     }
 }
 

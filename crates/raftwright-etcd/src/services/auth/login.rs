@@ -296,6 +296,11 @@ impl Etcd {
             if call.is_report() && !matches!(client, Client::Untrusted(_)) {
                 return Ok((UserId::ANONYMOUS, false));
             }
+            if !matches!(call, Method::Connect)
+                && let Some(error) = Box::pin(self.unrepaired_error()).await
+            {
+                return Err(error);
+            }
             let error =
                 if needs_leader(headers) { Status::no_leader() } else { Status::starting() };
             if matches!(call, Method::Connect | Method::Authenticate)
@@ -316,6 +321,24 @@ impl Etcd {
         };
         self.authorize(user, call)?;
         Ok((user, true))
+    }
+
+    /// Returns the error for a call if this member cannot catch up, because it needs data from a
+    /// corrupt file that it fails to repair.
+    async fn unrepaired_error(&self) -> Option<Status> {
+        // A server that does not report its status is refused without this reason.
+        let Ok(status) = self.own_status().await else { return None };
+        let signals = &status.signals;
+        // After `Unavailable`, clients try again, which helps only if there is another member.
+        let code =
+            if signals.contacts.is_empty() { Code::FailedPrecondition } else { Code::Unavailable };
+        (signals.awaits_repair && signals.cannot_repair).then(|| {
+            let text = format!(
+                "not applied: this member cannot continue without data from a corrupt file; {}",
+                raftwright_protocol::CANNOT_REPAIR_ADVICE
+            );
+            Status::refusal(code, text)
+        })
     }
 
     /// Authenticates an HTTP request that is not part of the etcd API, and returns its user.

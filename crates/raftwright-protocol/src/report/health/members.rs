@@ -70,6 +70,7 @@ impl Diagnosis {
                 self.contact().map(|contact| Remedy::Resync { address, contact })
             }
             ProblemKind::Diverged => Some(Remedy::Preserve { address }),
+            ProblemKind::Damaged | ProblemKind::CorruptFile => remedy_without_copy(status),
             _ => None,
         })
     }
@@ -199,4 +200,18 @@ impl Diagnosis {
             format!("no backup: the leader lacks the --backup {target} that other members have");
         Some(Finding::new(ProblemKind::Backup, "no backup", cause))
     }
+}
+
+/// Returns the remedy for a corrupt file if waiting for the other members is not going to help.
+fn remedy_without_copy(status: &NodeStatus) -> Option<Remedy> {
+    let signals = &status.signals;
+    let text = if signals.cannot_repair {
+        crate::CANNOT_REPAIR_ADVICE
+    } else if signals.corrupt_file.is_some() && signals.contacts.is_empty() {
+        "this is the only member, so keep it running, check its disk and take a backup. If the \
+         corruption remains, restore a backup or use raft backup salvage"
+    } else {
+        return None;
+    };
+    Some(Remedy::Advice { text })
 }
