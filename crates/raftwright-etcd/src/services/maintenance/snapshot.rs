@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftwright_protocol::Consistency;
+use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
 use raftwright_store::watcher::compacted_revision;
 use raftwright_store::{Refusal, Store};
 use sha2::{Digest, Sha256};
@@ -91,7 +91,13 @@ impl MaintenanceService<'_> {
             spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
         sent.map_err(|error| {
             if error.kind() != io::ErrorKind::BrokenPipe {
-                return Refusal::Unreadable.into();
+                // etcd's client would retry `Unavailable` forever, on the same member.
+                let text = format_args!(
+                    "the snapshot is incomplete because {}; take it from another member, or again \
+                     after the repair (see: raft why); {CANNOT_REPAIR_ADVICE}",
+                    Refusal::Unreadable
+                );
+                return Status::refusal(Code::DataLoss, text);
             }
             let text = "the snapshot is incomplete because the client stopped reading for 60 s; \
                         take a new snapshot";
