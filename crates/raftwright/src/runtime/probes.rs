@@ -104,10 +104,13 @@ impl Prober {
         sockets: &mut Sockets,
     ) {
         let late = now - self.due;
+        // A state machine that waits for the repair of a file is not slow.
+        let replica = member.replica();
+        let is_working = replica.is_machine_busy() && !replica.machine().is_blocked();
         self.due = now + INTERVAL_MS;
         if late >= self.slow_ms {
             self.pauses.add(now, late.min(PAUSE_MS_MAX));
-        } else if member.replica().is_machine_busy() && now - job_began >= self.slow_ms {
+        } else if is_working && now - job_began >= self.slow_ms {
             self.slow_jobs.add(now, ());
         }
 
