@@ -115,6 +115,11 @@ impl Admission for Store {
             self.map.check_scans(&txn, ahead)?;
         }
         self.map.check_deletions(command)?;
+        if self.map.has_corrupt_file()
+            && let Some(txn) = txn_in(command)
+        {
+            self.map.check_values(&txn)?;
+        }
         self.check_alarms(command)?;
         self.check_memory_for_leases(command)?;
         self.admit_by_size(command, ahead)
