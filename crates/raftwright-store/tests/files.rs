@@ -530,7 +530,8 @@ fn a_member_fetches_what_it_has_missed_and_what_is_damaged() {
 
 /// Returns a member whose only value-log file has a corrupt value for the key `bad`.
 fn with_a_corrupt_value(cache_bytes: u64) -> Member {
-    let mut member = Member::new(1, StorageOptions { cache_bytes, page_bytes: 1, ..TINY });
+    // All values are in the same page.
+    let mut member = Member::new(1, StorageOptions { cache_bytes, page_bytes: 4096, ..TINY });
     member.use_files();
     for (key, byte) in [("a", 1), ("bad", 7), ("good", 2)] {
         member.apply(&Command::Txn(Txn::put(key, vec![byte; 200])).encode());

@@ -178,8 +178,17 @@ impl FileSet {
     ) -> impl Iterator<Item = io::Result<Record>> {
         let mut cursor = ValueLogCursor::new(&self.log_files, ReadMode::Streaming);
         wanted.into_iter().map(move |(rev, checksum)| {
-            let found = cursor.seek(rev)?.and_then(|(_, entry)| Record::from_bytes(entry.value));
-            self.log_file_of(rev)?.verified(found, rev, Some(checksum))
+            let log_file = self.log_file_of(rev)?;
+            match cursor.seek(rev) {
+                Ok(found) => {
+                    let found = found.and_then(|(_, entry)| Record::from_bytes(entry.value));
+                    log_file.verified(found, rev, Some(checksum))
+                }
+                Err(error) => {
+                    cursor = ValueLogCursor::new(&self.log_files, ReadMode::Streaming);
+                    log_file.record_in_corrupt_page(rev, checksum).ok_or(error)
+                }
+            }
         })
     }
 

@@ -102,12 +102,23 @@ impl ValueLogFile {
             return Ok(record);
         }
         let read = |entry: Entry<'_>| Record::from_bytes(entry.value);
-        let found = self.table.read_first(key_of(rev), None, mode, read)?;
-        let record = self.verified(found, rev, Some(checksum))?;
+        let record = match self.table.read_first(key_of(rev), None, mode, read) {
+            Ok(found) => self.verified(found, rev, Some(checksum))?,
+            Err(error) if mode == ReadMode::Fast => return Err(error),
+            Err(error) => self.record_in_corrupt_page(rev, checksum).ok_or(error)?,
+        };
         if mode == ReadMode::Blocking {
             self.add_to_cache(rev, &record);
         }
         Ok(record)
+    }
+
+    /// Returns the record of the change `rev` if it has `checksum`, even though its page is corrupt.
+    /// A flipped bit then makes only one record unreadable. The file stays marked as corrupt.
+    pub(super) fn record_in_corrupt_page(&self, rev: Revision, checksum: u32) -> Option<Record> {
+        // The caller reports the error of its own read of this page.
+        let record = Record::from_bytes(&self.table.unverified_value(key_of(rev)).ok()??)?;
+        (record.mod_revision() == rev.main && checksum_of(&record) == checksum).then_some(record)
     }
 
     /// Checks the result of looking up `rev`. The record must exist, have that main revision, and

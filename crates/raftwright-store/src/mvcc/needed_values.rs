@@ -38,14 +38,14 @@ struct NeededValues {
 }
 
 impl MvccMap {
-    /// Returns `true` if reads use files, and a file is known to be corrupt.
+    /// Returns `true` if a file is known to be corrupt.
     pub(crate) fn has_corrupt_file(&self) -> bool {
-        self.layers.files.is_some() && self.dir().is_some_and(|dir| dir.damage().is_some())
+        self.dir().is_some_and(|dir| dir.damage().is_some())
     }
 
     /// Checks that every value that `txn` may need is readable. This blocks on the disk.
     pub(crate) fn check_values(&self, txn: &Txn) -> Result<(), NotAdmitted> {
-        let Some(files) = &self.layers.files else { return Ok(()) };
+        let files = &self.layers.files;
         let mut needed = NeededValues::default();
         self.add_values_of_txn(txn, &mut needed)?;
         needed.records.sort_unstable();
@@ -117,7 +117,7 @@ impl NeededValues {
         let mut bytes = KEY_BYTES_MIN;
         if let Some(Version::InFile(key, entry)) = version {
             bytes = bytes.max(entry.size.into());
-            self.records.push((entry.rev, entry.checksum, key.into_owned()));
+            self.records.push((entry.rev, entry.checksum(&key), key.into_owned()));
         }
         self.bytes += bytes;
         if self.bytes > CHECKED_BYTES_MAX {
