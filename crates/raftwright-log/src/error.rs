@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use raftwright_core::Index;
+use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::disk::Disk;
@@ -297,6 +298,12 @@ impl From<SpareSegmentError> for OpenError {
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns `true` if an I/O error means that the process or the system has too many open files.
+#[must_use]
+pub fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// Formats file names for an error message. The names are escaped, because they may contain

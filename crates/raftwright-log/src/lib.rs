@@ -57,9 +57,10 @@ pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_mach
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::budget::{self as disk_budget, Space};
-pub use disk::{Disk, DiskFile, FillCallback, RealDisk};
+pub use disk::{Disk, DiskFile, FillCallback, RealDisk, reserved_descriptors};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
+    lacks_descriptors,
 };
 pub use format::entry::{
     ENTRY_HEADER_BYTES, ENTRY_PAYLOAD_BYTES_MAX, Entry, EntryError, Kind, decode_entries,

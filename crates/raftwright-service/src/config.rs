@@ -143,9 +143,7 @@ pub struct Config {
     /// The maximum size of all keys and values, including their history, in bytes (`--quota`).
     /// Defaults to three quarters of the smallest volume among the voters.
     pub quota: Option<u64>,
-    /// Overrides the default for `quota`, in bytes. Unlike an explicit `quota`, this value is
-    /// lowered if the process's limit on open files cannot support it. With etcd's flags, it is 2
-    /// GiB.
+    /// Overrides the default for `quota`, in bytes. With etcd's flags, it is 2 GiB.
     pub default_quota: Option<u64>,
     /// The size of the in-memory cache for data on disk, in bytes (`--cache`). Defaults to one
     /// fifth of the memory available to the process.

@@ -178,7 +178,7 @@ fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Resu
         initial_members: &config.initial_members,
         force_new_cluster: config.force_new_cluster,
         needs_empty_dir: config.join.is_some() || config.source.is_some(),
-        quota: quota::quota_on_disk(config.quota.or(config.default_quota), &config.data_dir),
+        quota: quota::own_quota(config),
         storage: config.storage_options(),
         builder_in: &|dir| member_builder(config, dir, &loaded.credentials),
         is_cancelled: &|| stop.is_requested(),

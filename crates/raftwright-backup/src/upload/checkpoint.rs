@@ -219,8 +219,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             };
             files.push(file_ref);
         }
-        // Close the files that are not needed. Each open file uses a file descriptor, and keeps its
-        // disk space from being freed.
+        // Drop the files that are not needed, because a handle keeps a file from being removed.
         drop(listed);
 
         let bytes: u64 = lacking.iter().map(|(_, file)| file.bytes()).sum();

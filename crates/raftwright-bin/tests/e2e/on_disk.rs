@@ -268,7 +268,7 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
 }
 
 #[test]
-fn offline_commands_open_more_files_than_the_soft_limit_allows() {
+fn offline_commands_read_more_files_than_they_may_open() {
     let mut cluster = on_disk(1);
     let port = start(&mut cluster)[0];
     // With this cache size, a value-log file holds at most 256 KiB, so these values need many
@@ -282,7 +282,7 @@ fn offline_commands_open_more_files_than_the_soft_limit_allows() {
         format!("backup save {dir} {dir}.snap"),
         format!("backup recover {dir} --force-new-cluster --yes"),
     ] {
-        run(&cluster.test_dir, shell(&format!("ulimit -Sn 32 && $RAFT {line}"))).exits(0);
+        run(&cluster.test_dir, shell(&format!("ulimit -n 32 && $RAFT {line}"))).exits(0);
     }
 }
 

@@ -52,7 +52,9 @@ impl DataDir {
         write_node(disk, &node)?;
         self.node = node;
         // Drop the cached `Snapshots`, because it holds state about the files that were just moved.
-        self.snapshots.take();
+        if let Some(moved) = self.snapshots.take() {
+            moved.note_move(&copy);
+        }
         Ok(())
     }
 

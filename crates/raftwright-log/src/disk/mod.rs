@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 use crate::format::segment::WAL_DIR;
 use budget::{Space, Volume};
@@ -51,6 +52,19 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Only handles from [`Self::open_for_reading`] may still be used afterwards.
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.remove(name)
+    }
+    /// Asks the server of this directory, which runs in another process, not to remove a snapshot
+    /// while the result exists. Returns `None` if this process is the server, or if it is too late.
+    fn protect(&self, _name: &str) -> Option<Arc<dyn DiskFile>> {
+        None
+    }
+    /// Returns `true` if another process [protects](Self::protect) this snapshot.
+    fn is_protected(&self, _name: &str) -> bool {
+        false
+    }
+    /// Returns how many state files may be kept open.
+    fn open_files_max(&self) -> usize {
+        usize::MAX
     }
     /// Returns the sorted names in a directory, or an empty list if the directory does not exist.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
@@ -92,9 +106,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Hints to the operating system that this byte range will be read soon.
     fn prefetch(&self, _offset: u64, _bytes: u64) {}
-    /// Frees the file's space although the file is still open. Its contents must not be read
-    /// afterwards.
-    fn discard(&self) {}
+    /// Frees the space of a byte range, which must not be read afterwards.
+    fn discard(&self, _offset: u64, _bytes: u64) {}
     /// Writes several byte slices to the file, one after another, starting at `offset`.
     fn write_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()>;
     /// Writes whole pages of the log, like [`Self::write_at`]. The pages are rarely read back soon,
@@ -203,6 +216,17 @@ static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
 
 /// Maximum number of buffers that the kernel accepts in one vectored write.
 const PARTS_MAX: usize = 1024;
+
+/// File descriptors reserved for the log, snapshots and outbound connections. The log needs two per
+/// segment.
+const DESCRIPTORS_FOR_SERVER: usize = 64;
+
+/// Returns how many descriptors a server needs for itself and for its state files, if its process
+/// may have `limit` open files. Inbound connections must not use them.
+#[must_use]
+pub fn reserved_descriptors(limit: usize) -> usize {
+    (limit / 8).max(2 * DESCRIPTORS_FOR_SERVER)
+}
 
 /// Runs one step of background I/O, then sleeps for twice as long as the step took, up to
 /// [`PAUSE_MAX`].
@@ -540,6 +564,23 @@ impl Disk for RealDisk {
         self.remove(name)
     }
 
+    fn protect(&self, name: &str) -> Option<Arc<dyn DiskFile>> {
+        // Without the protection, a read fails only if the server does remove the snapshot.
+        if self.read_only { self.open_for_reading(name).ok() } else { None }
+    }
+
+    fn is_protected(&self, name: &str) -> bool {
+        // If the file cannot be opened, removing it reports the error.
+        let Ok(opened) = self.open_file(name, OFlags::empty(), true) else { return false };
+        matches!(opened.file.try_lock(), Err(TryLockError::WouldBlock))
+    }
+
+    fn open_files_max(&self) -> usize {
+        let limit = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
+        // A low limit must leave something for the rest of the process.
+        (reserved_descriptors(limit) - DESCRIPTORS_FOR_SERVER).min(limit / 4)
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let fd = match self.open_dir(dir) {
             Ok(fd) => fd,
@@ -617,9 +658,9 @@ impl Disk for RealDisk {
 }
 
 impl DiskFile for RealFile {
-    fn discard(&self) {
+    fn discard(&self, offset: u64, bytes: u64) {
         // Best effort: the space is also freed when the file is closed.
-        drop(self.file.set_len(0));
+        let _ = system::punch_hole(&self.file, offset, bytes);
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

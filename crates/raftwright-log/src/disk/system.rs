@@ -35,6 +35,11 @@ mod linux {
     pub(crate) fn allocate(file: &File, offset: u64, bytes: u64) -> rustix::io::Result<()> {
         fallocate(file, FallocateFlags::empty(), offset, bytes)
     }
+
+    /// Frees the disk space of a byte range, which then reads as zeros.
+    pub(crate) fn punch_hole(file: &File, offset: u64, bytes: u64) -> rustix::io::Result<()> {
+        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)
+    }
 }
 
 #[cfg(target_os = "macos")]
@@ -57,6 +62,11 @@ mod macos {
     /// Always fails, so that the caller writes zeros instead. APFS is copy-on-write, so allocating
     /// in advance would not reserve anything.
     pub(crate) const fn allocate(_: &File, _offset: u64, _bytes: u64) -> rustix::io::Result<()> {
+        Err(Errno::OPNOTSUPP)
+    }
+
+    /// Always fails, because `rustix` has no safe wrapper for `F_PUNCHHOLE`.
+    pub(crate) const fn punch_hole(_: &File, _offset: u64, _bytes: u64) -> rustix::io::Result<()> {
         Err(Errno::OPNOTSUPP)
     }
 }

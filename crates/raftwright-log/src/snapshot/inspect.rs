@@ -82,10 +82,17 @@ impl Snapshots {
         for row in found.iter_mut().filter(|row| row.fault.is_none()) {
             let mut show =
                 |read: u64| progress(ReadProgress { done: (done + read).min(total), total });
-            let read = self.open(row.id).and_then(|reader| reader.verify_with_progress(&mut show));
+            let mut opened = None;
+            let read = self.open(row.id).and_then(|reader| {
+                opened = Some(reader.info());
+                reader.verify_with_progress(&mut show)
+            });
+            // A running server may replace a snapshot by one of the same entry with other files.
+            let is_replaced = |info| matches!(self.open(row.id), Ok(now) if now.info() != info);
             match read {
                 Ok(()) => {}
                 Err(_) if !self.snapshot_exists(row.id)? => gone.push(row.id),
+                Err(_) if opened.is_some_and(is_replaced) => gone.push(row.id),
                 Err(fault) => row.fault = Some(fault),
             }
             done += row.bytes;

@@ -16,11 +16,13 @@
 //! The main file is written under a temporary name, synced, and then renamed. The rename is the
 //! last step, so all listed files are durable by the time the snapshot exists.
 
+mod descriptors;
 mod file_list;
 mod inspect;
 mod reader;
 mod receiver;
 mod save;
+mod scratch;
 mod scrub;
 mod section;
 mod state_file;
@@ -29,14 +31,16 @@ mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_core::{Index, LogId};
 
+use crate::disk::Disk;
 use crate::disk::budget::Space;
-use crate::disk::{Disk, DiskFile};
 use crate::error::{SnapshotError, is_full};
 use crate::nonces::NonceGenerator;
+use descriptors::DescriptorCache;
 use file_list::FileRow;
 use section::FileId;
 use state_file::{STATE_FILE_SUFFIX, StateFileId};
@@ -91,12 +95,13 @@ struct SnapshotDirectory {
     cluster: u128,
     /// Files that are being read or written and must not be removed, each with a reference count.
     held: Mutex<BTreeMap<String, usize>>,
+    /// Set if the last pruning has kept a snapshot for another process.
+    is_pruning_postponed: AtomicBool,
+    descriptors: Arc<DescriptorCache>,
     /// Generates the random names of state files.
     names: Mutex<NonceGenerator>,
     /// The state files that were found to be corrupt, each with a description of the corruption.
     damaged: Mutex<BTreeMap<u64, String>>,
-    /// The open handles of the state files. They keep a file readable after someone has deleted it.
-    handles: Mutex<BTreeMap<u64, Vec<Weak<dyn DiskFile>>>>,
     /// See [`StateFiles::free_space`].
     free_space: Mutex<Space>,
 }
@@ -121,6 +126,11 @@ impl Snapshots {
         *locked(&self.store.names) = NonceGenerator::new(seed.map(|seed| !seed));
     }
 
+    /// Lets the state files that are still in use be found after `snap/` was moved into `dir`.
+    pub(crate) fn note_move(&self, dir: &str) {
+        self.store.descriptors.note_move(dir);
+    }
+
     /// Returns the path of the directory, for messages.
     #[must_use]
     pub fn path(&self) -> std::path::PathBuf {
@@ -130,7 +140,7 @@ impl Snapshots {
     /// Returns the handle with which a state machine creates state files in this directory.
     #[must_use]
     pub fn state_files(&self) -> StateFiles {
-        StateFiles { store: Arc::clone(&self.store), is_scratch: false }
+        StateFiles { store: Arc::clone(&self.store), scratch: None }
     }
 
     /// Returns the ID of the cluster that the snapshots belong to.
@@ -231,6 +241,13 @@ impl Snapshots {
         self.remove_needless_files(newest, None)
     }
 
+    /// Returns `true` if [`Self::prune`] has kept a snapshot that another process was reading, and
+    /// should be called again later.
+    #[must_use]
+    pub fn is_pruning_postponed(&self) -> bool {
+        self.store.is_pruning_postponed.load(Ordering::Relaxed)
+    }
+
     /// Removes the snapshots up to the index `through`, because the state machine's database has
     /// reached that index. Files that are being read or written are kept, and so is a partly
     /// received newer snapshot.
@@ -245,20 +262,22 @@ impl Snapshots {
         in_database: Option<Index>,
     ) -> Result<(), SnapshotError> {
         let store = &self.store;
-        locked(&store.handles).retain(|_, handles| handles.iter().any(|it| it.strong_count() > 0));
 
         // Go through the snapshots from newest to oldest. Once one is kept as the oldest, remove
         // the rest. Collect the state files that the remaining snapshots list.
         let (mut needed, mut unknown, mut has_oldest) = (BTreeSet::new(), false, false);
-        let mut removed = false;
+        let (mut removed, mut is_postponed) = (false, false);
         for id in self.list()? {
             let name = file_name(id);
             if (has_oldest || Some(id.index) <= in_database)
                 && !store.lock_held().contains_key(&name)
             {
-                store.remove(&name)?;
-                removed = true;
-                continue;
+                if !store.disk.is_protected(&name) {
+                    store.remove(&name)?;
+                    removed = true;
+                    continue;
+                }
+                is_postponed = true;
             }
             match self.open(id) {
                 Ok(reader) => {
@@ -271,6 +290,7 @@ impl Snapshots {
                 Err(_) => unknown = true,
             }
         }
+        store.is_pruning_postponed.store(is_postponed, Ordering::Relaxed);
         if removed {
             // Make the removal of the snapshots durable before removing their state files.
             // Otherwise a crash could bring back a snapshot with missing files.
@@ -286,7 +306,11 @@ impl Snapshots {
                 let is_awaited = in_database.is_some_and(|at| received_index(&name) > Some(at));
                 parse_id(&name).is_none() && is_temporary(&name) && !is_awaited
             };
-            if useless && !store.lock_held().contains_key(&full) {
+            if !useless || store.lock_held().contains_key(&full) {
+                continue;
+            }
+            let state_file = parse_state_file_name(&name);
+            if !state_file.is_some_and(|name| store.descriptors.remove_with_last_handle(name)) {
                 store.remove(&full)?;
             }
         }
@@ -327,12 +351,13 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl SnapshotDirectory {
     fn new(disk: Arc<dyn Disk>, cluster: u128) -> Self {
         Self {
+            descriptors: DescriptorCache::new(Arc::clone(&disk)),
+            is_pruning_postponed: AtomicBool::new(false),
             disk,
             cluster,
             held: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
             damaged: Mutex::default(),
-            handles: Mutex::default(),
             free_space: Mutex::default(),
         }
     }
@@ -345,18 +370,6 @@ impl SnapshotDirectory {
     fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
         locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
         error
-    }
-
-    fn note_handle(&self, id: StateFileId, handle: &Arc<dyn DiskFile>) {
-        let mut handles = locked(&self.handles);
-        let of_file = handles.entry(id.name).or_default();
-        of_file.retain(|handle| handle.strong_count() > 0);
-        of_file.push(Arc::downgrade(handle));
-    }
-
-    /// Returns a handle of a state file that is still open somewhere in this process.
-    fn find_handle(&self, id: StateFileId) -> Option<Arc<dyn DiskFile>> {
-        locked(&self.handles).get(&id.name)?.iter().rev().find_map(Weak::upgrade)
     }
 
     /// Returns the names of the files in the directory, with the prefix `snap/`.
@@ -430,6 +443,7 @@ impl FileRemovalGuard {
 
     fn add(&mut self, name: String) {
         *self.store.lock_held().entry(name.clone()).or_default() += 1;
+        self.store.descriptors.keep(&name);
         self.names.push(name);
     }
 }
@@ -451,6 +465,11 @@ impl Drop for FileRemovalGuard {
 /// Returns the name of a snapshot's main file, such as `snap/120-3`.
 fn file_name(id: LogId) -> String {
     format!("{SNAPSHOT_DIR}/{}-{}", id.index.0, id.term.0)
+}
+
+/// Parses the name of a state file without its directory.
+fn parse_state_file_name(name: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_suffix(STATE_FILE_SUFFIX)?, 16).ok()
 }
 
 /// Parses the name of a snapshot's main file without its directory, such as `120-3`.

@@ -100,8 +100,11 @@ impl SnapshotReader {
     fn open_state_files(&self, allows_gaps: bool) -> Result<Vec<ListedFile>, SnapshotError> {
         let is_embedded = self.main.embedded_bytes > Some(0);
         let mut base = HEADER_BYTES as u64;
+        // Files that do not fit into the descriptor cache must keep their names.
+        let must_reopen = !is_embedded && self.file_rows.len() > self.store.descriptors.capacity();
+        let protection = if must_reopen { self.store.disk.protect(&self.name) } else { None };
         let open = |FileRow { id, span, label }: &FileRow| {
-            let file = if is_embedded {
+            let mut file = if is_embedded {
                 let file = Arc::clone(&self.main.file);
                 let file = StateFile::new(&self.store, *id, file, base, self.path());
                 base += id.bytes;
@@ -109,11 +112,12 @@ impl SnapshotReader {
             } else {
                 match StateFile::open(&self.store, *id) {
                     Err(SnapshotError::Damaged { .. }) if allows_gaps => {
-                        StateFile::missing(&self.store, *id)
+                        StateFile::unopened(&self.store, *id)
                     }
                     opened => opened?,
                 }
             };
+            file.protection.clone_from(&protection);
             Ok(ListedFile { file: Arc::new(file), span: *span, label: label.clone() })
         };
         self.file_rows.iter().map(open).collect()

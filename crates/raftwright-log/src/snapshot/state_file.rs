@@ -6,19 +6,21 @@
 //! `snap/<name>.data`, which it keeps when it is copied to another member.
 //!
 //! A new file is temporary, and is removed when its last handle is dropped. Once a snapshot lists
-//! it, the file is kept until no snapshot lists it anymore.
+//! it, the file is kept until no snapshot lists it anymore and its last handle is dropped.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::descriptors::Handle;
+use super::scratch::ScratchSpace;
 use super::section::SECTION_BYTES_MAX;
 use super::streamed::StreamedFile;
 use super::{FileRemovalGuard, SNAPSHOT_DIR, SnapshotDirectory, locked};
 use crate::disk::budget::Space;
 use crate::disk::{Disk, DiskFile, remove_file_if_exists};
-use crate::error::SnapshotError;
+use crate::error::{SnapshotError, lacks_descriptors};
 
 /// File name extension of state files.
 pub(super) const STATE_FILE_SUFFIX: &str = ".data";
@@ -39,8 +41,8 @@ pub(super) struct StateFileId {
 #[derive(Clone, Debug)]
 pub struct StateFiles {
     pub(super) store: Arc<SnapshotDirectory>,
-    /// `true` if files are unlinked as soon as they are created. See [`scratch_files`].
-    pub(super) is_scratch: bool,
+    /// Set if files are unlinked as soon as they are created. See [`scratch_files`].
+    pub(super) scratch: Option<Arc<ScratchSpace>>,
 }
 
 /// How a new state file is written.
@@ -60,17 +62,18 @@ pub enum Writing {
 pub struct StateFileWriter {
     stream: StreamedFile,
     file: StateFile,
+    scratch: Option<Arc<ScratchSpace>>,
 }
 
-/// An open state file. It stays readable as long as this value exists, even after the file was
-/// removed from the directory.
+/// A state file that is ready to be read. It stays readable as long as this value exists, even after
+/// the snapshots have stopped listing it. It has a file descriptor only while it is among the most
+/// recently used files, so there can be any number of state files.
 #[derive(Debug)]
 pub struct StateFile {
     pub(super) id: StateFileId,
-    /// `None` if a snapshot lists the file, but the file is missing.
-    file: Option<Arc<dyn DiskFile>>,
-    /// Offset of the contents in `file`. It is nonzero if the contents are embedded in a saved
-    /// snapshot.
+    source: Source,
+    /// Offset of the contents in `source`. It is nonzero if the contents are embedded in a saved
+    /// snapshot, or follow another scratch file.
     base: u64,
     path: PathBuf,
     store: Arc<SnapshotDirectory>,
@@ -78,8 +81,19 @@ pub struct StateFile {
     hold: Mutex<Option<FileRemovalGuard>>,
     /// `true` for a new file that no snapshot lists yet. Such a file is removed on drop.
     is_temporary: AtomicBool,
-    /// `true` if the file is already unlinked. See [`scratch_files`].
-    is_scratch: bool,
+    /// Keeps a server in another process from removing the file. See [`Disk::protect`].
+    pub(super) protection: Option<Arc<dyn DiskFile>>,
+}
+
+/// Where the contents of a state file are.
+#[derive(Debug)]
+enum Source {
+    /// In the directory, under the file's own name.
+    Named(Handle),
+    /// In a file that stays open.
+    Open(Arc<dyn DiskFile>),
+    /// In an unlinked file, or nowhere once they are discarded. See [`scratch_files`].
+    Scratch(Mutex<Option<Arc<dyn DiskFile>>>),
 }
 
 /// The checksum of the first `offset` bytes of a state file, computed while the file is read or
@@ -95,9 +109,14 @@ struct StateFileReader<'a> {
     checksum: RunningChecksum,
 }
 
+/// Returns the path of the state file `name`, relative to the data directory.
+pub(super) fn state_file_name(name: u64) -> String {
+    format!("{SNAPSHOT_DIR}/{name:016x}{STATE_FILE_SUFFIX}")
+}
+
 impl StateFileId {
     pub(super) fn file_name(self) -> String {
-        format!("{SNAPSHOT_DIR}/{:016x}{STATE_FILE_SUFFIX}", self.name)
+        state_file_name(self.name)
     }
 
     /// Records the file as corrupt if it is missing or truncated.
@@ -134,7 +153,7 @@ impl RunningChecksum {
 /// The state cannot read its files after that.
 #[must_use]
 pub fn scratch_files(disk: Arc<dyn Disk>) -> StateFiles {
-    StateFiles { store: Arc::new(SnapshotDirectory::new(disk, 0)), is_scratch: true }
+    StateFiles { store: Arc::new(SnapshotDirectory::new(disk, 0)), scratch: Some(Arc::default()) }
 }
 
 impl StateFiles {
@@ -146,26 +165,26 @@ impl StateFiles {
     pub fn create(&self, writing: Writing) -> io::Result<StateFileWriter> {
         let store = &self.store;
         let id = StateFileId { name: store.new_name(), ..StateFileId::default() };
-        let (handle, file) = if self.is_scratch {
+        let (written, file) = if let Some(scratch) = &self.scratch {
             let name = format!(".raft-{:016x}.tmp", id.name);
-            let handle = store.disk.create(&name)?;
-            store.disk.remove(&name)?;
-            let mut file =
-                StateFile::new(store, id, Arc::clone(&handle), 0, store.disk.path(&name));
-            file.is_scratch = true;
-            (handle, file)
+            let (written, base) = scratch.take(store, &name)?;
+            let source = Source::Scratch(Mutex::new(Some(Arc::clone(&written))));
+            (written, StateFile::with_source(store, id, source, base, store.disk.path(&name)))
         } else {
             let name = id.file_name();
             let mut hold = FileRemovalGuard::new(store);
             hold.add(name.clone());
-            store.disk.create_dir(SNAPSHOT_DIR)?;
-            let handle = store.disk.create(&name)?;
-            let file = StateFile::new(store, id, Arc::clone(&handle), 0, store.disk.path(&name));
+            let written = store.descriptors.making_room(|| {
+                store.disk.create_dir(SNAPSHOT_DIR)?;
+                store.disk.create(&name)
+            })?;
+            let file = StateFile::unopened(store, id);
             *locked(&file.hold) = Some(hold);
             file.is_temporary.store(true, Ordering::Relaxed);
-            (handle, file)
+            (written, file)
         };
-        Ok(StateFileWriter { stream: StreamedFile::new(handle, writing), file })
+        let stream = StreamedFile::new(written, writing).starting_at(file.base);
+        Ok(StateFileWriter { stream, file, scratch: self.scratch.clone() })
     }
 
     /// Returns the free disk space as last measured by the server, without doing any I/O. The space
@@ -217,16 +236,21 @@ impl StateFileWriter {
     /// # Errors
     /// The same as for [`StateFiles::create`].
     pub fn finish(self) -> io::Result<Arc<StateFile>> {
-        let Self { stream, mut file } = self;
+        let Self { stream, file, scratch } = self;
+        let written = stream.file();
         stream.finish()?;
-        if *file.is_temporary.get_mut() {
+        if let Some(scratch) = scratch {
+            scratch.give_back(&written, file.base + file.id.bytes);
+        } else if let Source::Named(handle) = &file.source {
             // Reopen the file read-only, because a writable file uses two file descriptors.
-            match file.store.disk.open_for_reading(&file.id.file_name()) {
+            match handle.open() {
+                Ok(_) => {}
                 // Someone has deleted the file. The next snapshot copies it from the old handle.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                reopened => file.file = Some(reopened?),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => handle.adopt(&written),
+                // The first read opens the file.
+                Err(error) if lacks_descriptors(&error) => {}
+                Err(error) => return Err(error),
             }
-            file.file.iter().for_each(|handle| file.store.note_handle(file.id, handle));
         }
         Ok(Arc::new(file))
     }
@@ -240,18 +264,20 @@ impl StateFile {
         base: u64,
         path: PathBuf,
     ) -> Self {
-        Self::with_handle(store, id, Some(file), base, path)
+        Self::with_source(store, id, Source::Open(file), base, path)
     }
 
-    /// Returns a stand-in for a listed file that is missing. Every read of it fails.
-    pub(super) fn missing(store: &Arc<SnapshotDirectory>, id: StateFileId) -> Self {
-        Self::with_handle(store, id, None, 0, store.disk.path(&id.file_name()))
+    /// Returns a file of the directory without checking that it exists. If it is missing, every
+    /// read of it fails.
+    pub(super) fn unopened(store: &Arc<SnapshotDirectory>, id: StateFileId) -> Self {
+        let source = Source::Named(store.descriptors.handle(id.name));
+        Self::with_source(store, id, source, 0, store.disk.path(&id.file_name()))
     }
 
-    fn with_handle(
+    fn with_source(
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
-        file: Option<Arc<dyn DiskFile>>,
+        source: Source,
         base: u64,
         path: PathBuf,
     ) -> Self {
@@ -259,39 +285,65 @@ impl StateFile {
         let is_temporary = AtomicBool::new(false);
         Self {
             id,
-            file,
+            source,
             base,
             path,
             store,
             hold: Mutex::default(),
             is_temporary,
-            is_scratch: false,
+            protection: None,
         }
     }
 
-    /// Opens a state file that a snapshot lists. A missing file is therefore recorded as
-    /// corruption. It can still be opened if this process has it open elsewhere, so that a repair
-    /// does not give up what may be the last copy.
+    /// Opens a state file that a snapshot lists, or only checks that it exists if the descriptor
+    /// cache is full. A missing file is recorded as corruption.
     pub(super) fn open(
         store: &Arc<SnapshotDirectory>,
         id: StateFileId,
     ) -> Result<Self, SnapshotError> {
-        let name = id.file_name();
-        let path = store.disk.path(&name);
-        let file = match store.disk.open_for_reading(&name) {
-            Ok(file) => {
-                store.note_handle(id, &file);
-                file
-            }
+        let file = Self::unopened(store, id);
+        if let Source::Named(handle) = &file.source
+            && (store.descriptors.has_room() || store.descriptors.is_missing(id.name))
+        {
+            file.open_by_name(handle)?;
+        }
+        Ok(file)
+    }
+
+    /// Opens the file, and records it as corrupt if it is missing. A missing file can still be
+    /// opened if this process has it open elsewhere, so that a repair does not give up what may be
+    /// the last copy.
+    fn open_by_name(&self, handle: &Handle) -> Result<Arc<dyn DiskFile>, SnapshotError> {
+        match handle.open() {
+            Ok(file) => Ok(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let (file, what) = (path.clone(), MISSING.into());
-                let damage =
-                    store.note_damage(id, SnapshotError::Damaged { file, offset: 0, what });
-                store.find_handle(id).ok_or(damage)?
+                let damage = self.damaged(0, MISSING);
+                handle.share().ok_or(damage)
             }
-            Err(source) => return Err(store.error(&name, "open", source)),
+            Err(source) => {
+                Err(SnapshotError::Io { doing: "open", path: self.path.clone(), source })
+            }
+        }
+    }
+
+    /// Returns a descriptor for one read, and reopens the file if necessary.
+    fn descriptor(&self) -> Result<Arc<dyn DiskFile>, SnapshotError> {
+        let handle = match &self.source {
+            Source::Named(handle) => handle,
+            Source::Open(file) => return Ok(Arc::clone(file)),
+            Source::Scratch(file) => {
+                let file = locked(file).clone();
+                return file.ok_or_else(|| self.damaged(0, "the scratch file was discarded"));
+            }
         };
-        Ok(Self::new(store, id, file, 0, path))
+        if let Some(file) = handle.cached() {
+            return Ok(file);
+        }
+        self.open_by_name(handle).map_err(|error| match &error {
+            SnapshotError::Io { source, .. } if lacks_descriptors(source) => error,
+            // As after a failed read, only a repair can make the data available again.
+            _ => self.store.note_damage(self.id, error),
+        })
     }
 
     /// Returns the file's name: a random number that identifies the file across all members.
@@ -310,8 +362,9 @@ impl StateFile {
     /// own checksums.
     ///
     /// # Errors
-    /// If the range is beyond the end of the file, or if the disk read fails. Both cases are
-    /// recorded as [corruption](StateFiles::damage).
+    /// If the range is beyond the end of the file, if the file is missing, or if the disk read
+    /// fails. These cases are recorded as [corruption](StateFiles::damage). The read also fails if
+    /// the process is [out of file descriptors](lacks_descriptors) and no state file can give one up.
     pub fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         self.read_bytes(offset, length).map_err(SnapshotError::into_io)
     }
@@ -326,7 +379,8 @@ impl StateFile {
     /// Hints to the operating system that this byte range will be read soon, so that several reads
     /// can overlap.
     pub fn prefetch(&self, offset: u64, length: u64) {
-        if let Some(file) = &self.file {
+        // The read itself reports the error.
+        if let Ok(file) = self.descriptor() {
             file.prefetch(self.base.saturating_add(offset), length);
         }
     }
@@ -365,7 +419,7 @@ impl StateFile {
         if offset.checked_add(length as u64).is_none_or(|end| end > self.id.bytes) {
             return Err(self.damaged(offset, "a read extends beyond the end of the file"));
         }
-        let Some(file) = &self.file else { return Err(self.damaged(offset, MISSING)) };
+        let file = self.descriptor()?;
         let mut bytes = vec![0; length];
         match file.read_at(&mut bytes, self.base + offset) {
             Ok(read) if read == length => Ok(bytes),
@@ -405,14 +459,9 @@ impl StateFile {
         Ok(())
     }
 
-    /// Returns `true` if this is a stand-in for a missing file.
-    pub(super) const fn is_missing(&self) -> bool {
-        self.file.is_none()
-    }
-
     /// Returns what exists of the chunk at `offset`, at which [`Self::read_all`] found corruption.
     pub(super) fn read_unverified_chunk(&self, offset: u64) -> Result<Vec<u8>, SnapshotError> {
-        let Some(file) = &self.file else { return Err(self.damaged(offset, MISSING)) };
+        let file = self.descriptor()?;
         let mut bytes = vec![0; (self.id.bytes - offset).min(SECTION_BYTES_MAX as u64) as usize];
         let failed = |source| SnapshotError::Io { doing: "read", path: self.path.clone(), source };
         let length = file.read_at(&mut bytes, self.base + offset).map_err(failed)?;
@@ -423,10 +472,10 @@ impl StateFile {
     /// Frees the space of a scratch file after a snapshot has copied it, so that a restore does not
     /// need twice the disk space.
     pub(super) fn discard_if_scratch(&self) {
-        if self.is_scratch
-            && let Some(file) = &self.file
+        if let Source::Scratch(file) = &self.source
+            && let Some(file) = locked(file).take()
         {
-            file.discard();
+            file.discard(self.base, self.id.bytes);
         }
     }
 
@@ -454,6 +503,7 @@ impl Read for StateFileReader<'_> {
 
 impl Drop for StateFile {
     fn drop(&mut self) {
+        self.discard_if_scratch();
         if *self.is_temporary.get_mut() {
             // Best effort: pruning after the next snapshot also removes the file.
             let _ = remove_file_if_exists(&*self.store.disk, &self.id.file_name());

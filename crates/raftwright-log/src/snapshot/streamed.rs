@@ -33,6 +33,15 @@ impl StreamedFile {
         Self { file, writing, buffer, begin, offset: 0 }
     }
 
+    /// Makes the first write begin at `offset`, which must be aligned.
+    pub(super) fn starting_at(self, offset: u64) -> Self {
+        Self { offset, ..self }
+    }
+
+    pub(super) fn file(&self) -> Arc<dyn DiskFile> {
+        Arc::clone(&self.file)
+    }
+
     /// Adds bytes to the buffer without writing. If more than one section is added between two
     /// writes, the buffer is reallocated and loses its alignment.
     pub(super) fn add(&mut self, bytes: &[u8]) {

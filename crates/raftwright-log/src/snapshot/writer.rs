@@ -106,9 +106,9 @@ fn copy_into(
         copy.append(bytes).map_err(failed)
     });
     match read {
-        // A corrupt file of this directory was pruned while it was in use. A repair opens files by
+        // A corrupt file of this directory was deleted while it was in use. A repair opens files by
         // name, and needs the intact parts.
-        Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) && !file.is_missing() => {
+        Err(SnapshotError::Damaged { .. }) if file.belongs_to(store) => {
             copy.append(&file.read_unverified_chunk(offset)?).map_err(failed)?;
         }
         read => read?,

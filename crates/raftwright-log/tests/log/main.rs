@@ -4,6 +4,7 @@
 mod buffer;
 mod compact;
 mod crash;
+mod descriptors;
 mod dir;
 mod entries;
 mod fixture;

@@ -69,9 +69,11 @@ fn a_file_stays_while_it_is_listed_or_may_still_be() {
     assert_eq!(listed(&sent), [1, 2]);
     drop(sent);
     checkpoint(&snapshots, 6, &[third]);
-    assert_eq!(on_disk(&disk), [3]);
+    assert_eq!(on_disk(&disk), [1, 3]);
     assert_eq!(snapshots.list().unwrap(), [LogId::new(6, 1)]);
-    assert_eq!(first.file.read(0, 2).unwrap(), [1, 1], "an open file outlives its name");
+    assert_eq!(first.file.read(0, 2).unwrap(), [1, 1]);
+    drop(first);
+    assert_eq!(on_disk(&disk), [3], "an unlisted file is removed with its last handle");
 }
 
 #[test]

@@ -98,7 +98,7 @@ pub trait FileWork: fmt::Debug + Send + Sync {
     /// Runs one step of the work. A step should take a fraction of a second.
     ///
     /// # Errors
-    /// If the disk is full or a file is corrupt, the server retries later. Any other error stops
-    /// the server.
+    /// If the disk is full, a file is corrupt or the process is out of file descriptors, the server
+    /// retries later. Any other error stops the server.
     fn step(&self) -> io::Result<()>;
 }

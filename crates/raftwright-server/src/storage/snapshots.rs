@@ -21,7 +21,7 @@ use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
     OtherStateMachine, RecoveredLog, Scrub, SnapshotError, SnapshotInfo, SnapshotReader,
-    SnapshotReceiver, Snapshots, StateReader, is_full,
+    SnapshotReceiver, Snapshots, StateReader, is_full, lacks_descriptors,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
 
@@ -115,7 +115,8 @@ pub enum SnapshotDone {
     Hashed(Result<u64, String>),
     /// Result of `Maintain`.
     Maintained {
-        /// `true` if the step failed because the disk is full or a file is corrupt.
+        /// `true` if the step failed because the disk is full, a file is corrupt, or the process is
+        /// out of file descriptors.
         has_failed: bool,
     },
     /// Result of `Scrub`.
@@ -216,6 +217,10 @@ impl SnapshotWorker {
                 SnapshotDone::Maintained { has_failed: self.maintain(&*work)? }
             }
             SnapshotJob::Scrub => {
+                // This is the only job that recurs on an idle member.
+                if self.snapshots.is_pruning_postponed() {
+                    self.snapshots.prune(self.newest.unwrap_or_default())?;
+                }
                 let has_more = self.scrub.step(&self.snapshots, SCRUB_BYTES);
                 let error = self.scrub.take_error().map(|error| error.to_string());
                 SnapshotDone::Scrubbed { has_more, error }
@@ -286,9 +291,8 @@ impl SnapshotWorker {
     fn maintain(&self, work: &dyn FileWork) -> Result<bool, SnapshotError> {
         match work.step() {
             Ok(()) => Ok(false),
-            Err(error) if is_full(&error) || self.snapshots.state_files().damage().is_some() => {
-                Ok(true)
-            }
+            Err(error) if is_full(&error) || lacks_descriptors(&error) => Ok(true),
+            Err(_) if self.snapshots.state_files().damage().is_some() => Ok(true),
             Err(error) => Err(file_error(&self.snapshots, error)),
         }
     }

@@ -1,13 +1,10 @@
-//! Computes the storage quota from the configuration, the size of the voters' volumes, and the
-//! process's limit on open files.
+//! Computes the storage quota from the configuration and the size of the voters' volumes.
 
 use std::path::Path;
 
-use raftwright::budget::state_files_max;
 use raftwright::{Membership, Node};
 use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space, Volume};
 use raftwright_store::{Storage, Store};
-use tracing::warn;
 
 use crate::Config;
 
@@ -31,33 +28,9 @@ pub fn quota_on_disk(wanted: Option<u64>, dir: &Path) -> u64 {
     wanted.or_else(|| volume_bytes(dir).map(quota_for_volume)).unwrap_or(u64::MAX)
 }
 
-/// Returns the largest quota at which this process can still keep all of the store's files open.
-fn quota_for_open_files(config: &Config) -> u64 {
-    config.storage_options().bytes_in_files(state_files_max() as u64)
-}
-
 /// Returns this server's quota, without considering the other members.
-///
-/// Logs a warning if an explicit `--quota` allows the store to need more file descriptors than are
-/// reserved for it.
 pub(super) fn own_quota(config: &Config) -> u64 {
-    let dir = &config.data_dir;
-    let bytes_max = quota_for_open_files(config);
-    let Some(quota) = config.quota else {
-        return quota_on_disk(config.default_quota, dir).min(bytes_max);
-    };
-    let reachable = quota.min(volume_bytes(dir).unwrap_or(quota));
-    if reachable > bytes_max {
-        warn!(
-            target: "raft",
-            "the store may grow to {} MiB, but the limit on open files is only guaranteed to be \
-             enough for {} MiB; above that size, the server may run out of file descriptors and \
-             stop, so raise the limit (ulimit -Hn)",
-            reachable >> 20,
-            bytes_max >> 20
-        );
-    }
-    quota
+    quota_on_disk(config.quota.or(config.default_quota), &config.data_dir)
 }
 
 /// Keeps the default quota in line with the smallest volume among the voters, because every voter
@@ -66,13 +39,12 @@ pub(super) async fn follow_smallest_disk(config: &Config, node: &Node<Store>, st
     if config.quota.or(config.default_quota).is_some() {
         return;
     }
-    let bytes_max = quota_for_open_files(config);
     let mut changes = node.membership();
     while let Some(Membership { members, .. }) = changes.next().await {
         let voters = members.iter().filter(|member| member.voter);
         let sizes = voters.filter_map(|member| member.data.get(MEMBER_DISK_BYTES)?.parse().ok());
         if let Some(smallest) = sizes.min() {
-            storage.set_quota(quota_for_volume(smallest).min(bytes_max));
+            storage.set_quota(quota_for_volume(smallest));
         }
     }
 }

@@ -93,6 +93,8 @@ struct DiskState {
     /// Numbers of the files that the current process has locked.
     locked: BTreeSet<u64>,
     next_file: u64,
+    /// Capacity of the descriptor cache of the next process.
+    open_files_max: usize,
     crash_point: Option<CrashPoint>,
     /// Number of reads that succeed before one fails.
     reads_until_error: Option<u64>,
@@ -160,6 +162,11 @@ impl SimulatedDisk {
     #[must_use]
     pub const fn recorder(&self) -> &DiskRecorder {
         &self.1
+    }
+
+    /// Sets how many state files a process may keep open.
+    pub(crate) fn set_open_files_max(&self, files: usize) {
+        lock(&self.0).open_files_max = files;
     }
 
     pub(crate) fn counters(&self) -> DiskCounters {
@@ -453,6 +460,7 @@ impl DiskState {
             name_changes: Vec::new(),
             locked: BTreeSet::new(),
             next_file: 1,
+            open_files_max: usize::MAX,
             crash_point: None,
             reads_until_error: None,
             snapshot_fails: false,

@@ -118,6 +118,10 @@ impl Disk for MountedDisk {
         Ok(())
     }
 
+    fn open_files_max(&self) -> usize {
+        lock(&self.state).open_files_max
+    }
+
     fn free_space(&self) -> io::Result<Space> {
         Ok(Space::Bytes(self.state()?.free_bytes()))
     }

@@ -115,6 +115,18 @@ impl Disk for RecordedDisk {
         self.disk.rewrite_identity()
     }
 
+    fn protect(&self, name: &str) -> Option<Arc<dyn DiskFile>> {
+        self.disk.protect(name)
+    }
+
+    fn is_protected(&self, name: &str) -> bool {
+        self.disk.is_protected(name)
+    }
+
+    fn open_files_max(&self) -> usize {
+        self.disk.open_files_max()
+    }
+
     fn find_loss(&self) -> Option<String> {
         self.disk.find_loss()
     }
@@ -154,8 +166,8 @@ impl RecordedFile {
     reason = "a default would run in place of the wrapped method"
 )]
 impl DiskFile for RecordedFile {
-    fn discard(&self) {
-        self.file.discard();
+    fn discard(&self, offset: u64, length: u64) {
+        self.file.discard(offset, length);
     }
 
     fn prefetch(&self, offset: u64, length: u64) {

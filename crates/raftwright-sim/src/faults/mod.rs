@@ -327,6 +327,8 @@ pub(crate) struct RunSettings {
     /// Whether the key-value stores keep their data in files, once the cluster's format version
     /// allows it.
     pub has_files: bool,
+    /// How many of the store's files a server may keep open, or `None` for all of them.
+    pub open_files_max: Option<usize>,
     /// Whether the file systems report no size, like ramfs. Servers then detect a full disk only
     /// when a write fails.
     pub hides_disk_size: bool,
@@ -556,6 +558,8 @@ impl RunSettings {
         if !self.has_files {
             self.shared_rot_one_in = 0;
         }
+        let sizes = [None, None, Some(1), Some(3)];
+        self.open_files_max = pick(&mut random_stream(seed, "descriptors", 0), sizes);
     }
 
     /// Draws the thresholds at which servers take snapshots. Some runs take no snapshots at all.

@@ -293,6 +293,7 @@ impl Host {
             private_key: None,
             state_machine: Some(ObservedStore::NAME),
         };
+        self.sim_disk.set_open_files_max(world.settings.open_files_max.unwrap_or(usize::MAX));
         let opened = DataDir::open_with(self.sim_disk.mount(), holder, new);
         if let Ok(dir) = &opened {
             let credential = credential_of(dir.identity().incarnation());

@@ -106,6 +106,7 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         segment_bytes_max: SEGMENT_BYTES_MIN,
         chunk_bytes: 1 << 20,
         has_files: false,
+        open_files_max: None,
         commit_interval: None,
         verify_interval: None,
         ..settings

@@ -150,13 +150,6 @@ impl StorageOptions {
         }
     }
 
-    /// Returns how many bytes of keys and history fit into `files` files. The estimate allows for
-    /// dead records, which double the space that is used.
-    #[must_use]
-    pub const fn bytes_in_files(&self, files: u64) -> u64 {
-        files.saturating_mul(self.memtable_bytes / 2)
-    }
-
     /// Returns how many bytes one step of background work copies. A step then takes a few
     /// milliseconds.
     pub(crate) fn step_bytes(&self) -> u64 {

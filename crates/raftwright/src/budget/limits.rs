@@ -9,23 +9,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::system;
 
-/// File descriptors reserved for the log, snapshots and outbound connections. The log needs two per
-/// segment.
-const KEPT_FOR_SERVER: usize = 64;
-
-/// Returns how many descriptors are reserved for the server and the state machine's files, given a
-/// limit of `files`. Inbound connections cannot use them.
-pub(super) fn reserved_files(files: usize) -> usize {
-    (files / 8).max(2 * KEPT_FOR_SERVER)
-}
-
-/// Returns the number of files that a state machine can safely keep open, no matter how many
-/// clients connect.
-#[must_use]
-pub fn state_files_max() -> usize {
-    reserved_files(open_files()) - KEPT_FOR_SERVER
-}
-
 /// Additional file descriptors that clients cannot use, because they are reserved for connections
 /// between members. Without them, a flood of clients could isolate a member from its cluster.
 pub const KEPT_FOR_MEMBERS: usize = 64;
@@ -43,8 +26,7 @@ pub(super) fn open_files() -> usize {
 /// Raises the process's soft limit on open files as far as the OS allows. Call this before starting
 /// a node.
 ///
-/// Every connection and every state machine file needs a descriptor, and the default limit on macOS
-/// is only 256.
+/// Every connection needs a descriptor, and the default limit on macOS is only 256.
 pub fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let highest = maximum.or(system::OPEN_FILES_MAX);

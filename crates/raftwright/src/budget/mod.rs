@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
-pub use limits::{KEPT_FOR_MEMBERS, available_memory, raise_open_files_limit, state_files_max};
+pub use limits::{KEPT_FOR_MEMBERS, available_memory, raise_open_files_limit};
 pub(crate) use limits::{descriptor_usage, memory_usage};
 pub use memory::{Account, Charge, OverBudget};
 pub use permits::{ConnectionLimit, ConnectionPermit};

@@ -22,10 +22,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftwright_log::reserved_descriptors;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::limits::reserved_files;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
@@ -106,7 +106,7 @@ impl Budget {
         bytes: usize,
     ) -> Option<ConnectionPermit> {
         // The OS assigns the lowest free descriptor, so all lower descriptors are in use.
-        if socket.as_raw_fd() as usize + reserved_files(self.files) >= self.files {
+        if socket.as_raw_fd() as usize + reserved_descriptors(self.files) >= self.files {
             return None;
         }
         let _permit = self.wait_for_permit().await;
@@ -200,7 +200,7 @@ impl Connections {
     /// all client connections may use at most half of the budget.
     fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
         let unavailable_files =
-            reserved_files(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
+            reserved_descriptors(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
         let files = budget.files.saturating_sub(unavailable_files);
         let by_memory =
             (budget.bytes_max / 2).saturating_sub(self.client_bytes) / permit.bytes.max(1);
