@@ -49,7 +49,7 @@ pub use file_list::{ChosenFile, ListedFile, Span, choose_files};
 pub use inspect::InspectedSnapshot;
 pub use reader::{SnapshotReader, StateReader};
 pub use receiver::SnapshotReceiver;
-pub use scrub::Scrub;
+pub use scrub::{Scrub, ScrubStep};
 pub use state_file::{StateFile, StateFileWriter, StateFiles, Writing, scratch_files};
 
 /// Name of the directory that contains the snapshots and the state files.

@@ -7,21 +7,36 @@ use super::{SnapshotError, SnapshotReader, Snapshots};
 
 /// The progress of a scrub, which reads and verifies the state files of the newest snapshot in the
 /// order of their names.
+///
+/// A pass begins at a random name and wraps around. A server that often restarts would otherwise
+/// never reach the last files.
 #[derive(Debug, Default)]
 pub struct Scrub {
-    /// Name of the current file. All files with lower names are done.
-    name: u64,
+    /// The name at which each pass begins. It is chosen in the first step.
+    start: Option<u64>,
+    /// Distance from `start` to the name of the current file. All files before it are done.
+    position: u64,
     checksum: RunningChecksum,
     /// The last error that kept the scrub from reading a file.
     error: Option<SnapshotError>,
 }
 
+/// The result of [`Scrub::step`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubStep {
+    /// `false` if all files are done. The next step then starts over.
+    pub has_more: bool,
+    /// Bytes that this step has verified.
+    pub verified_bytes: u64,
+    /// Size of all files in bytes.
+    pub total_bytes: u64,
+}
+
 impl Scrub {
-    /// Verifies up to `bytes` more bytes. Returns `false` when all files are done, and the next
-    /// call then starts over. Corruption is reported through
+    /// Verifies up to `bytes` more bytes. Corruption is reported through
     /// [`StateFiles::damage`](super::StateFiles::damage), and other errors through
     /// [`Self::take_error`].
-    pub fn step(&mut self, snapshots: &Snapshots, bytes: u64) -> bool {
+    pub fn step(&mut self, snapshots: &Snapshots, bytes: u64) -> ScrubStep {
         let reader = open_newest(snapshots).unwrap_or_else(|error| {
             self.error = Some(error);
             None
@@ -30,15 +45,18 @@ impl Scrub {
             Some(reader) => reader.file_rows.iter().map(|row| row.id).collect(),
             None => Vec::new(),
         };
-        ids.sort_by_key(|id| id.name);
+        let total_bytes = ids.iter().map(|id| id.bytes).fold(0, u64::saturating_add);
+        let start = *self.start.get_or_insert_with(|| snapshots.store.new_name());
+        ids.sort_by_key(|id| id.name.wrapping_sub(start));
 
         let mut left = bytes;
         for id in ids {
-            if id.name < self.name {
+            let position = id.name.wrapping_sub(start);
+            if position < self.position {
                 continue;
             }
-            if id.name > self.name {
-                (self.name, self.checksum) = (id.name, RunningChecksum::default());
+            if position > self.position {
+                (self.position, self.checksum) = (position, RunningChecksum::default());
             }
             let file = match StateFile::open(&snapshots.store, id) {
                 Ok(file) => file,
@@ -51,7 +69,7 @@ impl Scrub {
             };
             while self.checksum.offset < id.bytes {
                 if left == 0 {
-                    return true;
+                    return ScrubStep { has_more: true, verified_bytes: bytes, total_bytes };
                 }
                 let length = left.min(SECTION_BYTES_MAX as u64) as usize;
                 // A failed read is recorded as corruption.
@@ -59,8 +77,8 @@ impl Scrub {
                 left -= read.len() as u64;
             }
         }
-        (self.name, self.checksum) = (0, RunningChecksum::default());
-        false
+        (self.position, self.checksum) = (0, RunningChecksum::default());
+        ScrubStep { has_more: false, verified_bytes: bytes - left, total_bytes }
     }
 
     /// Returns the last error that made the scrub skip files, unless it has been taken already.
@@ -70,10 +88,12 @@ impl Scrub {
 }
 
 fn open_newest(snapshots: &Snapshots) -> Result<Option<SnapshotReader>, SnapshotError> {
-    let Some(&id) = snapshots.list()?.first() else { return Ok(None) };
-    match snapshots.open(id) {
-        // A newer snapshot has just replaced this one.
-        Err(_) if !snapshots.list()?.contains(&id) => Ok(None),
-        opened => opened.map(Some),
+    loop {
+        let Some(&id) = snapshots.list()?.first() else { return Ok(None) };
+        match snapshots.open(id) {
+            // A newer snapshot has just replaced this one.
+            Err(_) if !snapshots.list()?.contains(&id) => {}
+            opened => return opened.map(Some),
+        }
     }
 }

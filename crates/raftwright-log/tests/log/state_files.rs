@@ -177,7 +177,7 @@ fn the_scrub_finds_a_changed_a_cut_an_unreadable_and_a_missing_file() {
     checkpoint(&snapshots, 5, &[1, 2, 3].map(|byte| file(&snapshots, byte, 0..0)));
     let scrubbed = |disk: &MemDisk| {
         let (snapshots, mut scrub) = (snapshots_on(disk, 2), Scrub::default());
-        let steps = (0..100).take_while(|_| scrub.step(&snapshots, 700)).count();
+        let steps = (0..100).take_while(|_| scrub.step(&snapshots, 700).has_more).count();
         assert!((8..=13).contains(&steps), "{steps} steps");
         snapshots.state_files().damage()
     };
@@ -203,10 +203,10 @@ fn the_scrub_reports_a_snapshot_that_it_cannot_open() {
     let disk = MemDisk::default();
     let (snapshots, mut scrub) = (snapshots_on(&disk, 1), Scrub::default());
     checkpoint(&snapshots, 5, &[file(&snapshots, 1, 0..0)]);
-    assert!(!scrub.step(&snapshots, u64::MAX) && scrub.take_error().is_none());
+    assert!(!scrub.step(&snapshots, u64::MAX).has_more && scrub.take_error().is_none());
 
     disk.lose_sector("snap/5-1", 0);
-    assert!(!scrub.step(&snapshots, u64::MAX));
+    assert!(!scrub.step(&snapshots, u64::MAX).has_more);
     assert!(scrub.take_error().is_some_and(|error| error.to_string().contains("snap/5-1")));
 }
 
@@ -228,4 +228,21 @@ fn the_check_finds_lost_files_and_a_deleted_file_stays_readable_while_it_is_open
 
     std::fs::remove_file(dir.path().join("snap/5-1")).unwrap();
     assert!(snapshots.check(id, &mut 0).is_some_and(|loss| loss.contains("snap/5-1")));
+}
+
+#[test]
+fn restarts_do_not_keep_the_scrub_from_any_file() {
+    let intact = MemDisk::default();
+    let snapshots = snapshots_on(&intact, 1);
+    checkpoint(&snapshots, 5, &[1, 2, 3].map(|byte| file(&snapshots, byte, 0..0)));
+    for name in names(&intact) {
+        let is_found_in_one_step = |seed| {
+            let disk = intact.fork();
+            disk.damage(&name, |bytes| bytes[100] ^= 1);
+            let snapshots = snapshots_on(&disk, seed);
+            Scrub::default().step(&snapshots, FILE_BYTES as u64);
+            snapshots.state_files().damage().is_some()
+        };
+        assert!((2..200).any(is_found_in_one_step), "{name}");
+    }
 }

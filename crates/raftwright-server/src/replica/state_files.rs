@@ -6,11 +6,12 @@
 //! `file_repair.rs` handles the corruption that is found.
 
 use raftwright_core::Time;
+use raftwright_log::ScrubStep;
 use raftwright_log::disk_budget::reserve_with_spares;
 
 use super::Replica;
 use crate::state_machine::Persistence;
-use crate::storage::snapshots::SnapshotJob;
+use crate::storage::snapshots::{SCRUB_BYTES, SnapshotJob};
 
 /// Delay before retrying failed background work, in milliseconds.
 const RETRY_MS: u64 = 10_000;
@@ -21,12 +22,15 @@ const RETRY_MS: u64 = 10_000;
 /// machine has to wait in proportion to that file's size before it gets another.
 const CHECKPOINT_BYTES_PER_MS: u64 = 10_000;
 
-/// Interval between two steps of the scrub, in milliseconds.
-const SCRUB_STEP_MS: u64 = 10_000;
-/// The first pass of the scrub takes up to this many steps at the shorter interval
-/// [`FIRST_SCRUB_STEP_MS`], so that a small store is verified within seconds after startup.
+/// The scrub speeds up as the files grow, so that a pass takes at most this many milliseconds.
+const SCRUB_PASS_MS: u64 = 3 * 3_600_000;
+/// Limits of the pause between two steps of the scrub, in milliseconds. With the shortest pause, it
+/// reads 32 MiB/s.
+const SCRUB_PAUSE_MIN_MS: u64 = 500;
+const SCRUB_PAUSE_MAX_MS: u64 = 10_000;
+/// The first pass of the scrub takes up to this many steps with the shortest pause, so that a small
+/// store is verified within seconds after startup.
 const FIRST_SCRUB_STEPS: u32 = 16;
-const FIRST_SCRUB_STEP_MS: u64 = 500;
 
 /// Decides when work on the state machine's files runs.
 #[derive(Debug, Default)]
@@ -40,7 +44,7 @@ pub(super) struct FileScheduler {
     work_at: Option<Time>,
     /// Earliest time for the next step of the scrub. `None` while a step is running.
     scrub_at: Option<Time>,
-    /// Number of scrub steps that may still follow the shorter interval.
+    /// Number of scrub steps that may still follow the shortest pause.
     first_scrub_steps: u32,
     /// Time of the replica's last step.
     last_step: Time,
@@ -50,7 +54,7 @@ impl FileScheduler {
     pub(super) fn new(now: Time) -> Self {
         Self {
             work_at: Some(now),
-            scrub_at: Some(now + FIRST_SCRUB_STEP_MS),
+            scrub_at: Some(now + SCRUB_PAUSE_MIN_MS),
             first_scrub_steps: FIRST_SCRUB_STEPS,
             ..Self::default()
         }
@@ -61,6 +65,14 @@ impl FileScheduler {
     pub(super) fn note_checkpoint(&mut self, now: Time, file_bytes: u64) {
         self.checkpoint_at = now + file_bytes / CHECKPOINT_BYTES_PER_MS;
         self.needs_refresh = true;
+    }
+
+    fn note_scrub_step(&mut self, now: Time, step: ScrubStep) {
+        let first_steps = &mut self.first_scrub_steps;
+        *first_steps = if step.has_more { first_steps.saturating_sub(1) } else { 0 };
+        let steps_per_pass = step.total_bytes.div_ceil(SCRUB_BYTES).max(1);
+        let pause = if *first_steps > 0 { 0 } else { SCRUB_PASS_MS / steps_per_pass };
+        self.scrub_at = Some(now + pause.clamp(SCRUB_PAUSE_MIN_MS, SCRUB_PAUSE_MAX_MS));
     }
 }
 
@@ -118,14 +130,10 @@ impl Replica {
         self.file_scheduler.needs_refresh = true;
     }
 
-    /// Handles a finished step of the scrub, and schedules the next. `has_more` is `false` if the
-    /// step completed the scrub.
-    pub fn handle_files_scrubbed(&mut self, now: Time, has_more: bool) {
+    /// Handles a finished step of the scrub, and schedules the next.
+    pub fn handle_files_scrubbed(&mut self, now: Time, step: ScrubStep) {
         self.begin_call(now);
-        let FileScheduler { scrub_at, first_scrub_steps, .. } = &mut self.file_scheduler;
-        *first_scrub_steps = if has_more { first_scrub_steps.saturating_sub(1) } else { 0 };
-        let pause = if *first_scrub_steps > 0 { FIRST_SCRUB_STEP_MS } else { SCRUB_STEP_MS };
-        *scrub_at = Some(now + pause);
+        self.file_scheduler.note_scrub_step(now, step);
     }
 
     /// Returns `true` if this member may reuse its own files instead of fetching them with a
@@ -134,5 +142,24 @@ impl Replica {
     #[must_use]
     pub const fn trusts_own_files(&self) -> bool {
         self.verifier.differs_at.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many minutes the scrub pauses in one pass over `gib` GiB.
+    fn minutes_per_pass(gib: u64) -> u64 {
+        let step =
+            ScrubStep { has_more: true, verified_bytes: SCRUB_BYTES, total_bytes: gib << 30 };
+        let mut scheduler = FileScheduler::default();
+        scheduler.note_scrub_step(Time(0), step);
+        scheduler.scrub_at.unwrap().0 * (step.total_bytes / SCRUB_BYTES) / 60_000
+    }
+
+    #[test]
+    fn the_scrub_speeds_up_for_a_large_store() {
+        assert_eq!([1, 20, 100, 300, 1000].map(minutes_per_pass), [10, 179, 179, 179, 533]);
     }
 }

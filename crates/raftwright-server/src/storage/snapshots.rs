@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{Index, LogId, NodeId};
 use raftwright_log::{
-    OtherStateMachine, RecoveredLog, Scrub, SnapshotError, SnapshotInfo, SnapshotReader,
+    OtherStateMachine, RecoveredLog, Scrub, ScrubStep, SnapshotError, SnapshotInfo, SnapshotReader,
     SnapshotReceiver, Snapshots, StateReader, is_full, lacks_descriptors,
 };
 use raftwright_protocol::wire::SnapshotAnswer;
@@ -33,9 +33,8 @@ use crate::storage::file_repair::{RepairDone, RepairJob, RepairWorker};
 /// Maximum size of one chunk of a snapshot transfer, in bytes.
 pub const CHUNK_BYTES: usize = 512 * 1024;
 
-/// Bytes read by one step of the scrub, the background scan for corrupt files. At one step every
-/// ten seconds, the scrub reads about 140 GB per day.
-const SCRUB_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes read by one step of the scrub, the background scan for corrupt files.
+pub(crate) const SCRUB_BYTES: u64 = 16 * 1024 * 1024;
 
 /// A blocking operation that runs on a background thread. [`Self::Hash`] and [`Self::Maintain`] can
 /// take a long time, and may run concurrently with the other jobs.
@@ -121,8 +120,8 @@ pub enum SnapshotDone {
     },
     /// Result of `Scrub`.
     Scrubbed {
-        /// `true` if the current scrub pass has more data to read.
-        has_more: bool,
+        /// The progress that the step has made.
+        step: ScrubStep,
         /// The error that made this step skip files, if any.
         error: Option<String>,
     },
@@ -221,9 +220,9 @@ impl SnapshotWorker {
                 if self.snapshots.is_pruning_postponed() {
                     self.snapshots.prune(self.newest.unwrap_or_default())?;
                 }
-                let has_more = self.scrub.step(&self.snapshots, SCRUB_BYTES);
+                let step = self.scrub.step(&self.snapshots, SCRUB_BYTES);
                 let error = self.scrub.take_error().map(|error| error.to_string());
-                SnapshotDone::Scrubbed { has_more, error }
+                SnapshotDone::Scrubbed { step, error }
             }
             SnapshotJob::Check(at) => {
                 SnapshotDone::Checked(at, self.snapshots.check(at, &mut self.skipped_checks))

@@ -386,12 +386,12 @@ impl Member {
             SnapshotDone::Maintained { has_failed } => {
                 self.replica.handle_files_maintained(now, has_failed);
             }
-            SnapshotDone::Scrubbed { has_more, error } => {
+            SnapshotDone::Scrubbed { step, error } => {
                 if let Some(error) = error {
                     let what = format!("some files were not checked for corruption: {error}");
                     self.actions.push(Action::Log(Notice::Warning(what)));
                 }
-                self.replica.handle_files_scrubbed(now, has_more)
+                self.replica.handle_files_scrubbed(now, step)
             }
             SnapshotDone::Checked(at, loss) => self.replica.handle_snapshot_checked(now, at, loss),
             SnapshotDone::Repair(done) => self.replica.handle_repair_done(now, done),
