@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftwright_server::disk_budget::{DiskUsage, Space};
-use raftwright_server::{FileWork, StateFiles, is_full};
+use raftwright_server::{FileWork, StateFiles, is_full, lacks_descriptors};
 
 use super::compaction::{Compaction, CompactionPlan};
 use super::file_set::FileSizes;
@@ -235,7 +235,9 @@ impl LsmTree {
         match self.step() {
             Ok(()) => Ok(true),
             // The command is not affected. The background thread retries the task, and reports it.
-            Err(error) if is_full(&error) || dir.damage().is_some() => {
+            Err(error)
+                if is_full(&error) || lacks_descriptors(&error) || dir.damage().is_some() =>
+            {
                 locked(&self.shared).status.backpressure = 0;
                 Ok(false)
             }

@@ -172,6 +172,8 @@ impl Member {
     /// Scrubs and repairs the newest checkpoint with the help of `peers`, and restarts from it.
     /// Returns the number of requests to the peers.
     pub fn repair(&mut self, peers: &[&Self]) -> std::io::Result<usize> {
+        // As after a restart, so that no open descriptor leads to a deleted file.
+        self.store = empty_store();
         Scrub::default().step(&self.snapshots, u64::MAX);
         let (id, checkpoint) = self.open_checkpoint();
         let mut repair = RunningRepair::new(checkpoint, self.snapshots.state_files(), peers.len());
