@@ -22,7 +22,9 @@ pub use bytes::Bytes;
 pub use raftwright_core::{Index, LogId};
 pub use raftwright_log::{
     ListedFile, Space, Span, StateFile, StateFileWriter, StateFiles, Writing, disk_budget, is_full,
+    lacks_descriptors,
 };
+pub use raftwright_protocol::report::files::FileStats;
 pub use raftwright_protocol::stats::Usage;
 pub use raftwright_protocol::users::{Access, Permission, Permissions, Scope, end_of_prefix};
 

@@ -92,11 +92,11 @@ pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    BATCH_BYTES, BATCH_KEYS, Batch, FileStats, KeyChange, Lease, Loss, MapImport, MapView,
-    RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
-    SalvageSummary, SizeOf,
+    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView, RECORD_BYTES,
+    ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress, SalvageSummary, SizeOf,
 };
 pub use permissions::permits_txn;
+pub use raftwright_server::FileStats;
 pub use retention::Retention;
 pub use status::StoreStatus;
 pub use watch::{Watch, watcher};
@@ -603,6 +603,14 @@ impl FileStorage for Store {
             needs.reserved_bytes += reserve_for_import(self.staged.bytes());
         }
         needs
+    }
+
+    fn file_stats(&self) -> FileStats {
+        Self::file_stats(self)
+    }
+
+    fn prefetch(&self, command: &Bytes) {
+        Self::prefetch(self, command);
     }
 
     fn adds_data(command: &Bytes) -> bool {

@@ -10,10 +10,11 @@ use serde_json::Value;
 use super::{Cluster, Ended, TIMEOUT, free_ports, raft, run};
 
 /// The kind and the name of each warning that an overloaded machine can cause.
-const LOAD_WARNINGS: [(&str, &str); 7] = [
+const LOAD_WARNINGS: [(&str, &str); 8] = [
     ("slow_disk", "slow disk"),
     ("starved", "process pauses"),
     ("slow_state_machine", "slow state machine"),
+    ("backpressure", "write backpressure"),
     ("bad_link", "bad link"),
     ("low_memory", "low memory"),
     ("behind", "behind"),

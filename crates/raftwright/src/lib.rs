@@ -193,6 +193,7 @@ pub mod report {
         RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,
     };
     pub use raftwright_protocol::report::backup::BackupStatus;
+    pub use raftwright_protocol::report::files::FilesStatus;
     pub use raftwright_protocol::report::host::{Host, Link, Resource};
     pub use raftwright_protocol::report::signals::{Contact, Signals};
     pub use raftwright_protocol::report::{RecentEvent, TailEntry, TailKind};
@@ -216,10 +217,10 @@ pub mod users {
 /// Optional traits that a state machine can implement, and their supporting types.
 pub mod state_machine {
     pub use raftwright_server::{
-        Admission, Answering, Authorization, Extensions, FileNeeds, FileStorage, FileWork, Index,
-        ListedFile, Maintenance, NotAdmitted, Output, Queries, Render, RepairFuture, RepairPeers,
-        RepairedFiles, Show, Space, Span, StateFile, StateFileWriter, StateFiles, StoredCheckpoint,
-        Usage, Writing,
+        Admission, Answering, Authorization, Extensions, FileNeeds, FileStats, FileStorage,
+        FileWork, Index, ListedFile, Maintenance, NotAdmitted, Output, Queries, Render,
+        RepairFuture, RepairPeers, RepairedFiles, Show, Space, Span, StateFile, StateFileWriter,
+        StateFiles, StoredCheckpoint, Usage, Writing,
     };
 
     pub use crate::workers::output::{Line, Lines};

@@ -237,6 +237,49 @@ fn add_state_machine_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     });
 }
 
+fn add_file_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let Some(files) = &status.stats.files else { return };
+    let stats = &files.stats;
+    let mut by_kind = |name, help, value_log: u64, index: u64| {
+        page.write_header(name, "gauge", help);
+        page.write_sample("{kind=\"value_log\"}", value_log);
+        page.write_sample("{kind=\"index\"}", index);
+    };
+    by_kind("store_files", "Number of store files.", stats.value_log_files, stats.index_files);
+    by_kind(
+        "store_file_bytes",
+        "Size of the store files.",
+        stats.value_log_bytes,
+        stats.index_bytes,
+    );
+
+    let help = "Bytes in the store files that no read needs anymore.";
+    page.gauge("store_dead_bytes", help, stats.dead_bytes);
+    let help = "Bytes that the LSM compactions and value-log GCs that are due have to process.";
+    page.gauge("store_debt_bytes", help, stats.debt_bytes);
+    let help = "Bytes written by LSM compaction and value-log GC.";
+    page.counter("store_rewritten_bytes_total", help, stats.rewritten_bytes);
+    let help = "Bytes of background work that writes must do per byte written; normally 0.";
+    page.gauge("store_backpressure_ratio", help, stats.backpressure_percent as f64 / 100.0);
+    let help = "Steps of background work that the applying thread had to run or wait for.";
+    page.counter("store_backpressure_steps_total", help, stats.backpressure_steps);
+
+    page.gauge(
+        "store_cache_bytes",
+        "Size of the contents of the store's cache.",
+        stats.cache_bytes,
+    );
+    page.counter("store_cache_hits_total", "Lookups that the cache served.", stats.cache_hits);
+    let help = "Pages that were read from files, except by scans of the whole store.";
+    page.counter("store_cache_misses_total", help, stats.cache_misses);
+
+    let help = "Bytes that the scrub, the background scan for corruption, has verified.";
+    page.counter("store_scrubbed_bytes_total", help, files.scrubbed_bytes);
+    let help = "Time since the scrub last finished a pass over all files; NaN before the first.";
+    let age = files.scrub_age_ms.map_or_else(|| "NaN".into(), |ms| micros_to_seconds(ms * 1000));
+    page.gauge("store_scrub_age_seconds", help, age);
+}
+
 fn add_peer_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let peers =
         || status.stats.probes.iter().map(|(id, probes)| (format!("To=\"{id:x}\""), probes));
@@ -303,6 +346,7 @@ impl MetricsPage {
         add_consensus_metrics(status, &mut self);
         add_log_metrics(status, &mut self);
         add_state_machine_metrics(status, &mut self);
+        add_file_metrics(status, &mut self);
         add_load_metrics(status, &mut self);
         add_peer_metrics(status, &mut self);
         add_server_metrics(status, &mut self);

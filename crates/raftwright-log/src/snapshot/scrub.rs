@@ -17,6 +17,8 @@ pub struct Scrub {
     /// Distance from `start` to the name of the current file. All files before it are done.
     position: u64,
     checksum: RunningChecksum,
+    /// Whether an error has made this pass skip files.
+    has_skipped: bool,
     /// The last error that kept the scrub from reading a file.
     error: Option<SnapshotError>,
 }
@@ -26,6 +28,8 @@ pub struct Scrub {
 pub struct ScrubStep {
     /// `false` if all files are done. The next step then starts over.
     pub has_more: bool,
+    /// `true` if this step has finished a pass that skipped no file because of an error.
+    pub is_full_pass: bool,
     /// Bytes that this step has verified.
     pub verified_bytes: u64,
     /// Size of all files in bytes.
@@ -38,7 +42,7 @@ impl Scrub {
     /// [`Self::take_error`].
     pub fn step(&mut self, snapshots: &Snapshots, bytes: u64) -> ScrubStep {
         let reader = open_newest(snapshots).unwrap_or_else(|error| {
-            self.error = Some(error);
+            self.skip(error);
             None
         });
         let mut ids: Vec<_> = match &reader {
@@ -63,13 +67,18 @@ impl Scrub {
                 // The file is missing, which has been recorded as corruption.
                 Err(SnapshotError::Damaged { .. }) => continue,
                 Err(error) => {
-                    self.error = Some(error);
+                    self.skip(error);
                     continue;
                 }
             };
             while self.checksum.offset < id.bytes {
                 if left == 0 {
-                    return ScrubStep { has_more: true, verified_bytes: bytes, total_bytes };
+                    return ScrubStep {
+                        has_more: true,
+                        is_full_pass: false,
+                        verified_bytes: bytes,
+                        total_bytes,
+                    };
                 }
                 let length = left.min(SECTION_BYTES_MAX as u64) as usize;
                 // A failed read is recorded as corruption.
@@ -78,7 +87,12 @@ impl Scrub {
             }
         }
         (self.position, self.checksum) = (0, RunningChecksum::default());
-        ScrubStep { has_more: false, verified_bytes: bytes - left, total_bytes }
+        let is_full_pass = !std::mem::take(&mut self.has_skipped);
+        ScrubStep { has_more: false, is_full_pass, verified_bytes: bytes - left, total_bytes }
+    }
+
+    fn skip(&mut self, error: SnapshotError) {
+        (self.has_skipped, self.error) = (true, Some(error));
     }
 
     /// Returns the last error that made the scrub skip files, unless it has been taken already.

@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod diagnosis;
+pub mod files;
 pub mod health;
 pub mod host;
 mod json;

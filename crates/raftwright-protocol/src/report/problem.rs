@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
+use super::files::FilesStatus;
 use crate::stats::{DISK_FREE_LOW, Stats, Usage};
 use crate::status::{AddressClaim, NodeStatus};
 
@@ -155,6 +156,8 @@ pub enum ProblemKind {
     Alarm,
     /// A read from the data directory has been in progress for several seconds.
     ReadHangs,
+    /// Writes have long been slowed down, because the background work on files cannot keep up.
+    Backpressure,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -276,6 +279,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         add(ProblemKind::Backup, &summary, &details);
     }
     problems.extend(find_lack_of_progress(status));
+    problems.extend(stats.files.as_ref().and_then(FilesStatus::problem));
     problems.extend(super::host::find_problems(&stats.host));
     problems
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupStatus;
+use super::files::FilesStatus;
 use super::host::Host;
 use super::problem::{MemberProblem, ProblemKind, find_problems};
 use crate::status::{MemberData, MembershipState, NodeStatus};
@@ -162,6 +163,9 @@ pub struct Stats {
     pub free_log_bytes: u64,
     /// Usage of each part of the state machine that has a size limit.
     pub usage: Vec<Usage>,
+    /// The state machine's files, or `None` if it does not keep its state in files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<FilesStatus>,
     /// All problems of this member, as found by [`complete_status`].
     pub problems: Vec<MemberProblem>,
     /// This member's view of the cluster time (the replicated clock), in milliseconds.
@@ -199,11 +203,11 @@ pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 /// Adds the runtime's metrics to a server's status. If the server is a member, also fills in its
 /// list of problems. `election_timeout` is in milliseconds.
 pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
-    // The replica has already set these three fields, so keep them.
+    // The replica has already set these fields, so keep them.
     let usage = std::mem::take(&mut status.stats.usage);
     let snapshot_error = status.stats.snapshot_error.take();
-    let cluster_time_ms = status.stats.cluster_time_ms;
-    *status.stats = Stats { usage, cluster_time_ms, snapshot_error, ..stats };
+    let Stats { cluster_time_ms, files, .. } = *status.stats;
+    *status.stats = Stats { usage, files, cluster_time_ms, snapshot_error, ..stats };
     if status.membership_state == MembershipState::Member {
         status.stats.problems = find_problems(status, election_timeout);
     }

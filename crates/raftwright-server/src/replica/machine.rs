@@ -23,6 +23,7 @@ use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
 use raftwright_protocol::payload::{CommandKey, EntryTime, Payload, time_of};
+use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
@@ -127,6 +128,8 @@ pub struct Machine {
     pub(crate) blocked_by: Option<String>,
     /// The checkpoints, background work and disk space that the files needed as of the last job.
     pub(super) file_needs: FileNeeds,
+    /// The statistics of the files as of the last job.
+    pub(super) file_stats: FileStats,
 }
 
 impl std::fmt::Debug for Machine {
@@ -175,6 +178,7 @@ impl Machine {
             base_files: Vec::new(),
             blocked_by: None,
             file_needs: FileNeeds::default(),
+            file_stats: FileStats::default(),
         }
     }
 
@@ -302,6 +306,7 @@ impl Machine {
         self.next_wake = self.apply.next_wake();
         self.was_full = self.is_full();
         self.file_needs = self.apply.file_needs();
+        self.file_stats = self.apply.file_stats().unwrap_or(self.file_stats);
         self.measure_usage();
     }
 
@@ -429,6 +434,7 @@ impl Machine {
         self.outvoted_at = other.outvoted_at;
         self.revision = other.revision;
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
+        self.file_stats = other.file_stats;
     }
 
     /// Copies the current state for a snapshot. `position` is the last applied entry with the
@@ -610,6 +616,7 @@ impl Machine {
         applied: &mut Vec<AppliedEntry>,
         lines: &mut Vec<(Index, Vec<Show>)>,
     ) -> Result<(), Halt> {
+        self.prefetch(entries);
         for entry in entries {
             let Entry { index, term, .. } = *entry;
             let mut output = Output::new(index > self.shown);
@@ -622,6 +629,19 @@ impl Machine {
             }
         }
         Ok(())
+    }
+
+    /// Lets a state machine with files start the disk reads for the commands in `entries`.
+    fn prefetch(&self, entries: &[Entry]) {
+        if entries.is_empty() || self.persistence() != Persistence::Files {
+            return;
+        }
+        let command = |entry: &Entry| match Payload::decode(entry.kind, &entry.payload) {
+            Ok(Payload::Command { bytes, .. }) => Some(bytes),
+            // Applying an invalid entry reports the error.
+            Ok(_) | Err(_) => None,
+        };
+        self.apply.prefetch(&mut entries.iter().filter_map(command));
     }
 
     /// Applies the next log entry. Returns the response to the request that proposed it, if there

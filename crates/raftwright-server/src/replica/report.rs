@@ -75,6 +75,7 @@ impl Replica {
             cluster: None,
             stats: Box::new(fill!(Stats {
                 usage,
+                files: self.files_status(),
                 cluster_time_ms: self.clock.cluster_time(),
                 snapshot_error: self.snapshots.error.clone(),
             })),

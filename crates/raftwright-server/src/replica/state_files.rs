@@ -8,6 +8,8 @@
 use raftwright_core::Time;
 use raftwright_log::ScrubStep;
 use raftwright_log::disk_budget::reserve_with_spares;
+use raftwright_protocol::fill;
+use raftwright_protocol::report::files::FilesStatus;
 
 use super::Replica;
 use crate::state_machine::Persistence;
@@ -32,6 +34,12 @@ const SCRUB_PAUSE_MAX_MS: u64 = 10_000;
 /// store is verified within seconds after startup.
 const FIRST_SCRUB_STEPS: u32 = 16;
 
+/// [Backpressure](crate::FileStats::backpressure_percent) counts as strong from when it reaches the
+/// first percentage until it falls below the second. It fluctuates with every flush, so a single
+/// threshold would never be exceeded for long. Writes at full speed can cause a few hundred percent.
+const STRONG_BACKPRESSURE_BEGINS: u64 = 1600;
+const STRONG_BACKPRESSURE_ENDS: u64 = 800;
+
 /// Decides when work on the state machine's files runs.
 #[derive(Debug, Default)]
 pub(super) struct FileScheduler {
@@ -46,6 +54,12 @@ pub(super) struct FileScheduler {
     scrub_at: Option<Time>,
     /// Number of scrub steps that may still follow the shortest pause.
     first_scrub_steps: u32,
+    /// Bytes that the scrub has verified.
+    scrubbed_bytes: u64,
+    /// When the scrub last finished a pass over all files.
+    scrubbed_at: Option<Time>,
+    /// Since when the backpressure has been strong, if it is.
+    backpressure_since: Option<Time>,
     /// Time of the replica's last step.
     last_step: Time,
 }
@@ -67,7 +81,20 @@ impl FileScheduler {
         self.needs_refresh = true;
     }
 
+    fn note_backpressure(&mut self, now: Time, percent: u64) {
+        if percent >= STRONG_BACKPRESSURE_BEGINS {
+            self.backpressure_since.get_or_insert(now);
+        } else if percent < STRONG_BACKPRESSURE_ENDS {
+            self.backpressure_since = None;
+        }
+    }
+
     fn note_scrub_step(&mut self, now: Time, step: ScrubStep) {
+        self.scrubbed_bytes += step.verified_bytes;
+        if step.is_full_pass {
+            self.scrubbed_at = Some(now);
+        }
+
         let first_steps = &mut self.first_scrub_steps;
         *first_steps = if step.has_more { first_steps.saturating_sub(1) } else { 0 };
         let steps_per_pass = step.total_bytes.div_ceil(SCRUB_BYTES).max(1);
@@ -104,6 +131,7 @@ impl Replica {
     /// Starts the background work and the scrub step that are due.
     pub(super) fn schedule_file_work(&mut self, now: Time) {
         self.file_scheduler.last_step = now;
+        self.file_scheduler.note_backpressure(now, self.machine.file_stats.backpressure_percent);
         // A blocked state machine does not stop the scrub, which may find more files to repair.
         if self.jobs.has_halted() || self.diverged_at.is_some() {
             return;
@@ -121,6 +149,29 @@ impl Replica {
         {
             self.ready.file_jobs.push(SnapshotJob::Scrub);
         }
+    }
+
+    /// Asks the state machine again what its files need, because that has changed without a command.
+    pub fn refresh_file_needs(&mut self, now: Time) {
+        self.begin_call(now);
+        self.file_scheduler.needs_refresh = true;
+    }
+
+    /// Returns the state of the files as of the last step, or `None` if the state is not in files.
+    pub(super) fn files_status(&self) -> Option<FilesStatus> {
+        if self.persistence() != Persistence::Files {
+            return None;
+        }
+        let scheduler = &self.file_scheduler;
+        let age = |since: Time| scheduler.last_step.max(since) - since;
+        // Reads change the statistics of the cache without a job.
+        let current = self.idle_machine().and_then(|machine| machine.apply.file_stats());
+        Some(fill!(FilesStatus {
+            stats: current.unwrap_or(self.machine.file_stats),
+            backpressure_ms: scheduler.backpressure_since.map_or(0, age),
+            scrubbed_bytes: scheduler.scrubbed_bytes,
+            scrub_age_ms: scheduler.scrubbed_at.map(age),
+        }))
     }
 
     /// Handles a finished step of background work, and schedules the next.
@@ -151,8 +202,7 @@ mod tests {
 
     /// Returns how many minutes the scrub pauses in one pass over `gib` GiB.
     fn minutes_per_pass(gib: u64) -> u64 {
-        let step =
-            ScrubStep { has_more: true, verified_bytes: SCRUB_BYTES, total_bytes: gib << 30 };
+        let step = ScrubStep { has_more: true, total_bytes: gib << 30, ..ScrubStep::default() };
         let mut scheduler = FileScheduler::default();
         scheduler.note_scrub_step(Time(0), step);
         scheduler.scrub_at.unwrap().0 * (step.total_bytes / SCRUB_BYTES) / 60_000

@@ -9,6 +9,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::{Access, Permissions, Scope};
 
@@ -241,6 +242,8 @@ pub struct Extensions<M: StateMachine> {
     pub(super) checks_checkpoints: bool,
     pub(super) open_checkpoint: OpenCheckpoint<M>,
     pub(super) file_needs: fn(&M) -> FileNeeds,
+    pub(super) file_stats: fn(&M) -> FileStats,
+    pub(super) prefetch: fn(&M, &Bytes),
     pub(super) adds_data: fn(&M::Command) -> bool,
 }
 
@@ -281,6 +284,8 @@ impl<M: StateMachine> Extensions<M> {
         },
         open_checkpoint: |_, _, _| Err(io::ErrorKind::Unsupported.into()),
         file_needs: |_| FileNeeds::default(),
+        file_stats: |_| FileStats::default(),
+        prefetch: |_, _| {},
         adds_data: |_| true,
         checks_checkpoints: false,
     };
@@ -366,6 +371,8 @@ impl<M: StateMachine> Extensions<M> {
             restore: M::restore_checkpoint,
             open_checkpoint: M::open_checkpoint,
             file_needs: M::file_needs,
+            file_stats: M::file_stats,
+            prefetch: M::prefetch,
             adds_data: M::adds_data,
             checks_checkpoints: M::CHECKS_CHECKPOINTS,
             ..self

@@ -4,7 +4,9 @@ use std::fmt;
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::report::files::FileStats;
 
 use super::{Snapshot, StateMachine, StoredCheckpoint};
 
@@ -74,6 +76,20 @@ pub trait FileStorage: StateMachine {
     /// background work. In each case it calls [`Maintenance::reclaim`](super::Maintenance::reclaim)
     /// first.
     fn file_needs(&self) -> FileNeeds;
+
+    /// Returns statistics for the member's status and metrics. Must be fast, because the server
+    /// calls this as often as [`Self::file_needs`].
+    fn file_stats(&self) -> FileStats {
+        FileStats::default()
+    }
+
+    /// Starts the disk reads that applying the encoded command will need. The server calls this for
+    /// all commands of a batch before it applies the first, so that their reads overlap.
+    ///
+    /// This is only a hint. The command may be invalid, and may never be applied.
+    fn prefetch(&self, command: &Bytes) {
+        let _ = command;
+    }
 
     /// Returns `true` if the command may add data. Such a command must leave
     /// [`FileNeeds::reserved_bytes`] of disk space free.

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::users::Permissions;
 
@@ -114,6 +115,13 @@ pub trait DynStateMachine: Send {
 
     /// Reports whether the state machine needs a checkpoint, disk space or background work.
     fn file_needs(&self) -> FileNeeds;
+
+    /// See [`FileStorage::file_stats`](super::FileStorage::file_stats). Returns `None` if the state
+    /// is locked.
+    fn file_stats(&self) -> Option<FileStats>;
+
+    /// Calls [`FileStorage::prefetch`](super::FileStorage::prefetch) for each command.
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = Bytes>);
 
     /// Returns `true` if the command may add data.
     fn adds_data(&self, command: &Bytes) -> bool;
@@ -474,6 +482,17 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
 
     fn file_needs(&self) -> FileNeeds {
         (M::EXTENSIONS.file_needs)(&self.state.read())
+    }
+
+    fn file_stats(&self) -> Option<FileStats> {
+        self.state.try_read().map(|state| (M::EXTENSIONS.file_stats)(&state))
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = Bytes>) {
+        let state = self.state.read();
+        for command in commands {
+            (M::EXTENSIONS.prefetch)(&state, &command);
+        }
     }
 
     fn adds_data(&self, command: &Bytes) -> bool {

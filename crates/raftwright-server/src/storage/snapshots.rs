@@ -291,6 +291,7 @@ impl SnapshotWorker {
         match work.step() {
             Ok(()) => Ok(false),
             Err(error) if is_full(&error) || lacks_descriptors(&error) => Ok(true),
+            // The corruption explains the error, and is reported and repaired separately.
             Err(_) if self.snapshots.state_files().damage().is_some() => Ok(true),
             Err(error) => Err(file_error(&self.snapshots, error)),
         }

@@ -20,7 +20,7 @@ pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String 
         );
         page.gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "Bytes in use. Equal to the total size, because the store has no free pages.",
+            "Bytes in use. Equal to the total size, which does not count dead bytes.",
             map.bytes,
         );
         page.gauge(
@@ -75,6 +75,7 @@ mod tests {
         let mut status = NodeStatus::default();
         status.stats.probes.insert(1, Default::default());
         status.stats.certificate_seconds = Some(1);
+        status.stats.files = Some(Default::default());
         status.stats.backup.get_or_insert_default().lag_ms = Some(1);
         let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false };
         status.stats.usage = vec![usage("text log"), usage("map")];

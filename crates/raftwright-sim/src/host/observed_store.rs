@@ -21,9 +21,9 @@ use raftwright_core::LogId;
 use raftwright_log::Disk;
 use raftwright_protocol::stats::Usage;
 use raftwright_server::{
-    Admission, Authorization, Entry, Extensions, FileNeeds, FileStorage, Hosted, Index, ListedFile,
-    Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles, StateMachine, StateView,
-    StoredCheckpoint,
+    Admission, Authorization, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Index,
+    ListedFile, Maintenance, NotAdmitted, Permissions, Queries, Snapshot, StateFiles, StateMachine,
+    StateView, StoredCheckpoint,
 };
 use raftwright_store::{
     Answer, Keys, LEASE_FORMAT, Limits, Messages, Query, Range, Refusal, Retention, Storage, Store,
@@ -444,6 +444,14 @@ impl FileStorage for ObservedStore {
 
     fn file_needs(&self) -> FileNeeds {
         lock(&self.state).store.file_needs()
+    }
+
+    fn file_stats(&self) -> FileStats {
+        lock(&self.state).store.file_stats()
+    }
+
+    fn prefetch(&self, command: &Bytes) {
+        lock(&self.state).store.prefetch(command);
     }
 
     fn adds_data(command: &Bytes) -> bool {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raftwright_server::{FileNeeds, FileWork, NotAdmitted};
+use raftwright_server::{FileNeeds, FileStats, FileWork, NotAdmitted};
 
 use super::MvccMap;
 use super::cost::txn_in;
@@ -20,39 +20,6 @@ use super::flusher::Flusher;
 use crate::command::parse_single_put;
 use crate::lsm::FileStatus;
 use crate::{Keys, Op, Txn};
-
-/// Measurements of the key-value store's files and cache on one member.
-///
-/// The counters start at 0 when the server starts. All fields are 0 for a store without files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FileStats {
-    /// Number of value-log files.
-    pub value_log_files: u64,
-    /// Number of index files.
-    pub index_files: u64,
-    /// Size of the value-log files in bytes.
-    pub value_log_bytes: u64,
-    /// Size of the index files in bytes.
-    pub index_bytes: u64,
-    /// Size in bytes of the records in the value log that no read can see any more.
-    pub dead_bytes: u64,
-    /// Size in bytes of the index files and the dead records that are due for LSM compaction or
-    /// value-log GC.
-    pub debt_bytes: u64,
-    /// How much background work the applying thread does per byte that it writes, in percent. It is
-    /// 0 unless the background thread is behind or the disk is nearly full.
-    pub backpressure_percent: u64,
-    /// Counts the steps of background work that the applying thread has run.
-    pub backpressure_steps: u64,
-    /// Counts the bytes that LSM compaction and value-log GC have written.
-    pub rewritten_bytes: u64,
-    /// Size of the pages and records in the cache, in bytes.
-    pub cache_bytes: u64,
-    /// Counts the pages and records that were found in the cache.
-    pub cache_hits: u64,
-    /// Counts the pages that were read from files, except by scans of the whole store.
-    pub cache_misses: u64,
-}
 
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
 fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {

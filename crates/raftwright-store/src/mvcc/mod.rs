@@ -113,7 +113,6 @@ use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
 pub(crate) use checkpoint::open_for_repair;
-pub use disk::FileStats;
 pub(crate) use flusher::CheckpointFiles;
 use flusher::Flusher;
 pub use history::KeyChange;

@@ -210,6 +210,9 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::LowDescriptors => "raise the limit (ulimit -n), or let clients share connections",
         Kind::Starved => "check the CPU limit, the load and the swapping of the member's host",
         Kind::SlowStateMachine => "find the slow requests with raft top, and check the CPU load",
+        Kind::Backpressure => {
+            "write less, or give the member more CPU time, a faster disk or more free disk space"
+        }
         Kind::Certificate => "overwrite the certificate file with a new certificate",
         Kind::Backup => "check the backup target, and the backup settings of all members",
         Kind::Unknown | Kind::BeingReplaced => "check again in a moment",

@@ -2,17 +2,19 @@
 //! and how a leader's snapshot is installed.
 
 use std::io;
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Term};
 use raftwright_log::{Kind, ListedFile, SnapshotInfo, StateFiles};
+use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::wire::SnapshotAnswer;
-use raftwright_protocol::{Answer, Consistency, Reason, Refusal, Request, fill};
+use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
-    DynStateMachine, Entry, Extensions, FileNeeds, FileStorage, Hosted, Snapshot, StateMachine,
-    decode_response,
+    DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Snapshot,
+    StateMachine, decode_response,
 };
 
 use super::fixture::{
@@ -286,9 +288,10 @@ fn a_failed_snapshot_is_tried_again_later() {
 
 // ---- compaction of the log --------------------------------------------------------------------
 
-/// A state machine whose reported file size is the length of its last command.
+/// A state machine that reports the length of its last command as its need for space and as its
+/// backpressure. It also records the prefetched commands.
 #[derive(Default)]
-struct InFiles(u64);
+struct InFiles(u64, Mutex<Vec<Bytes>>);
 
 impl StateMachine for InFiles {
     const NAME: &str = "in-files";
@@ -297,6 +300,7 @@ impl StateMachine for InFiles {
     type Response = Bytes;
 
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
+        assert!(self.1.lock().unwrap().contains(&entry.command), "every command is prefetched");
         self.0 = entry.command.len() as u64;
         Ok(Bytes::new())
     }
@@ -325,6 +329,18 @@ impl FileStorage for InFiles {
         FileNeeds { reserved_bytes: self.0, ..FileNeeds::default() }
     }
 
+    fn file_stats(&self) -> FileStats {
+        FileStats {
+            backpressure_percent: 100 * self.0,
+            debt_bytes: self.0 << 20,
+            ..FileStats::default()
+        }
+    }
+
+    fn prefetch(&self, command: &Bytes) {
+        self.1.lock().unwrap().push(command.clone());
+    }
+
     fn adds_data(_: &Bytes) -> bool {
         false
     }
@@ -344,6 +360,38 @@ fn the_log_keeps_no_spares_for_a_state_whose_files_were_all_deleted() {
         fixture.snapshot();
         assert_eq!(fixture.compaction().map(|done| done.spare_bytes), Some(0));
     }
+}
+
+#[test]
+fn only_strong_and_lasting_backpressure_is_a_problem() {
+    static COMMAND: [u8; 100] = [0; 100];
+    let state = Box::new(Hosted::new(InFiles::default));
+    let machine = Machine::new(state, Index(0), initial_members());
+    let mut fixture = Fixture::of(machine, Limits::default());
+    fixture.lead();
+    let session = fixture.session();
+    let mut sequence = 0;
+    // Returns the problem after the backpressure has been `factor` times 100% for `seconds`.
+    let mut problem_after = |factor: usize, seconds: u64| {
+        sequence += 1;
+        fixture.ask(write(session, sequence, &COMMAND[..factor]));
+        fixture.persisted();
+        let last = fixture.replica.raft().last_log_id().index.0;
+        fixture.matched(N2, last);
+        for _ in 0..seconds * 100 {
+            fixture.now += 10;
+            fixture.matched(N2, last);
+        }
+        let mut status = fixture.replica.status();
+        complete_status(&mut status, Stats::default(), 1000);
+        status.stats.problem(ProblemKind::Backpressure).map(ToString::to_string)
+    };
+    for (factor, seconds) in [(9, 70), (100, 50), (4, 1), (16, 50)] {
+        assert_eq!(problem_after(factor, seconds), None, "{factor} for {seconds} s");
+    }
+    let problem = problem_after(9, 20).expect("a problem");
+    assert!(problem.ends_with("LSM compaction and value-log GC are 9 MiB behind"), "{problem}");
+    assert_eq!(problem_after(0, 1), None);
 }
 
 #[test]
