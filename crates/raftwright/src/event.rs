@@ -106,6 +106,8 @@ pub(crate) enum NodeRequest {
     AwaitCommit { index: Index, timeout: u64, committed: tokio::sync::oneshot::Sender<()> },
     /// Reply with the snapshots in the data directory.
     Snapshots(tokio::sync::oneshot::Sender<Option<raftwright_log::Snapshots>>),
+    /// Ask the state machine again what its files need.
+    RefreshFileNeeds,
     /// Transfer leadership, if this node is the leader.
     HandOver,
     /// Transfer leadership, if this node is the leader, and then stop.

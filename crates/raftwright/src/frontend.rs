@@ -169,6 +169,10 @@ pub trait Frontend<M: StateMachine>: Sized {
     /// shutdown, before it disconnects its own clients.
     fn hand_over(&self);
 
+    /// Makes the node call [`file_needs`](crate::state_machine::FileStorage::file_needs) again. Use
+    /// it after starting work on the files without a command, such as a manual compaction.
+    fn refresh_file_needs(&self);
+
     /// Handles a request that arrived through a [`Tunnel`], with the permissions of this handle's
     /// user.
     ///
@@ -256,6 +260,10 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 
     fn hand_over(&self) {
         self.shared.send(NodeRequest::HandOver);
+    }
+
+    fn refresh_file_needs(&self) {
+        self.shared.send(NodeRequest::RefreshFileNeeds);
     }
 
     fn relay(&self, secret: u128, request: &[u8]) -> Result<Pending<Bytes>, ClientError> {

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::{ask, open};
-use raftwright_testkit::e2e::health::metric;
+use raftwright_testkit::e2e::health::{get, metric};
 use raftwright_testkit::e2e::http2::{Http2, RST_STREAM, field};
 use raftwright_testkit::e2e::leases::{start, wait_until};
 use raftwright_testkit::e2e::{Cluster, Ended, raft, run, shell};
@@ -265,6 +265,46 @@ fn backups_and_a_recovery_have_the_keys_of_the_files() {
     assert!(damage(&cluster.test_dir.join("own.snap"), "<dead0>"));
     command(&cluster, "backup inspect own.snap").exits(7);
     command(&cluster, "backup restore own.snap --data-dir other --listen :1").exits(7);
+}
+
+#[test]
+fn defragmentation_frees_dead_data_and_the_metrics_show_it() {
+    let mut cluster = on_disk(1);
+    let port = start(&mut cluster)[0];
+    let value_of = |name: &str| -> f64 {
+        let page = get(port, "/metrics").1;
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("no {name} in {page}")).parse().expect("a number")
+    };
+    // So little becomes dead that the value-log GC would leave it alone.
+    let mut all = pairs(0..100, "a", 2_000);
+    put_all(port, &all, 0);
+    all.splice(..10, pairs(0..10, "b", 2_000));
+    put_all(port, &all[..10], 0);
+    // The values that the compacted revision itself has replaced remain part of the history.
+    let revision = put_all(port, &[("other".into(), "key".into())], 0);
+    ask(port, "kv/compaction", &json!({ "revision": revision }).to_string());
+    let is_on_disk = |text: &str| {
+        let files = fs::read_dir(cluster.servers[0].dir().join("member/snap")).expect("a folder");
+        // The server may delete a file in the meantime.
+        let mut contents = files.filter_map(|file| fs::read(file.expect("a name").path()).ok());
+        contents.any(|bytes| bytes.windows(text.len()).any(|it| it == text.as_bytes()))
+    };
+    at_member(&cluster, 0, "backup snapshot").exits(0);
+    assert!(is_on_disk("<a5>"));
+
+    let response = ask(port, "maintenance/defragment", "{}");
+    assert!(response["error"].is_null(), "{response}");
+    assert!(!is_on_disk("<a5>") && is_on_disk("<b5>"));
+    assert!(list(port, json!({})) == all);
+    assert!(value_of("raft_store_dead_bytes") < 2_000.0);
+    assert!(value_of("raft_store_file_bytes{kind=\"value_log\"}") > 200_000.0);
+    assert!(value_of("raft_store_rewritten_bytes_total") > 0.0);
+    assert!(value_of("raft_store_cache_misses_total") > 0.0);
+    wait_until("the scrub has read the files", || {
+        value_of("raft_store_scrubbed_bytes_total") > 0.0
+            && value_of("raft_store_scrub_age_seconds") >= 0.0
+    });
 }
 
 #[test]

@@ -580,6 +580,11 @@ impl<'a> Reactor<'a> {
                 // The caller may have stopped waiting.
                 let _sent = answer.send(self.dir.snapshots());
             }
+            NodeRequest::RefreshFileNeeds => {
+                if let Some(member) = self.server.member_mut() {
+                    member.refresh_file_needs(now);
+                }
+            }
             NodeRequest::HandOver => {
                 if let Some(member) = self.server.member_mut() {
                     member.hand_over(now);

@@ -1,4 +1,5 @@
-//! The Maintenance service: alarms, status, key hashes, snapshots and leadership transfer.
+//! The Maintenance service: alarms, status, defragmentation, key hashes, snapshots and leadership
+//! transfer.
 //!
 //! A `NOSPACE` alarm is active while writes fail with "database space exceeded". There are three
 //! possible causes:
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::message::Message;
 use crate::messages::alarm_request::AlarmAction;
@@ -44,6 +45,9 @@ pub const ETCD_VERSION: &str = "3.7.0";
 /// How long to wait for the leader's alarms in calls that must also work without a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How often to check whether a defragmentation has finished.
+const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
+
 /// An alarm's type, and the ID of the member that it applies to.
 type Alarm = (AlarmType, u64);
 
@@ -57,12 +61,7 @@ impl MaintenanceService<'_> {
         Ok(match method {
             Method::Alarm => encode(&self.alarm(decode(request)?).await?),
             Method::Status => encode(&self.status(decode(request)?).await?),
-            // There is nothing to do, because the store reclaims space automatically. etcd's
-            // response is also empty.
-            Method::Defragment => {
-                let DefragmentRequest {} = decode(request)?;
-                encode(&DefragmentResponse { header: None })
-            }
+            Method::Defragment => encode(&self.defragment(decode(request)?).await?),
             Method::Hash => encode(&self.hash_newest(decode(request)?).await?),
             Method::HashKV => encode(&self.hash(decode(request)?).await?),
             Method::MoveLeader => encode(&self.move_leader(decode(request)?).await?),
@@ -149,6 +148,8 @@ impl MaintenanceService<'_> {
         let status = self.etcd.node.status().await?;
         let (bytes, quota) = StoreStatus::decode(&status.stats.usage)
             .map_or((0, 0), |store| (store.map.bytes, store.map.bytes_max));
+        // Both sizes leave out the dead bytes, as the quota does. Otherwise tools would warn about
+        // the quota too early, and keep defragmenting a store that reclaims its space by itself.
         // etcd's database file is never empty, and clients treat a size of zero as a missing field.
         let bytes = bytes.max(1);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
@@ -174,6 +175,20 @@ impl MaintenanceService<'_> {
             downgrade_info: Some(DowngradeInfo {}),
             messages,
         })
+    }
+
+    /// Removes all dead data from this member's files, and returns when their space is free. Reads
+    /// and writes continue meanwhile. If the client gives up, the work still finishes.
+    async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+        self.etcd.read_own(Store::defragment).await?;
+        self.etcd.own.refresh_file_needs();
+        while self.etcd.read_own(Store::is_defragmenting).await? {
+            sleep(DEFRAGMENT_POLL).await;
+        }
+        // The old files are deleted only after the last checkpoint has been written.
+        self.etcd.own.snapshot().await?;
+        // etcd's response is also empty.
+        Ok(DefragmentResponse { header: None })
     }
 
     /// Transfers leadership from this member to another voter.

@@ -476,6 +476,11 @@ impl Member {
         self.space.request_check(&mut self.actions);
     }
 
+    /// See [`Replica::refresh_file_needs`].
+    pub fn refresh_file_needs(&mut self, now: Time) {
+        self.replica.refresh_file_needs(now);
+    }
+
     /// Starts a leadership transfer if this member is the leader.
     pub fn hand_over(&mut self, now: Time) {
         self.replica.give_up_leadership(now);
