@@ -76,9 +76,11 @@ impl Cluster {
         };
         let ids_before = ids(self);
 
+        // A file that is deleted on all members survives only where it is open.
+        let are_all_open = self.world.settings.open_files_max.is_none();
         match random.below(6) {
-            0 => self.lose_files_everywhere(&hosts, Loss::StateFiles),
-            1 => self.lose_files_everywhere(&hosts, Loss::Directory),
+            0 if are_all_open => self.lose_files_everywhere(&hosts, Loss::StateFiles),
+            1 if are_all_open => self.lose_files_everywhere(&hosts, Loss::Directory),
             2 => self.lose_files_everywhere(&hosts, Loss::Ends),
             _ => self.corrupt_files_everywhere(&hosts, random),
         }
