@@ -64,6 +64,17 @@ pub(crate) struct Message {
     /// Memory in bytes that is needed to find those records, for example to sort them.
     working_bytes: usize,
     pub(crate) kind: Kind,
+    /// Set if this is only a part of a response on a stream.
+    pub(crate) piece: Option<Piece>,
+}
+
+/// The place of a message in a watch response that is too large to hold in memory. Every piece has
+/// at least one event, and only the first has other fields.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Piece {
+    pub(crate) is_first: bool,
+    /// The encoded length of all later pieces, in bytes.
+    pub(crate) later_len: usize,
 }
 
 /// The kind of call that a response belongs to. It determines what happens if the response does not
@@ -165,10 +176,27 @@ fn len_with_value(record: &Record, value: usize) -> usize {
         + if value > 0 { field_len(value) } else { 0 }
 }
 
-fn event_len(KeyChange { record, before }: &KeyChange) -> usize {
+fn event_len(event: &KeyChange) -> usize {
+    len_with_previous_value(event, 0)
+}
+
+/// Returns the encoded length of an event whose previous value lacks `omitted` bytes.
+fn len_with_previous_value(KeyChange { record, before }: &KeyChange, omitted: usize) -> usize {
     let kind = if record.is_deleted() { DELETION.len() } else { 0 };
-    let records = [record].into_iter().chain(before);
-    kind + records.map(|record| field_len(record_len(record, true))).sum::<usize>()
+    let before_len =
+        |before: &Record| field_len(len_with_value(before, before.value().len() + omitted));
+    kind + field_len(record_len(record, true)) + before.as_ref().map_or(0, before_len)
+}
+
+/// Returns the length that `events` take in a response. `omitted_lengths` has the length of each
+/// previous value that has not been read, or is empty.
+pub(crate) fn events_len(events: &[KeyChange], omitted_lengths: &[usize]) -> usize {
+    let omitted = omitted_lengths.iter().copied().chain(std::iter::repeat(0));
+    events
+        .iter()
+        .zip(omitted)
+        .map(|(event, len)| field_len(len_with_previous_value(event, len)))
+        .sum()
 }
 
 /// Returns the total and the maximum encoded length of fields with the given payload lengths.
@@ -351,11 +379,17 @@ impl Message {
         self.prepend(head)
     }
 
-    /// Prepends the 5-byte gRPC frame header: the compression flag and the length.
+    /// Prepends the 5-byte gRPC frame header: the compression flag and the length. The pieces of a
+    /// response share one frame.
     pub(crate) fn into_frame(self) -> Self {
+        let later_len = match self.piece {
+            Some(Piece { is_first: false, .. }) => return self,
+            Some(Piece { later_len, .. }) => later_len,
+            None => 0,
+        };
         let mut head = Vec::with_capacity(5);
         head.put_u8(0);
-        head.put_u32(self.len as u32);
+        head.put_u32((self.len + later_len) as u32);
         self.prepend(head)
     }
 

@@ -303,6 +303,9 @@ probes! {
     WatchFromFuture "watch from a future revision"
         "a watch started at a revision that the member had not reached yet",
     WatchBehind "watch behind the feed" "a lagging watch read changes from the store's history",
+    WatchSharesPass "watch shares a pass" "a lagging watch read changes from a shared block",
+    WatchInPieces "watch reads a revision in pieces"
+        "the changes of one revision did not fit into one read",
     WatchReadsSnapshot "watch reads a snapshot"
         "a watch read changes that the member had received in a snapshot",
     WatchCompacted "watch compacted"

@@ -76,6 +76,7 @@ use raftwright_server::disk_budget::reserve_for_import;
 use retention::RevisionTimes;
 use snapshot::StoreSnapshot;
 use standby::{Standby, Step};
+use watch::watcher::{ChangeLimits, ChangeReader, Selection};
 
 pub use command::answer::{ANSWER_BYTES_MAX, Answer, Done, FORMAT, Found, LeaseTtl, Query};
 pub use command::compare::{Compare, CompareOp, Test};
@@ -290,8 +291,8 @@ impl Store {
     /// list is complete.
     ///
     /// A revision is never split. The result contains as many revisions as fit into `bytes_max`,
-    /// but at least one, and one call scans at most a few thousand revisions. This method may block
-    /// on disk I/O, so a server reads from a [view](Self::changes_view) instead.
+    /// but at least one, however large it is. This method may block on disk I/O, so a server uses a
+    /// [`watcher::ChangeReader`] instead.
     ///
     /// # Errors
     /// Returns [`Refusal::Compacted`] if the changes have been compacted and this member does not
@@ -302,10 +303,23 @@ impl Store {
         after: u64,
         bytes_max: u64,
     ) -> Result<(Vec<KeyChange>, u64), Refusal> {
-        Ok(self.changes_view(after)?.changes(keys, after, bytes_max, true, ReadMode::Blocking)?)
+        let view = self.changes_view(after)?;
+        let selection = Selection { has_previous: true, ..Selection::of(keys.clone()) };
+        let limits = ChangeLimits::of_bytes(usize::try_from(bytes_max).unwrap_or(usize::MAX));
+        let mut reader = ChangeReader::new(&selection, after);
+        let mut changes = Vec::new();
+        loop {
+            let batch = reader.read(&view, limits, ReadMode::Blocking)?;
+            let is_whole = batch.is_whole();
+            changes.extend(batch.changes);
+            reader = batch.rest;
+            if is_whole && (!changes.is_empty() || reader.after() >= view.revision()) {
+                return Ok((changes, reader.after().max(after)));
+            }
+        }
     }
 
-    /// Returns a view for reading the [changes](ReadView::changes) after the revision `after`.
+    /// Returns a view for reading the [changes](watcher::ChangeReader) after the revision `after`.
     ///
     /// # Errors
     /// The same as for [`Self::changes`].

@@ -10,8 +10,8 @@
 //! 4. The handler builds the response, which the transport sends as gRPC or JSON.
 //!
 //! [`Etcd::start`] also spawns three background tasks. The first tracks this member's health. The
-//! second copies each change from the store into the [`Feed`], from which all watchers read. The
-//! third updates gauges and releases old history once per second.
+//! second copies each change from the store into the [`Feed`], from which all watchers read, and runs
+//! the [`SharedPass`]. The third updates gauges and releases old history once per second.
 
 mod admin;
 pub(crate) mod auth;
@@ -41,10 +41,8 @@ use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, UserId};
-use raftwright_store::watcher::EventBatch;
-use raftwright_store::{
-    ANSWER_BYTES_MAX, Answer, Command, Keys, ReadError, ReadView, Refusal, Store,
-};
+use raftwright_store::watcher::{ChangeLimits, ChangeReader, EventBatch, KeySet};
+use raftwright_store::{Answer, Command, Keys, ReadError, ReadView, Refusal, Store};
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::sleep;
@@ -74,7 +72,8 @@ use crate::services::long_responses::LongResponses;
 use crate::services::maintenance::MaintenanceService;
 use crate::services::maintenance::snapshot::SNAPSHOTS_MAX;
 use crate::services::request_limits::OPERATION_BYTES;
-use crate::services::watch::feed::Feed;
+use crate::services::watch::feed::{Feed, shared_limits};
+use crate::services::watch::shared_pass::SharedPass;
 use crate::source::Sources;
 use crate::status::{Code, Status};
 use crate::top::{ClientName, Collector, Recorder, Recording};
@@ -152,6 +151,8 @@ pub struct Shared {
     pub(crate) options: ApiOptions,
     /// The feed has read all changes up to and including this revision.
     feed_revision: Sender<u64>,
+    /// Reads the history once for all watchers of wide ranges that are behind the feed.
+    shared_pass: SharedPass,
     /// Batches the lease renewals of all clients.
     pub(crate) renewals: Renewals,
     /// A rate-limited log of rejected calls and connections.
@@ -189,6 +190,13 @@ impl Shared {
     pub(crate) fn feed(&self) -> MutexGuard<'_, Feed> {
         locked(&self.feed)
     }
+}
+
+/// What the feed has read from the store.
+enum NewChanges {
+    Whole(EventBatch),
+    /// The next revision is too large for the feed. These are its lowest and its highest key.
+    Bounds(Vec<u8>, Vec<u8>),
 }
 
 /// The replication lag of a standby cluster behind its source cluster.
@@ -239,6 +247,7 @@ impl Etcd {
             phase: Sender::new(Phase::Open),
             feed: Mutex::new(Feed::new(node.budget().bytes_max())),
             feed_revision: Sender::new(0),
+            shared_pass: SharedPass::new(node.budget().account()),
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             refusals: Arc::default(),
@@ -305,14 +314,20 @@ impl Etcd {
         // Load the users now, because the state machine may be busy when the first call arrives.
         self.wait_for_users().await;
 
-        let mut version = 0;
-        loop {
-            match self.update_feed(version).await {
-                Ok(newer) => version = newer,
-                // The node reports why it has stopped, and the diagnosis why it cannot read.
-                Err(_) if self.node.has_ended() => return,
-                Err(_) => sleep(RETRY_PAUSE).await,
+        let follow = async {
+            let mut version = 0;
+            loop {
+                match self.update_feed(version).await {
+                    Ok(newer) => version = newer,
+                    // The node reports why it has stopped, and the diagnosis why it cannot read.
+                    Err(_) if self.node.has_ended() => return,
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
             }
+        };
+        tokio::select! {
+            () = follow => {}
+            () = self.run_shared_pass() => {}
         }
     }
 
@@ -329,9 +344,9 @@ impl Etcd {
                 store.hold_changes(after);
                 // Without watchers, only the revision is needed.
                 let view = has_watchers.then(|| store.changes_view(after));
-                (view, store.revision(), store.oldest_revision(), store.replaced_revisions())
+                (view, store.revision(), store.replaced_revisions())
             };
-            let (view, revision, oldest, generation) = self.read_own(read).await?;
+            let (view, revision, generation) = self.read_own(read).await?;
             let changes = match view {
                 Some(view) => Some(self.read_all_changes(view, after).await),
                 None => None,
@@ -346,11 +361,17 @@ impl Etcd {
                     self.feed().begin_generation(generation, revision);
                     (revision, 0)
                 }
-                Some(Ok((changes, through))) => (through, self.feed().push(changes, through)),
-                // The history no longer contains these changes, or there are too many of them.
-                Some(Err(ReadError::Refused(Refusal::Compacted { oldest: first }))) => {
-                    self.feed().restart(oldest.max(first));
-                    (oldest.max(first), 0)
+                Some(Ok(NewChanges::Whole((changes, through)))) => {
+                    (through, self.feed().push(changes, through))
+                }
+                Some(Ok(NewChanges::Bounds(first, last))) => {
+                    self.feed().skip_revision(&first, &last);
+                    (after + 1, 0)
+                }
+                // The history no longer contains these changes.
+                Some(Err(ReadError::Refused(Refusal::Compacted { oldest }))) => {
+                    self.feed().restart(oldest);
+                    (oldest, 0)
                 }
                 // The read failed. Skip the changes, so that each watcher tries to read them from
                 // the store and reports the error to its client.
@@ -376,19 +397,43 @@ impl Etcd {
     }
 
     /// Reads the next batch of changes to any key after the revision `after`.
-    ///
-    /// Previous values that are on disk are not loaded. A watcher that asks for `prev_kv` reads
-    /// them itself.
     async fn read_all_changes(
         &self,
         view: Result<ReadView, Refusal>,
         after: u64,
-    ) -> Result<EventBatch, ReadError> {
-        let everything = Keys::From(Bytes::new());
-        let read = move |map: &ReadView, mode| {
-            map.changes(&everything, after, ANSWER_BYTES_MAX, false, mode)
+    ) -> Result<NewChanges, ReadError> {
+        let view = Arc::new(view?);
+        let read = |reader: ChangeReader, limits| {
+            self.read_view(&view, move |map, mode| reader.read(map, limits, mode))
         };
-        self.read_view(&Arc::new(view?), read).await
+        let all = KeySet::of([&Keys::ALL]);
+        let limits = shared_limits(self.node.budget().bytes_max());
+        let previous = self.feed().previous_keys();
+        let batch = read(ChangeReader::scanning(all.clone(), previous, after), limits).await?;
+        if batch.is_whole() {
+            return Ok(NewChanges::Whole((batch.changes, batch.rest.after())));
+        }
+        drop(batch);
+
+        let limits =
+            ChangeLimits { last_revision: after + 1, ..ChangeLimits::of_bytes(limits.bytes_max) };
+        let mut reader = ChangeReader::scanning(all, KeySet::default(), after);
+        // No key is empty, so an empty `first` means that there was no key yet.
+        let (mut first, mut last) = (Vec::new(), Vec::new());
+        while reader.after() == after {
+            let batch = read(reader, limits).await?;
+            for key in batch.changes.iter().map(|change| change.record.key()) {
+                if first.is_empty() || *key < *first {
+                    key.clone_into(&mut first);
+                }
+                if *key > *last {
+                    key.clone_into(&mut last);
+                }
+            }
+            reader = batch.rest;
+            self.throttle(limits.bytes_max).await;
+        }
+        Ok(NewChanges::Bounds(first, last))
     }
 
     /// Reads this member's local state for internal use, without a permission check. `read` runs on
@@ -443,7 +488,6 @@ impl Etcd {
     /// Runs the service's periodic work. All of it shares one task, so that an idle server wakes up
     /// only once per interval.
     async fn run_periodic_tasks(self: Arc<Self>) {
-        let mut announced = 0;
         let mut was_standby = false;
         while !self.node.has_ended() {
             if let Some(counts) = self.counts().await {
@@ -452,9 +496,7 @@ impl Etcd {
                 was_standby |= counts.standby_lag.is_some();
                 self.publish_counts(counts, was_standby);
             }
-            // Release only the changes that the feed had already announced one interval ago, so
-            // that watchers have had time to read them.
-            let read_by_now = std::mem::replace(&mut announced, self.feed().through());
+            let read_by_now = self.feed().release();
             self.release_history(read_by_now).await;
             sleep(COUNTS_INTERVAL).await;
         }

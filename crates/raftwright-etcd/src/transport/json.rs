@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
-use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
+use crate::message::{CHUNK_BYTES, Chunk, Kind, Message, Piece};
 use crate::messages::WatchRequest;
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
@@ -56,6 +56,9 @@ const VALUE_BYTES: usize = 64;
 /// A stream message above this size is charged like a read, so it can be rejected if the connection
 /// is short of memory.
 const STREAMED_BYTES_MAX: usize = 3 * 1024 * 1024;
+
+/// The text before and after each response on a stream.
+const AROUND_LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
 static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
     DescriptorPool::decode(&include_bytes!("../../proto/descriptors.bin")[..]).ok()
@@ -190,6 +193,14 @@ async fn convert_in_chunks(
     Ok(json_response(200, Chunk::default()).map(|_| body))
 }
 
+/// Cuts the line for one piece of a watch response down to its part of the whole response's line.
+fn trim_to_piece(line: &[u8], piece: Piece) -> Bytes {
+    let (comma, start) =
+        if piece.is_first { ("", 0) } else { (",", r#"{"result":{"events":["#.len()) };
+    let end = line.len() - if piece.later_len > 0 { "]}}\n".len() } else { 0 };
+    [comma.as_bytes(), &line[start..end]].concat().into()
+}
+
 /// Converts a whole response to JSON. A large response is converted on a blocking thread, so that
 /// it does not delay other connections.
 async fn convert(
@@ -199,12 +210,16 @@ async fn convert(
     around: [&'static str; 2],
 ) -> Result<Chunk, Status> {
     let mut charge = etcd.charge_response(&message, conversion_bytes(&message))?;
+    let piece = message.piece;
     let message = read_whole(etcd, message).await?;
     etcd.throttle(BYTE_WORK * message.len()).await;
 
     let is_large = message.len() > CHUNK_BYTES;
     let work = move || {
-        let json = to_json(message.into_bytes(), kind, around)?;
+        let mut json = to_json(message.into_bytes(), kind, around)?;
+        if let Some(piece) = piece {
+            json = trim_to_piece(&json, piece);
+        }
         charge.set(ITEM_BYTES + json.len());
         let mut chunk = Chunk::from(json);
         chunk.charge = Some(charge);
@@ -344,7 +359,8 @@ fn watch_requests(
 }
 
 /// Builds a streaming response with one JSON object per message. Each object is sent as its own
-/// HTTP chunk, because some clients parse every chunk as one object.
+/// HTTP chunk, because some clients parse every chunk as one object. Only a watch response that
+/// comes in pieces takes several chunks.
 fn stream_response(
     etcd: Arc<Etcd>,
     responses: impl Stream<Item = Responses> + Send + 'static,
@@ -359,7 +375,7 @@ fn stream_response(
                 // read.
                 message.kind =
                     if message.len() > STREAMED_BYTES_MAX { Kind::Read } else { Kind::Stream };
-                convert(&etcd, message, kind.clone(), ["{\"result\":", "}\n"]).await
+                convert(&etcd, message, kind.clone(), AROUND_LINE).await
             }
             Err(status) => Err(status),
         };
@@ -373,4 +389,29 @@ fn stream_response(
         Some((io::Result::Ok(Frame::data(line)), continues.then_some((messages, etcd, kind))))
     });
     json_response(200, Chunk::default()).map(|_| StreamBody::new(lines).boxed_unsync())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::{Event, ResponseHeader, WatchResponse};
+
+    #[test]
+    fn the_pieces_of_a_watch_response_form_one_line() {
+        let line = |has_header: bool, count| {
+            let response = WatchResponse {
+                header: has_header.then(ResponseHeader::default),
+                watch_id: has_header.into(),
+                events: vec![Event { r#type: 1, ..Event::default() }; count],
+                ..Default::default()
+            };
+            let (_, kind) = types_of(Method::Watch).expect("a method");
+            to_json(response.encode_to_vec().into(), kind, AROUND_LINE).expect("JSON")
+        };
+        let piece = |is_first, count, later_len| {
+            trim_to_piece(&line(is_first, count), Piece { is_first, later_len })
+        };
+        let pieces = [piece(true, 2, 20), piece(false, 1, 10), piece(false, 3, 0)];
+        assert_eq!(pieces.concat(), line(true, 6));
+    }
 }

@@ -7,7 +7,9 @@
 //! 1. Like a Kubernetes client, it lists its keys in pages, all at one revision, for example 40.
 //! 2. It creates a watch from revision 41.
 //! 3. It receives events from the member's *feed*, which is a cache of recent changes that the
-//!    member's watchers share. If it falls behind the feed, it reads the store's history instead.
+//!    member's watchers share. If it falls behind the feed, it reads the store's history instead,
+//!    by itself or through blocks that it shares with the other watchers. A large revision takes
+//!    several rounds, during which the store keeps changing.
 //! 4. If the member crashes or has no leader, the watcher moves to another member. Having seen
 //!    revision 45, it resumes from 46.
 //!
@@ -19,9 +21,12 @@ use std::collections::BTreeMap;
 
 use raftwright_core::{Random, Time};
 use raftwright_store::watcher::{
-    Cursor, RecentChanges, Selection, allows_progress, compacted_revision,
+    Block, ChangeBatch, ChangeLimits, ChangeReader, Cursor, EventBatch, KeySet, PastChanges,
+    RecentChanges, Selection, allows_progress, compacted_revision,
 };
-use raftwright_store::{Answer, KeyChange, Keys, Query, Range, Refusal};
+use raftwright_store::{
+    Answer, KeyChange, Keys, Query, Range, ReadError, ReadMode, Refusal, Store,
+};
 
 use crate::checkers::{Checkers, WatchEvent, WatchHistory};
 use crate::client::workload::random_keys;
@@ -46,12 +51,22 @@ pub(crate) struct Watchers {
     random: Random,
     /// The true time at which the watchers next run.
     due: Time,
-    /// Size limit of one watch response, in bytes.
-    batch_bytes: usize,
+    /// The limits of one watch response, and of one read from the store.
+    limits: ChangeLimits,
     /// Size limit of each feed, in bytes.
     recent_bytes_max: usize,
-    feeds: BTreeMap<MemberStart, RecentChanges>,
+    feeds: BTreeMap<MemberStart, Feed>,
     watchers: Vec<Watcher>,
+}
+
+/// The changes that the watchers of one member share.
+#[derive(Debug)]
+struct Feed {
+    recent: RecentChanges,
+    past: PastChanges,
+    /// The keys of these watchers, and the keys of those that want previous records. Both may be
+    /// out of date.
+    keys: (KeySet, KeySet),
 }
 
 /// Identifies a running member by its host index and its start number, which changes with every
@@ -83,6 +98,9 @@ struct Watch {
     cursor: Cursor,
     /// If set, the watch may have unread changes after this revision.
     mark: Option<u64>,
+    reader: ChangeReader,
+    /// The events so far of a revision that `reader` is in the middle of.
+    incomplete: Option<Vec<KeyChange>>,
     history: WatchHistory,
 }
 
@@ -93,9 +111,15 @@ impl Watchers {
         let mut random = random_stream(seed, "watchers", 0);
         let count = if random.below(NO_WATCHERS_ONE_IN) == 0 { 0 } else { WATCHERS };
         let batch_bytes = pick(&mut random, [1, 150, 64 * 1024]);
+        let limits = ChangeLimits {
+            plan_bytes_max: pick(&mut random, [0, 200, 1 << 20]),
+            // Without sharers, a scan never counts as cheaper than a search.
+            sharers: pick(&mut random, [0, 0, 1, WATCHERS]),
+            ..ChangeLimits::of_bytes(batch_bytes)
+        };
         Self {
             due: Time(0),
-            batch_bytes,
+            limits,
             recent_bytes_max: pick(&mut random, [1000, 4000, 1 << 20]),
             feeds: BTreeMap::new(),
             watchers: (0..count).map(|_| Watcher::new(&mut random, 1)).collect(),
@@ -207,10 +231,16 @@ impl Watchers {
     ) {
         let StoreState { store, restored_revision, .. } = state;
         let feed = self.feeds.entry(member).or_insert_with(|| {
-            let mut feed = RecentChanges::new(self.recent_bytes_max);
-            feed.restart(store.revision());
-            feed
+            let mut recent = RecentChanges::new(self.recent_bytes_max);
+            recent.restart(store.revision());
+            Feed { recent, past: PastChanges::new(self.recent_bytes_max), keys: Default::default() }
         });
+        let connected = self.watchers.iter().filter(|one| one.member == Some(member));
+        let selections = connected.map(|one| &one.selection);
+        let previous =
+            KeySet::of(selections.clone().filter(|it| it.has_previous).map(|it| &it.keys));
+        feed.keys = (KeySet::of(selections.map(|it| &it.keys)), previous.clone());
+        let feed = &mut feed.recent;
         // The watchers have already had a chance to read the changes that are in the feed, so the
         // store only needs to hold the later ones.
         store.release_changes(feed.through());
@@ -218,24 +248,26 @@ impl Watchers {
         while feed.through() < store.revision() {
             let after = feed.through();
             checkers.probe_if(after < restored_revision, Probe::FeedAfterSnapshot);
-            let changes = store.changes(&Keys::prefix(""), after, u64::MAX);
+            let reader = ChangeReader::scanning(KeySet::of([&Keys::ALL]), previous.clone(), after);
+            let changes = read_store(store, &reader, ChangeLimits::of_bytes(self.recent_bytes_max));
             if changes.as_ref().is_err_and(|refusal| state.is_damage(refusal)) {
                 return;
             }
             for watcher in self.watchers.iter_mut().filter(|one| one.member == Some(member)) {
                 let WatcherState::Watching(watch) = &mut watcher.state else { continue };
-                let Ok((changes, _)) = &changes else {
+                let Some(batch) = changes.as_ref().ok().filter(|batch| batch.is_whole()) else {
                     watch.mark_unread(after);
                     continue;
                 };
-                let mut records = changes.iter().map(|change| &change.record);
+                let mut records = batch.changes.iter().map(|change| &change.record);
                 if let Some(first) = records.find(|one| watcher.selection.keys.contains(one.key()))
                 {
                     watch.mark_unread(first.mod_revision() - 1);
                 }
             }
             match changes {
-                Ok((changes, through)) => feed.push(changes, through),
+                Ok(batch) if batch.is_whole() => feed.push(batch.changes, batch.rest.after()),
+                Ok(_too_large) => feed.restart(after + 1),
                 Err(_) => {
                     checkers.check_missed_changes(after, restored_revision);
                     feed.restart(store.oldest_revision());
@@ -252,7 +284,7 @@ impl Watchers {
         checkers: &mut Checkers,
         state: StoreState<'_>,
     ) {
-        let Some(feed) = self.feeds.get(&member) else { return };
+        let Some(feed) = self.feeds.get_mut(&member) else { return };
         let watcher = &mut self.watchers[index];
         let (selection, random) = (&mut watcher.selection, &mut self.random);
         watcher.state = match &mut watcher.state {
@@ -263,13 +295,15 @@ impl Watchers {
                 selection.compacted = compacted_revision(state.store).min(newest);
                 let cursor = Cursor::new(*start, newest);
                 let history = WatchHistory::new(selection.clone(), *start, newest);
-                WatcherState::Watching(Watch { cursor, mark: Some(cursor.after()), history })
+                let reader = ChangeReader::new(selection, cursor.after());
+                let mark = Some(cursor.after());
+                WatcherState::Watching(Watch { cursor, mark, reader, incomplete: None, history })
             }
             WatcherState::Watching(watch) => {
                 if random.below(4) == 0 {
-                    return watch.send_progress(feed, checkers);
+                    return watch.send_progress(&feed.recent, checkers);
                 }
-                match watch.send_changes(selection, feed, self.batch_bytes, checkers, state) {
+                match watch.send_changes(selection, feed, self.limits, checkers, state) {
                     Ok(()) => return,
                     Err(compacted) if random.below(2) == 0 => WatcherState::Starting(compacted),
                     Err(_) => WatcherState::Listing(first_page(&selection.keys)),
@@ -321,8 +355,8 @@ impl Watch {
     fn send_changes(
         &mut self,
         selection: &Selection,
-        feed: &RecentChanges,
-        batch_bytes: usize,
+        feed: &mut Feed,
+        limits: ChangeLimits,
         checkers: &mut Checkers,
         state: StoreState<'_>,
     ) -> Result<(), u64> {
@@ -330,30 +364,34 @@ impl Watch {
         let Some(mark) = self.mark.take() else { return Ok(()) };
         self.cursor.advance(mark);
         let after = self.cursor.after();
-        let (events, through) = match feed.read(selection, after, batch_bytes) {
+        let recent = feed.recent.read(selection, after, limits.bytes_max);
+        let (events, through) = match recent.filter(|_| self.incomplete.is_none()) {
             Some(batch) => batch,
             None => {
-                let read = store.changes(&selection.keys, after, batch_bytes as u64);
-                if read.as_ref().is_err_and(|refusal| state.is_damage(refusal)) {
+                let batch = match self.read_history(selection, feed, limits, checkers, store) {
+                    Ok(batch) => batch,
+                    Err(refusal) if state.is_damage(&refusal) => None,
+                    Err(_) => {
+                        let compacted = compacted_revision(store);
+                        checkers.check_watch_compacted(&self.history, compacted, applied);
+                        return Err(compacted);
+                    }
+                };
+                let Some(batch) = batch else {
                     self.mark_unread(mark);
                     return Ok(());
-                }
-                let Ok((changes, through)) = read else {
-                    let compacted = compacted_revision(store);
-                    checkers.check_watch_compacted(&self.history, compacted, applied);
-                    return Err(compacted);
                 };
-                if let Some(first) = changes.first() {
+                if let Some(first) = batch.0.first() {
                     let is_restored = first.record.mod_revision() <= restored_revision;
                     let probe =
                         if is_restored { Probe::WatchReadsSnapshot } else { Probe::WatchBehind };
                     checkers.probe(probe);
                 }
-                selection.events(&changes, through, batch_bytes)
+                batch
             }
         };
         self.cursor.advance(through);
-        if through < feed.through() {
+        if through < feed.recent.through() {
             self.mark_unread(through);
         }
         if !events.is_empty() {
@@ -364,12 +402,63 @@ impl Watch {
         Ok(())
     }
 
+    /// Reads the next events from a shared block or from the store. Returns `None` if their
+    /// revision is not complete yet.
+    fn read_history(
+        &mut self,
+        selection: &Selection,
+        feed: &mut Feed,
+        limits: ChangeLimits,
+        checkers: &mut Checkers,
+        store: &Store,
+    ) -> Result<Option<EventBatch>, Refusal> {
+        let after = self.cursor.after();
+        if self.incomplete.is_none() {
+            self.reader.seek(after);
+        }
+        if self.incomplete.is_none() && self.reader.is_scanning() {
+            if feed.past.read(selection, after, limits.bytes_max).is_none() {
+                let (keys, previous) = feed.keys.clone();
+                let reader = ChangeReader::scanning(keys, previous, after);
+                let batch =
+                    read_store(store, &reader, ChangeLimits::of_bytes(4 * limits.bytes_max))?;
+                if let Some(block) = Block::new(reader, batch) {
+                    feed.past.push(block);
+                }
+            }
+            if let Some(batch) = feed.past.read(selection, after, limits.bytes_max) {
+                checkers.probe(Probe::WatchSharesPass);
+                return Ok(Some(batch));
+            }
+        }
+
+        let batch = read_store(store, &self.reader, limits)?;
+        let is_whole = batch.is_whole();
+        checkers.probe_if(!is_whole, Probe::WatchInPieces);
+        self.reader = batch.rest;
+        self.incomplete.get_or_insert_default().extend(batch.changes);
+        Ok(self.incomplete.take_if(|_| is_whole).map(|events| (events, self.reader.after())))
+    }
+
     /// Sends a progress notification, if one is allowed now. It tells the client the revision up to
     /// which it has received all changes.
     fn send_progress(&mut self, feed: &RecentChanges, checkers: &mut Checkers) {
         if allows_progress(feed.through(), self.cursor.after(), self.mark.is_some()) {
             checkers.check_watch_progress(&mut self.history, feed.through());
         }
+    }
+}
+
+/// Reads a batch as a server does: from memory if possible, and otherwise from the files.
+fn read_store(
+    store: &Store,
+    reader: &ChangeReader,
+    limits: ChangeLimits,
+) -> Result<ChangeBatch, Refusal> {
+    let view = store.changes_view(reader.after())?;
+    match reader.read(&view, limits, ReadMode::Fast) {
+        Err(ReadError::WouldBlock) => Ok(reader.read(&view, limits, ReadMode::Blocking)?),
+        result => Ok(result?),
     }
 }
 

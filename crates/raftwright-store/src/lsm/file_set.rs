@@ -14,8 +14,8 @@ use super::index::Index;
 use super::sstable::{SsTable, TableKind, TableMetadata};
 use super::value_log::{ValueLogCursor, ValueLogFile, key_of};
 use super::{FlushPoint, IndexEntry, ReadMode, Revision, Storage};
+use crate::Record;
 use crate::snapshot_codec::damage_error;
-use crate::{Keys, Record};
 
 /// The files of a large store are larger, so that there are about this many of each kind.
 const FILES_OF_LARGE_STORE: u64 = 1024;
@@ -127,7 +127,7 @@ impl FileSet {
         self.log_files.partition_point(|log_file| log_file.end <= rev)
     }
 
-    fn log_file_of(&self, rev: Revision) -> io::Result<&ValueLogFile> {
+    pub(super) fn log_file_of(&self, rev: Revision) -> io::Result<&ValueLogFile> {
         self.log_files.get(self.log_file_at(rev)).ok_or_else(|| {
             let main = rev.main;
             self.damage(&format!("the index refers to revision {main}, beyond the value log"))
@@ -138,7 +138,7 @@ impl FileSet {
     ///
     /// The newest index file is marked as corrupt. Any would do, because the repair then replaces
     /// the whole index.
-    fn damage(&self, what: &str) -> io::Error {
+    pub(super) fn damage(&self, what: &str) -> io::Error {
         match self.index.files().last() {
             Some(file) => file.table.damage(what),
             None => damage_error(what),
@@ -190,47 +190,6 @@ impl FileSet {
                 }
             }
         })
-    }
-
-    /// Returns the records of the changes to `keys` in the revisions `after + 1..=until`, in
-    /// revision order.
-    ///
-    /// `after` must not be below the GC watermark, because value-log GC may have dropped older
-    /// records.
-    pub(crate) fn changes<'a>(
-        &'a self,
-        keys: &'a Keys,
-        after: u64,
-        until: u64,
-        mode: ReadMode,
-    ) -> impl Iterator<Item = io::Result<Record>> + 'a {
-        let mut next = Revision::after(after);
-        let first = self.log_file_at(next);
-        let last = self
-            .log_file_at(Revision::after(until))
-            .saturating_add(1)
-            .clamp(first, self.log_files.len());
-        let mut cursor = ValueLogCursor::new(&self.log_files[first..last], mode);
-
-        let mut read = move || loop {
-            let found = cursor.seek(next)?;
-            let Some((log_file, entry)) = found.filter(|(_, entry)| entry.key.rev.main <= until)
-            else {
-                return Ok(None);
-            };
-            let rev = entry.key.rev;
-            next = rev.next();
-            let record = log_file.verified(Record::from_bytes(entry.value), rev, None)?;
-            // The sub revision has saturated, which only happens in a corrupt file. Continuing
-            // would read the same entry forever.
-            if next == rev {
-                return Err(log_file.missing(rev));
-            }
-            if keys.contains(record.key()) {
-                return Ok(Some(record));
-            }
-        };
-        iter::from_fn(move || read().transpose())
     }
 
     /// Returns the number of bytes that the changes after `revision` add to the history.

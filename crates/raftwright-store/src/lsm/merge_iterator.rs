@@ -19,11 +19,12 @@
 //!   these runs.
 
 use std::io;
+use std::ops::Range;
 
 use super::index_entry::{beyond, newest_at, revision_of};
 use super::sorted_run::{RunCursor, SortedRun};
 use super::sstable::{Entry, Summary};
-use super::{IndexEntry, ReadMode};
+use super::{IndexEntry, ReadMode, Revision};
 use crate::Keys;
 
 /// A forward-only iterator over several sorted runs. It must not be used after an error.
@@ -139,6 +140,27 @@ impl MergeIterator {
         let Some((version, _)) = self.version()? else { return Ok(None) };
         self.advance()?;
         Ok(Some(version))
+    }
+
+    /// Consumes the next version, and returns it if it is in `revs`. Otherwise, also skips the
+    /// neighboring versions of its key that are outside of `revs`.
+    pub(super) fn next_within(&mut self, revs: &Range<Revision>) -> io::Result<Option<IndexEntry>> {
+        let Some(revision) = self.entry().map(revision_of) else { return Ok(None) };
+        // A seek cannot pass an entry with revision 0, which is malformed and fails to decode.
+        if (revs.start.main..=revs.end.main).contains(&revision) || revision == 0 {
+            return Ok(self.next_version()?.filter(|version| revs.contains(&version.rev)));
+        }
+        self.begin_key();
+        let next = if revision > revs.end.main {
+            newest_at(&self.key, revs.end.main)
+        } else {
+            beyond(&self.key)
+        };
+        if let Some(cursor) = self.cursors.last_mut() {
+            cursor.seek(next)?;
+        }
+        self.sort_last();
+        Ok(None)
     }
 
     /// Consumes the next version. Returns it together with the size of the record that it replaced,

@@ -51,6 +51,7 @@
 //! - [`Spool`] buffers the records that a standby (a cluster that replicates a running etcd) has
 //!   received but not yet added to the store.
 
+mod changes;
 mod compaction;
 mod file_set;
 mod flush;
@@ -70,6 +71,7 @@ mod value_log;
 mod value_log_gc;
 mod varint;
 
+pub(crate) use changes::{Location, Plan, Search, Steps};
 pub(crate) use file_set::FileSet;
 pub(crate) use flush::{Change, FlushPoint};
 pub(crate) use index_entry::{IndexEntry, checksum_of};

@@ -304,6 +304,35 @@ impl ChangeHistory {
             .filter(|change| keys.contains(change.record.key()))
     }
 
+    /// Returns the change `first` and all later ones, each with its revision.
+    pub(super) fn changes_from(
+        &self,
+        ChangeId(first): ChangeId,
+    ) -> impl Iterator<Item = (u64, &KeyChange)> {
+        let at = self.chunks.partition_point(|chunk| chunk.first <= first).saturating_sub(1);
+        let changes = self.chunks.range(at..).flat_map(move |chunk| {
+            let earlier = (first.saturating_sub(chunk.first) as usize).min(chunk.changes.len());
+            chunk.summaries[earlier..].iter().zip(&chunk.changes[earlier..])
+        });
+        changes.map(|(summary, change)| (summary.revision, change))
+    }
+
+    /// Returns the changes of one key, from its latest record or tombstone `newest` back to the
+    /// change `since`.
+    pub(super) fn changes_of_key<'a>(
+        &'a self,
+        newest: &LeafRecord,
+        since: ChangeId,
+    ) -> impl Iterator<Item = (ChangeId, &'a KeyChange)> + use<'a> {
+        let mut next = newest.change;
+        std::iter::from_fn(move || {
+            let id = Some(next).filter(|id| *id >= since)?;
+            let (summary, change) = self.get(id).expect("readable changes are never freed");
+            next = summary.previous;
+            Some((id, change))
+        })
+    }
+
     /// Returns the ID of the first change after `revision`, or the next ID if there is none. The
     /// changes after `revision` must not have been freed.
     pub(crate) fn first_after(&self, revision: u64) -> ChangeId {

@@ -30,6 +30,7 @@ use crate::lsm::{FileSet, IndexEntry, MergeIterator, ReadMode, Revision, Summary
 use super::history::{KeyChange, Lookup, Replaced};
 use super::memtable::{Memtable, MemtableScan};
 use super::record::{Record, RecordMeta};
+use super::whole::ALL;
 
 /// A revision that selects the newest state, including the changes of a command that is still being
 /// applied.
@@ -318,23 +319,22 @@ impl Layers {
         }
     }
 
-    /// Returns the changes to `keys` in the revisions `after + 1..=until`, in revision order.
+    /// Returns all changes in the revisions `after + 1..=until` in revision order, without filling
+    /// the cache.
     ///
     /// A change [lacks the replaced record](KeyChange::lacks_before) unless both are in the same
     /// memtable.
-    pub(super) fn changes<'a>(
-        &'a self,
-        keys: &'a Keys,
+    pub(super) fn all_changes(
+        &self,
         after: u64,
         until: u64,
-        mode: ReadMode,
-    ) -> impl Iterator<Item = io::Result<KeyChange>> + 'a {
-        let files =
-            iter::once(&self.files).filter(move |files| Revision::after(after) < files.point.end);
-        let in_files = files.flat_map(move |files| files.changes(keys, after, until, mode));
+    ) -> impl Iterator<Item = io::Result<KeyChange>> {
+        let revs = Revision::after(after)..Revision::after(until);
+        let scan = self.files.scan_changes(revs, ReadMode::Streaming, |_, _| true);
+        let records = scan.filter_map(|scanned| scanned.map(|it| it.record).transpose());
+        let in_files = records.map(|record| Ok(KeyChange { record: record?, before: None }));
         let in_memory =
-            self.memtables().flat_map(move |it| it.history.changes_between(keys, after, until));
-        let in_files = in_files.map(|record| Ok(KeyChange { record: record?, before: None }));
+            self.memtables().flat_map(move |it| it.history.changes_between(&ALL, after, until));
         in_files.chain(in_memory.cloned().map(Ok))
     }
 

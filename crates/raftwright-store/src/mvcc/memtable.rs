@@ -22,7 +22,7 @@ use std::iter::{Peekable, Take};
 use crate::command::txn::Keys;
 use crate::lsm::{ReadMode, Revision};
 
-use super::history::{ChangeHistory, ChangeId, Lookup, Replaced};
+use super::history::{ChangeHistory, ChangeId, KeyChange, Lookup, Replaced};
 use super::record::Record;
 use super::tree::{Iter, LeafRecord, Tree};
 
@@ -80,6 +80,36 @@ impl Memtable {
     pub(super) fn get(&self, key: &[u8], revision: u64) -> Lookup<'_> {
         let Some(newest) = self.newest(key) else { return Lookup::Below };
         self.history.record_before(self.history.first_after(revision), newest)
+    }
+
+    /// Returns the ID of the first change at or after the position `rev`.
+    ///
+    /// Sub revisions are not stored. They are counted from the first change of the revision, or
+    /// from `start` if the revision began in an older layer.
+    pub(super) fn change_at(&self, rev: Revision) -> ChangeId {
+        let ChangeId(first) = self.history.first_after(rev.main - 1);
+        let earlier = rev.sub.saturating_sub(self.start.claim(rev.main).sub);
+        ChangeId(first + u64::from(earlier)).min(self.history.first_after(rev.main))
+    }
+
+    /// Returns the position of the change `id`, which belongs to `revision`.
+    pub(super) fn position_of(&self, ChangeId(id): ChangeId, revision: u64) -> Revision {
+        let ChangeId(first) = self.history.first_after(revision - 1);
+        let start = self.start.claim(revision);
+        Revision { sub: start.sub.saturating_add((id - first) as u32), ..start }
+    }
+
+    /// Returns the changes at or after the position `from`, each with its position.
+    pub(super) fn changes_from(
+        &self,
+        from: Revision,
+    ) -> impl Iterator<Item = (Revision, &KeyChange)> {
+        let changes = self.history.changes_from(self.change_at(from));
+        changes.scan(from.max(self.start), |free, (revision, change)| {
+            let rev = free.claim(revision);
+            *free = rev.next();
+            Some((rev, change))
+        })
     }
 
     /// Starts a scan of `keys` at `revision`.

@@ -81,9 +81,10 @@
 //!   (`history.rs`). A put costs one search in the tree and one append to the history. A read at an
 //!   older revision walks back through the changes of the keys that it reads.
 //! - `flusher.rs` moves older changes from the memtables to the [LSM tree](crate::lsm) on disk.
-//! - `layers.rs` combines the memtables and the LSM tree for reads.
+//! - `layers.rs` combines the memtables and the LSM tree for reads, and `changes.rs` for watches.
 
 mod bump;
+mod changes;
 mod checkpoint;
 pub(crate) mod cost;
 mod disk;
@@ -106,12 +107,14 @@ mod view;
 mod whole;
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::command::answer::Answer;
 use crate::command::refusal::Refusal;
 use crate::command::txn::Keys;
 use crate::lsm::Revision;
 
+pub use changes::{ChangeBatch, ChangeLimits, ChangeReader};
 pub(crate) use checkpoint::open_for_repair;
 pub(crate) use flusher::CheckpointFiles;
 use flusher::Flusher;
@@ -143,6 +146,9 @@ pub(crate) struct MvccMap {
     /// advance beyond the changes that watchers hold.
     released_through: u64,
     layers: Layers,
+    /// Distinguishes this value from the one that a snapshot or an import replaces it with, in
+    /// which the same positions may hold other changes.
+    instance: u64,
     /// The first unused position in the history.
     end: Revision,
     /// Total size in bytes of the current records of all keys.
@@ -159,12 +165,14 @@ pub(crate) struct MvccMap {
 
 impl Default for MvccMap {
     fn default() -> Self {
+        static INSTANCES: AtomicU64 = AtomicU64::new(0);
         Self {
             revision: 1,
             oldest: 1,
             marked_compacted: 0,
             released_through: 1,
             layers: Layers::default(),
+            instance: INSTANCES.fetch_add(1, Ordering::Relaxed),
             end: Revision::default(),
             bytes: 0,
             history_bytes: 0,

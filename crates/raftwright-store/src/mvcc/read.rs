@@ -1,7 +1,6 @@
 //! Range reads at the newest or an older revision, and queries for the changes since a revision.
 
 use std::io;
-use std::ops::RangeInclusive;
 
 use raftwright_server::Answering;
 
@@ -12,10 +11,12 @@ use crate::command::txn::{
 };
 
 use crate::lsm::{ReadMode, Revision};
+use crate::watch::watcher::Selection;
 
+use super::history::ChangeHistory;
 use super::layers::{Layers, NEWEST, Version};
 use super::whole::ALL;
-use super::{KeyChange, MvccMap, RECORD_BYTES, ReadError, Record};
+use super::{BATCH_BYTES, ChangeLimits, ChangeReader, MvccMap, RECORD_BYTES, ReadError};
 
 /// Maximum size in bytes of the events in one response, including their length prefixes. The puts
 /// of one transaction always fit, unless it is a [large](Txn::is_large) transaction.
@@ -25,15 +26,8 @@ const EVENT_BYTES_MAX: u64 = (CHANGE_BYTES_MAX + 4 * NESTED_OPS_MAX) as u64;
 /// leaves room for the result of each operation, which takes up to 14 more bytes.
 const LARGE_ANSWER_BYTES_MAX: u64 = ANSWER_BYTES_MAX - 16 * LARGE_OPS_MAX as u64;
 
-/// Maximum number of revisions that one search for changes covers.
+/// Maximum number of changes that [`MvccMap::has_events`] visits.
 const SEARCHED_MAX: u64 = 4096;
-
-/// Maximum memory in bytes for the changes of a single revision, including the replaced records, if
-/// the store reads from files.
-///
-/// Only the deletion of a large range exceeds this limit. Its watchers then have to list the keys
-/// again, as they would after a compaction.
-const REVISION_BYTES_MAX: usize = 256 << 20;
 
 /// The number of bytes that may still be added to a response.
 pub(crate) struct Budget {
@@ -119,14 +113,17 @@ impl MvccMap {
     /// Returns `true` if any of `keys` may have changed after both `after` and `oldest`.
     ///
     /// The result is also `true` if the changes after `after` have been compacted, or if the search
-    /// would be expensive because it covers too many revisions or needs the files.
+    /// would be expensive because it covers too many changes or needs the files.
     pub(crate) fn has_events(&self, keys: &Keys, after: u64, oldest: u64) -> bool {
         let since = after.max(oldest);
         let is_in_files = Revision::after(since) < self.layers.files.point.end;
+        let may_have = |history: &ChangeHistory| {
+            history.count_after(since) > SEARCHED_MAX
+                || history.changes_between(keys, since, NEWEST).next().is_some()
+        };
         after < self.oldest
-            || self.revision.saturating_sub(since) > SEARCHED_MAX
             || is_in_files
-            || self.layers.changes(keys, since, NEWEST, ReadMode::Fast).next().is_some()
+            || self.layers.memtables().any(|memtable| may_have(&memtable.history))
     }
 
     /// Answers a query for the changes to `keys` after the revision `after`, omitting the first
@@ -135,21 +132,38 @@ impl MvccMap {
         if after < self.oldest {
             return Answering::Done(Answer::Refused(Refusal::Compacted { oldest: self.oldest }));
         }
-        let revision = self.revision;
-        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        let (revision, instance) = (self.revision, self.instance);
+        let reader = ChangeReader::new(&Selection::of(keys), after);
+        let limits_of = move |bytes: u64| ChangeLimits {
+            last_revision: revision,
+            ..ChangeLimits::of_bytes(bytes as usize)
+        };
         self.answer(after.min(revision), move |layers, mode| {
-            let (changes, through) =
-                layers.first_changes(&keys, after..=revision, ANSWER_BYTES_MAX, false, mode)?;
-            let mut events: Vec<Record> =
-                changes.into_iter().skip(skip).map(|change| change.record).collect();
             let mut budget = Budget::new(EVENT_BYTES_MAX);
-            Ok(match events.iter().position(|event| !budget.try_spend(event.size())) {
-                None => Answer::Events { revision, through, events },
-                Some(fitting) => {
-                    events.truncate(fitting);
-                    Answer::SomeEvents(events)
+            let mut events = Vec::new();
+            let mut seen = 0;
+            let mut batch =
+                reader.read_layers(layers, instance, limits_of(EVENT_BYTES_MAX), mode)?;
+            loop {
+                let is_whole = batch.is_whole();
+                for change in batch.changes {
+                    seen += 1;
+                    if seen <= skip {
+                        continue;
+                    }
+                    // Several revisions come only in a batch that fits, so this splits the first.
+                    if !budget.try_spend(change.record.size()) {
+                        return Ok(Answer::SomeEvents(events));
+                    }
+                    events.push(change.record);
                 }
-            })
+                let through = batch.rest.after().max(after);
+                if is_whole && (!events.is_empty() || through >= revision) {
+                    return Ok(Answer::Events { revision, through, events });
+                }
+                mode.allow_waiting()?;
+                batch = batch.rest.read_layers(layers, instance, limits_of(BATCH_BYTES), mode)?;
+            }
         })
     }
 }
@@ -219,61 +233,5 @@ impl Layers {
             found.records.push(record);
         }
         Ok(!found.more)
-    }
-
-    /// Returns the first changes to `keys` after `revisions.start()`, up to `revisions.end()`. Also
-    /// returns the revision up to which the result is complete.
-    ///
-    /// The result contains only whole revisions: as many as fit into `bytes_max`, within a window
-    /// of [`SEARCHED_MAX`] revisions. If `wants_before` is set, each change includes the record
-    /// that it replaced.
-    pub(super) fn first_changes(
-        &self,
-        keys: &Keys,
-        revisions: RangeInclusive<u64>,
-        bytes_max: u64,
-        wants_before: bool,
-        mode: ReadMode,
-    ) -> Result<(Vec<KeyChange>, u64), ReadError> {
-        let (after, newest) = revisions.into_inner();
-        let mut budget = Budget::new(bytes_max);
-        let until = newest.min(after.saturating_add(SEARCHED_MAX));
-        let mut changes: Vec<KeyChange> = Vec::new();
-        // `whole` counts the changes that belong to complete revisions, and `memory` is the size of
-        // all changes read so far.
-        let mut whole = 0;
-        let mut memory = 0;
-        let revision_of = |change: &KeyChange| change.record.mod_revision();
-        for change in self.changes(keys, after, until, mode) {
-            let mut change = change?;
-            let read_bytes = if wants_before && change.lacks_before() {
-                change = self.complete(change, mode)?;
-                change.before.as_ref().map_or(0, Record::size)
-            } else {
-                0
-            };
-
-            if changes.last().is_some_and(|last| revision_of(last) < revision_of(&change)) {
-                whole = changes.len();
-            }
-            memory += change.bytes();
-            let is_too_large = !self.files.index.is_empty() && memory > REVISION_BYTES_MAX;
-            if !budget.try_spend(change.record.size() + read_bytes) || is_too_large {
-                if whole > 0 {
-                    // Drop the incomplete revision. The caller's next request starts with it.
-                    changes.truncate(whole);
-                    let through = changes.last().map_or(after, revision_of);
-                    return Ok((changes, through));
-                }
-                if is_too_large {
-                    return Err(Refusal::Compacted { oldest: revision_of(&change) }.into());
-                }
-                // The first revision is returned whole even though it exceeds the budget. An empty
-                // budget ends the search at the next revision.
-                budget = Budget { bytes: 0, is_unused: false };
-            }
-            changes.push(change);
-        }
-        Ok((changes, until.max(after)))
     }
 }

@@ -114,12 +114,15 @@ impl Record {
     /// Decodes a record. Returns `None` if the bytes are not a valid record.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let length = bytes.get(32..RECORD_BYTES)?;
-        let length = u32::from_le_bytes(length.try_into().ok()?) as usize;
-        if length > bytes.len() - RECORD_BYTES {
-            return None;
-        }
+        Self::encoded_key(bytes)?;
         Some(Self::copy_of(bytes)).filter(Self::is_plausible)
+    }
+
+    /// Returns the key of an encoded record without copying the record, or `None` if the bytes are
+    /// too short.
+    pub(crate) fn encoded_key(bytes: &[u8]) -> Option<&[u8]> {
+        let length = u32::from_le_bytes(bytes.get(32..RECORD_BYTES)?.try_into().ok()?);
+        bytes[RECORD_BYTES..].get(..length as usize)
     }
 
     /// Returns `true` if the key is not empty and some sequence of puts and deletions could have

@@ -65,7 +65,7 @@ impl MapView {
             Ok(())
         })?;
         to.write_all(&changes.to_le_bytes())?;
-        for change in self.layers.changes(&ALL, self.oldest, NEWEST, ReadMode::Streaming) {
+        for change in self.layers.all_changes(self.oldest, NEWEST) {
             let KeyChange { record, before } =
                 self.layers.complete(change?, ReadMode::Streaming)?;
             to.write_all(&record.mod_revision().to_le_bytes())?;

@@ -10,7 +10,7 @@ use crate::command::txn::{Keys, Only, Range};
 use crate::lsm::ReadMode;
 
 use super::layers::{Layers, Version};
-use super::{KeyChange, MvccMap, RECORD_BYTES, Record};
+use super::{MvccMap, RECORD_BYTES, Record};
 
 /// Maximum number of keys that one [`Batch`] visits.
 pub const BATCH_KEYS: usize = 2048;
@@ -30,9 +30,11 @@ pub struct ReadView {
     oldest: u64,
     compacted: u64,
     memtable_bytes: u64,
+    /// See [`MvccMap::instance`].
+    pub(super) instance: u64,
     /// Includes the history after `oldest`, at the cost of one pointer per chunk of changes. A view
     /// of only the newest revision needs no history.
-    layers: Layers,
+    pub(super) layers: Layers,
 }
 
 /// The first records of a range, as returned by [`ReadView::read`].
@@ -110,6 +112,7 @@ impl MvccMap {
             oldest,
             compacted: self.compacted(),
             memtable_bytes: self.unflushed_bytes(),
+            instance: self.instance,
             layers: self.layers.copy_after(oldest),
         }
     }
@@ -265,28 +268,5 @@ impl ReadView {
             *record = self.layers.files.record(record.key(), &entry, mode)?;
         }
         Ok(batch)
-    }
-
-    /// Returns the changes to `keys` after the revision `after`, and the revision up to which they
-    /// are complete, as [`Store::changes`](crate::Store::changes) does.
-    ///
-    /// Unless `wants_before` is set, a change may [lack](KeyChange::lacks_before) the record that
-    /// it replaced.
-    ///
-    /// # Errors
-    /// See [`ReadError`]. If the changes of a single revision are too large to load into memory,
-    /// that revision is reported as compacted.
-    pub fn changes(
-        &self,
-        keys: &Keys,
-        after: u64,
-        bytes_max: u64,
-        wants_before: bool,
-        mode: ReadMode,
-    ) -> Result<(Vec<KeyChange>, u64), ReadError> {
-        if after < self.oldest {
-            return Err(Refusal::Compacted { oldest: self.oldest }.into());
-        }
-        self.layers.first_changes(keys, after..=self.revision, bytes_max, wants_before, mode)
     }
 }

@@ -182,7 +182,7 @@ impl Layers {
         let in_memory = iter::once_with(move || {
             self.records_in_memory(oldest).map(|all| all.into_iter().cloned().map(Ok))
         });
-        let changes = self.changes(&ALL, oldest, newest, ReadMode::Streaming);
+        let changes = self.all_changes(oldest, newest);
         passes
             .flat_map(flatten)
             .chain(in_memory.flat_map(flatten))

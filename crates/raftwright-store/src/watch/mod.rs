@@ -6,6 +6,7 @@
 //! In this module, the *version* of a store is a counter that increases with each new revision or
 //! message. It is unrelated to the version of a key.
 
+mod key_set;
 pub mod watcher;
 
 use bytes::Bytes;

@@ -3,7 +3,8 @@
 //!
 //! A server reads each change from the store once, into a shared buffer called [`RecentChanges`]. A
 //! watcher reads the changes after its [`Cursor`] from that buffer. If the watcher has fallen
-//! behind the buffer, it reads from [`Store::changes`] instead.
+//! behind the buffer, it reads from the store with a [`ChangeReader`] instead. If that reader would
+//! have to scan the history, one scan serves all such watchers, through [`PastChanges`].
 //!
 //! For example, if the buffer contains revisions 91 to 100, a watcher whose cursor is at 95 gets
 //! revisions 96 to 100 from the buffer. A watcher whose cursor is at 40 reads from the store until
@@ -15,8 +16,14 @@ use crate::Store;
 use crate::command::txn::Keys;
 use crate::mvcc::{KeyChange, Record};
 
+pub use super::key_set::KeySet;
+pub use crate::mvcc::{ChangeBatch, ChangeLimits, ChangeReader};
+
+/// Maximum number of blocks in [`PastChanges`], which looks at each of them for every read.
+const BLOCKS_MAX: usize = 64;
+
 /// Memory overhead of a buffered change in addition to its records, in bytes.
-const CHANGE_BYTES: usize = 64;
+pub(crate) const CHANGE_BYTES: usize = 64;
 
 /// Number of bytes that a filtered-out change counts toward the size of a batch. This bounds the
 /// work per batch even if no change matches.
@@ -56,6 +63,25 @@ pub struct RecentChanges {
     /// The buffer contains all changes up to and including this revision.
     through: u64,
     bytes: usize,
+    bytes_max: usize,
+}
+
+/// The changes that one scan for many watchers has found in some consecutive revisions.
+#[derive(Debug)]
+pub struct Block {
+    /// The scan's position before these changes, and its keys.
+    reader: ChangeReader,
+    through: u64,
+    changes: Vec<KeyChange>,
+    /// The positions in `changes`, sorted by key.
+    by_key: Vec<usize>,
+    bytes: usize,
+}
+
+/// A size-limited buffer of the [`Block`]s that were read most recently.
+#[derive(Debug)]
+pub struct PastChanges {
+    blocks: VecDeque<Block>,
     bytes_max: usize,
 }
 
@@ -102,6 +128,12 @@ impl Cursor {
 }
 
 impl Selection {
+    /// Selects all puts and deletions of `keys`, without previous records.
+    #[must_use]
+    pub const fn of(keys: Keys) -> Self {
+        Self { keys, has_puts: true, has_deletions: true, has_previous: false, compacted: 0 }
+    }
+
     /// Filters `changes`, which must be complete up to the revision `through`, and returns the
     /// first batch of events.
     ///
@@ -207,6 +239,93 @@ impl RecentChanges {
             return None;
         }
         Some(batch)
+    }
+}
+
+impl Block {
+    /// Wraps the batch that a [scanning](ChangeReader::scanning) `reader` has returned. Returns
+    /// `None` if the batch does not consist of one or more whole revisions.
+    #[must_use]
+    pub fn new(reader: ChangeReader, batch: ChangeBatch) -> Option<Self> {
+        let through = batch.rest.after();
+        if !batch.is_whole() || through == reader.after() {
+            return None;
+        }
+        let changes = batch.changes;
+        let mut by_key: Vec<usize> = (0..changes.len()).collect();
+        by_key.sort_unstable_by_key(|at| changes[*at].record.key());
+        let bytes = changes.iter().map(KeyChange::bytes).sum();
+        Some(Self { reader, through, changes, by_key, bytes })
+    }
+
+    /// Returns the last revision in the block.
+    #[must_use]
+    pub const fn through(&self) -> u64 {
+        self.through
+    }
+
+    /// Returns `true` if the block has everything that a watcher needs right after `after`.
+    fn serves(&self, selection: &Selection, after: u64) -> bool {
+        let filter = &self.reader.filter;
+        (self.reader.after()..self.through).contains(&after)
+            && filter.keys.covers(&selection.keys)
+            && (!selection.has_previous || filter.previous.covers(&selection.keys))
+    }
+
+    fn read(&self, selection: &Selection, after: u64, batch_bytes: usize) -> EventBatch {
+        let key = |at: &usize| self.changes[*at].record.key();
+        let keys = &selection.keys;
+        let later = &self.by_key[self.by_key.partition_point(|at| key(at) < keys.first())..];
+        let of_keys = &later[..later.partition_point(|at| !keys.is_before(key(at)))];
+        let first = self.changes.partition_point(|change| change.revision() < after + 1);
+        // Sorting pays off only for a watcher that wants few of the changes.
+        if of_keys.len() > self.changes.len() / 8 {
+            return selection.events(&self.changes[first..], self.through, batch_bytes);
+        }
+        let mut wanted: Vec<usize> = of_keys.iter().copied().filter(|at| *at >= first).collect();
+        wanted.sort_unstable();
+        selection.events(wanted.iter().map(|at| &self.changes[*at]), self.through, batch_bytes)
+    }
+}
+
+impl PastChanges {
+    /// Creates an empty buffer that uses at most `bytes_max` bytes of memory, or one block.
+    #[must_use]
+    pub const fn new(bytes_max: usize) -> Self {
+        Self { blocks: VecDeque::new(), bytes_max }
+    }
+
+    /// Returns the memory that the changes use, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.blocks.iter().map(|block| block.bytes).sum()
+    }
+
+    /// Adds a block, and evicts the oldest ones to make room.
+    pub fn push(&mut self, block: Block) {
+        while self.bytes() > self.bytes_max.saturating_sub(block.bytes)
+            || self.blocks.len() == BLOCKS_MAX
+        {
+            self.blocks.pop_front();
+        }
+        self.blocks.push_back(block);
+    }
+
+    /// Removes all blocks.
+    pub fn clear(&mut self) {
+        self.blocks.clear();
+    }
+
+    /// Returns the first batch of events after the revision `after`, or `None` if no block has it.
+    #[must_use]
+    pub fn read(
+        &self,
+        selection: &Selection,
+        after: u64,
+        batch_bytes: usize,
+    ) -> Option<EventBatch> {
+        let block = self.blocks.iter().rfind(|block| block.serves(selection, after))?;
+        Some(block.read(selection, after, batch_bytes))
     }
 }
 

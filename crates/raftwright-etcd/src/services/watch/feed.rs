@@ -17,12 +17,12 @@
 //!
 //! Watcher 2 is never woken up.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftwright_store::watcher::{EventBatch, RecentChanges, Selection};
+use raftwright_store::watcher::{ChangeLimits, EventBatch, KeySet, RecentChanges, Selection};
 use raftwright_store::{KeyChange, Keys};
 use tokio::sync::Notify;
 
@@ -33,9 +33,14 @@ use crate::top::{ClientName, Lag};
 /// use a small value so that they reach the limit.
 pub(crate) const EVENT_BYTES: usize = if cfg!(test) { 1024 } else { 64 * 1024 };
 
-/// Maximum size of the buffer of recent changes in bytes. The buffer nearly always shares its
-/// records with the store's history.
-const RECENT_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 16 * 1024 * 1024 };
+/// Maximum size in bytes of the buffer of recent changes, and of the blocks of the shared pass.
+const BUFFER_BYTES_MAX: usize = if cfg!(test) { 16 * 1024 } else { 16 * 1024 * 1024 };
+
+/// Maximum size in bytes of the changes that are read from the store at once.
+const PIECE_BYTES_MAX: usize = if cfg!(test) { 4 * 1024 } else { 1024 * 1024 };
+
+/// For how many calls of [`Feed::release`] a large revision may delay the release of changes.
+const RELEASES_DELAYED_MAX: usize = 30;
 
 /// Checking this many watched ranges costs about as much as marking one watcher.
 const RANGES_PER_WATCHER: usize = 100;
@@ -62,6 +67,16 @@ pub(crate) struct Feed {
     single: HashMap<Bytes, Watchers>,
     /// Watchers of a range, by start key and end key. The end is `None` for an unbounded range.
     ranges: BTreeMap<(Bytes, Option<Bytes>), Watchers>,
+    /// The watchers that want previous records.
+    with_previous: BTreeMap<WatcherId, Keys>,
+    /// The union of their keys, or `None` if it has to be computed again.
+    previous_keys: Option<KeySet>,
+    /// Number of such watchers that have left, and whose keys may still be in `previous_keys`.
+    removed_previous: usize,
+    /// The feed's revision at each of the last calls of [`Self::release`], oldest first.
+    announced: VecDeque<u64>,
+    /// The oldest large revision of which a watcher has read a piece since the last such call.
+    streamed: Option<u64>,
 }
 
 /// Records which watchers of one stream have unread changes.
@@ -69,9 +84,33 @@ pub(crate) struct Feed {
 pub(crate) struct Marks {
     /// The client that opened the stream.
     pub(crate) client: Arc<ClientName>,
-    /// The marks, by watch ID. All unread changes of a watcher come after the revision in its mark.
-    unread: Mutex<BTreeMap<i64, u64>>,
+    unread: Mutex<Unread>,
     changes: Notify,
+}
+
+/// The watchers with unread changes, by watch ID. All unread changes of a watcher come after its
+/// revision here.
+#[derive(Debug, Default)]
+struct Unread {
+    marked: BTreeMap<i64, u64>,
+    /// These watchers wait for the [shared pass](super::shared_pass), and are not marked meanwhile.
+    parked: BTreeMap<i64, u64>,
+}
+
+/// Returns the size of each buffer of changes, for a client memory budget of `budget` bytes.
+pub(super) fn buffer_bytes(budget: usize) -> usize {
+    BUFFER_BYTES_MAX.min(budget / 16)
+}
+
+/// Returns how many bytes of changes are read at once. A larger revision is sent in pieces.
+pub(super) fn piece_bytes(budget: usize) -> usize {
+    PIECE_BYTES_MAX.min(budget / 64)
+}
+
+/// Returns the limits for reading changes into one of the buffers.
+pub(crate) fn shared_limits(budget: usize) -> ChangeLimits {
+    let bytes = piece_bytes(budget);
+    ChangeLimits { first_bytes_max: 4 * bytes, ..ChangeLimits::of_bytes(bytes) }
 }
 
 /// Returns the estimated memory use of a watcher of `keys`, in bytes.
@@ -91,30 +130,61 @@ impl Marks {
     /// the watcher is already marked, the lower revision is kept.
     pub(crate) fn mark(&self, watch_id: i64, after: u64) {
         let mut unread = locked(&self.unread);
-        unread.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
+        if unread.parked.contains_key(&watch_id) {
+            return;
+        }
+        unread.marked.entry(watch_id).and_modify(|mark| *mark = after.min(*mark)).or_insert(after);
         drop(unread);
         self.changes.notify_one();
     }
 
+    /// Notes that a watcher has unread changes after the revision `after`, but cannot read them
+    /// until [`Self::unpark`] is called.
+    pub(super) fn park(&self, watch_id: i64, after: u64) {
+        let mut unread = locked(&self.unread);
+        unread.marked.remove(&watch_id);
+        unread.parked.insert(watch_id, after);
+    }
+
+    /// Marks a parked watcher, and wakes its stream.
+    pub(super) fn unpark(&self, watch_id: i64) {
+        let mut unread = locked(&self.unread);
+        if let Some(after) = unread.parked.remove(&watch_id) {
+            unread.marked.insert(watch_id, after);
+            self.changes.notify_one();
+        }
+    }
+
+    /// Forgets a watcher that has been removed.
+    pub(super) fn clear(&self, watch_id: i64) {
+        let mut unread = locked(&self.unread);
+        unread.marked.remove(&watch_id);
+        unread.parked.remove(&watch_id);
+    }
+
     /// Waits until at least one watcher is marked.
     pub(crate) async fn wait(&self) {
-        while self.is_empty() {
+        while locked(&self.unread).marked.is_empty() {
             self.changes.notified().await;
         }
     }
 
+    /// Returns `true` if no watcher has unread changes.
     pub(crate) fn is_empty(&self) -> bool {
-        locked(&self.unread).is_empty()
+        let unread = locked(&self.unread);
+        unread.marked.is_empty() && unread.parked.is_empty()
     }
 
-    pub(crate) fn contains(&self, watch_id: i64) -> bool {
-        locked(&self.unread).contains_key(&watch_id)
+    /// Returns the revision after which a watcher has unread changes, if it has any.
+    pub(crate) fn get(&self, watch_id: i64) -> Option<u64> {
+        let unread = locked(&self.unread);
+        unread.marked.get(&watch_id).or_else(|| unread.parked.get(&watch_id)).copied()
     }
 
     /// Removes the next mark after the watch ID `last`, in round-robin order. Returns its watch ID
     /// and revision.
     pub(crate) fn take_next(&self, last: i64) -> Option<(i64, u64)> {
-        let mut unread = locked(&self.unread);
+        let unread = &mut locked(&self.unread).marked;
         let next = unread.range((Excluded(last), Unbounded)).next();
         let id = next.or_else(|| unread.first_key_value()).map(|(id, _)| *id)?;
         unread.remove_entry(&id)
@@ -125,7 +195,7 @@ impl Feed {
     /// Creates an empty feed. `budget` is the server's client memory budget in bytes, and the
     /// buffer uses at most 1/16 of it.
     pub(crate) fn new(budget: usize) -> Self {
-        let recent = RecentChanges::new(RECENT_BYTES_MAX.min(budget / 16));
+        let recent = RecentChanges::new(buffer_bytes(budget));
         Self {
             recent,
             generation: 0,
@@ -133,6 +203,11 @@ impl Feed {
             watchers: 0,
             single: HashMap::new(),
             ranges: BTreeMap::new(),
+            with_previous: BTreeMap::new(),
+            previous_keys: None,
+            removed_previous: 0,
+            announced: VecDeque::from([0]),
+            streamed: None,
         }
     }
 
@@ -151,7 +226,27 @@ impl Feed {
     /// marked, so that they notice the new generation and are canceled.
     pub(crate) fn begin_generation(&mut self, generation: u64, after: u64) {
         self.generation = generation;
+        self.announced = VecDeque::from([0]);
         self.restart(after);
+    }
+
+    /// Notes that a watcher is reading a piece of the large `revision`.
+    pub(super) fn note_piece(&mut self, revision: u64) {
+        self.streamed = Some(self.streamed.map_or(revision, |oldest| oldest.min(revision)));
+    }
+
+    /// Returns the revision up to which the store may free compacted changes. Call it once per
+    /// second.
+    ///
+    /// That is the feed's revision at the last call, so watchers have had time to read the changes.
+    /// A large revision takes longer, and is kept for a limited time while watchers make progress.
+    pub(crate) fn release(&mut self) -> u64 {
+        let (overdue, last) = (self.announced[0], self.announced[self.announced.len() - 1]);
+        self.announced.push_back(self.through());
+        if self.announced.len() > RELEASES_DELAYED_MAX {
+            self.announced.pop_front();
+        }
+        self.streamed.take().map_or(last, |revision| last.min(revision - 1).max(overdue))
     }
 
     /// Returns the number of watchers.
@@ -165,7 +260,7 @@ impl Feed {
         let mut lags = Vec::with_capacity(self.watchers);
         for (key, watchers) in self.single.iter().chain(ranges) {
             for (watcher, marks) in watchers {
-                let mark = locked(&marks.unread).get(&watcher.watch_id).copied();
+                let mark = marks.get(watcher.watch_id);
                 let lag_revisions = mark.map_or(0, |mark| self.through().saturating_sub(mark));
                 lags.push((Arc::clone(marks), key.clone(), Lag { watchers: 1, lag_revisions }));
             }
@@ -190,13 +285,32 @@ impl Feed {
     }
 
     /// Registers a watcher, so that it is marked whenever its keys change.
-    pub(crate) fn add(&mut self, keys: &Keys, watcher: WatcherId, marks: &Arc<Marks>) {
+    pub(crate) fn add(&mut self, selection: &Selection, watcher: WatcherId, marks: &Arc<Marks>) {
         self.watchers += 1;
-        self.watchers_mut(keys).insert(watcher, Arc::clone(marks));
+        self.watchers_mut(&selection.keys).insert(watcher, Arc::clone(marks));
+        if selection.has_previous {
+            self.with_previous.insert(watcher, selection.keys.clone());
+            self.previous_keys.take_if(|keys| !keys.covers(&selection.keys));
+        }
+    }
+
+    /// Returns the keys whose previous records some watcher wants. The feed reads those records
+    /// once, for all watchers.
+    pub(crate) fn previous_keys(&mut self) -> KeySet {
+        self.previous_keys.get_or_insert_with(|| KeySet::of(self.with_previous.values())).clone()
     }
 
     pub(crate) fn remove(&mut self, keys: &Keys, watcher: WatcherId) {
         self.watchers -= 1;
+        if self.with_previous.remove(&watcher).is_some() {
+            self.removed_previous += 1;
+            // Surplus keys only cause needless reads, so many watchers need not pay for each one
+            // that leaves.
+            if self.removed_previous > self.with_previous.len() / 16 {
+                self.removed_previous = 0;
+                self.previous_keys = None;
+            }
+        }
         let watchers = self.watchers_mut(keys);
         watchers.remove(&watcher);
         if watchers.is_empty() {
@@ -244,6 +358,20 @@ impl Feed {
 
         self.recent.push(changes, through);
         marked
+    }
+
+    /// Skips the next revision, which is too large to buffer. Marks the watchers of the keys from
+    /// `first` to `last`, which are the bounds of its keys, so that they read it from the store.
+    pub(crate) fn skip_revision(&mut self, first: &[u8], last: &[u8]) {
+        let single = self.single.iter().filter(|(key, _)| *first <= ***key && ***key <= *last);
+        let ranges = self.ranges.iter().filter(|((from, end), _)| {
+            **from <= *last && end.as_ref().is_none_or(|end| *first < **end)
+        });
+        let affected = single.map(|(_, it)| it).chain(ranges.map(|(_, it)| it));
+        for (watcher, marks) in affected.flatten() {
+            marks.mark(watcher.watch_id, self.through());
+        }
+        self.recent.restart(self.through() + 1);
     }
 
     /// Skips ahead to the revision `after` without buffering the changes in between. All watchers

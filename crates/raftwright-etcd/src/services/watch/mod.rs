@@ -10,14 +10,16 @@
 //! 1. The stream confirms the watcher, and sets its cursor to 4.
 //! 2. The stream sends the events after the cursor in batches, and advances the cursor to 20. It
 //!    reads the events from the [feed], a buffer of recent changes that all watchers share, or from
-//!    the store if the feed does not reach back far enough.
+//!    the store if the feed does not reach back far enough (see [`backlog`] and [`shared_pass`]).
 //! 3. Revision 31 changes a watched key. The feed marks the watcher as having unread changes, and
 //!    the stream sends the event.
 //!
 //! If the history is compacted beyond the cursor of a slow watcher, the watcher is canceled with
 //! `compact_revision` set, as in etcd.
 
+mod backlog;
 pub(crate) mod feed;
+pub(crate) mod shared_pass;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -29,28 +31,29 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message as _;
 use raftwright::budget::Charge;
-use raftwright::frontend::Frontend;
 use raftwright::users::Access;
 use raftwright_protocol::Consistency;
-use raftwright_store::watcher::{
-    Cursor, EventBatch, Selection, allows_progress, compacted_revision,
-};
-use raftwright_store::{KeyChange, Keys, ReadError, ReadView, Record, Refusal, Store};
+use raftwright_store::watcher::{Cursor, Selection, allows_progress};
+use raftwright_store::{KeyChange, Keys};
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
-use crate::message::Message;
+use crate::message::{Message, Piece, events_len};
 use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::services::Etcd;
 use crate::services::view::HistoryBounds;
+use crate::services::watch::backlog::{Backlog, Next, Stop};
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
-use crate::status::Status;
+use crate::status::{Code, Status};
 use crate::top::Traffic;
 
 /// Maximum bytes of events per response, for a client that accepts fragmented responses. Tests use
 /// a small value so that they reach the limit.
 const FRAGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
+
+/// Maximum bytes of events in one gRPC message, which leaves room for the other fields.
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize - 1024;
 
 /// A stream measures its CPU usage in *work units*, so that it can be throttled. These are the
 /// costs of a response, of each event in it, and of each revision that is searched for events. The
@@ -112,6 +115,19 @@ struct Watcher {
     accepts_fragments: bool,
     /// `true` if no events have been sent since the last tick of the progress timer.
     is_idle: bool,
+    /// Set while the watcher reads from the store instead of the feed.
+    backlog: Option<Box<Backlog>>,
+}
+
+/// A revision that is being sent in pieces. The stream sends nothing else meanwhile, because the
+/// pieces form one gRPC message, or fragments that clients expect in a row.
+#[derive(Clone, Copy, Debug)]
+struct LargeRevision {
+    watch_id: i64,
+    revision: u64,
+    /// The encoded length of the events that have not been queued yet, in bytes.
+    unsent_len: usize,
+    has_begun: bool,
 }
 
 /// The state of one watch stream and its watchers.
@@ -139,6 +155,9 @@ struct WatchStream {
     progress: Interval,
     /// Responses that `next` has not returned yet.
     responses: Vec<Message>,
+    /// The memory of the events in `responses` that were read from the store.
+    response_charges: Vec<Charge>,
+    large: Option<LargeRevision>,
 }
 
 impl WatchStream {
@@ -166,6 +185,8 @@ impl WatchStream {
             wants_progress: false,
             progress,
             responses: Vec::new(),
+            response_charges: Vec::new(),
+            large: None,
         }
     }
 
@@ -177,6 +198,10 @@ impl WatchStream {
         while self.responses.is_empty() {
             if self.work >= SLICE_WORK {
                 self.etcd.throttle(mem::take(&mut self.work)).await;
+            }
+            if let Some(large) = self.large.take() {
+                Box::pin(self.send_piece(large)).await?;
+                continue;
             }
             // A progress request can be answered only after all pending changes have been sent.
             let may_report = self.wants_progress && marks.is_empty();
@@ -197,6 +222,8 @@ impl WatchStream {
                 () = etcd.wait_for_feed(known_revision), if may_report => self.send_progress().await?,
             }
         }
+        // The transport charges the responses from here on.
+        self.response_charges.clear();
         Ok(mem::take(&mut self.responses))
     }
 
@@ -209,17 +236,19 @@ impl WatchStream {
     ) -> Result<(), Status> {
         let header = self.etcd.header(revision).await?;
         self.newest = self.newest.max(revision);
-        self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
-
-        let first = events.first().map(|event| event.record.clone());
-        let message = Message::of(&WatchResponse { header, ..response }).with_events(events);
-        self.etcd.record_stream_response(
-            "Watch",
-            first.as_ref().map_or(b"", Record::key),
-            message.len(),
-        );
-        self.responses.push(message);
+        self.queue(Message::of(&WatchResponse { header, ..response }), events, None);
         Ok(())
+    }
+
+    /// Queues `fields` followed by `events`, as a response or as a piece of one.
+    fn queue(&mut self, fields: Message, events: Vec<KeyChange>, piece: Option<Piece>) {
+        self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
+        let first = events.first().map(|event| event.record.clone());
+        let mut message = fields.with_events(events);
+        message.piece = piece;
+        let key = first.as_ref().map_or(&[][..], |record| record.key());
+        self.etcd.record_stream_response("Watch", key, message.len());
+        self.responses.push(message);
     }
 
     /// Returns the highest revision that the client knows of. A progress notification must not
@@ -322,11 +351,7 @@ impl WatchStream {
             return Err("etcdserver: too many requests");
         }
 
-        self.etcd.feed().add(
-            &selection.keys,
-            WatcherId { stream: self.number, watch_id },
-            &self.marks,
-        );
+        self.etcd.feed().add(&selection, WatcherId { stream: self.number, watch_id }, &self.marks);
         let watcher = Watcher {
             selection,
             cursor,
@@ -334,6 +359,7 @@ impl WatchStream {
             wants_idle_progress: request.progress_notify,
             accepts_fragments: request.fragment,
             is_idle: true,
+            backlog: None,
         };
         self.watchers.insert(watch_id, watcher);
         Ok(())
@@ -344,6 +370,7 @@ impl WatchStream {
         let Some(Watcher { selection, .. }) = self.watchers.remove(&watch_id) else { return false };
         self.charge.set(self.charge.bytes() - watcher_bytes(&selection.keys));
         self.etcd.feed().remove(&selection.keys, WatcherId { stream: self.number, watch_id });
+        self.marks.clear(watch_id);
         true
     }
 
@@ -356,13 +383,25 @@ impl WatchStream {
         self.queue_response(0, response, Vec::new()).await
     }
 
-    /// Cancels a watcher because its user may no longer read the keys.
-    async fn cancel_denied(&mut self, watch_id: i64) -> Result<(), Status> {
+    /// Cancels a watcher for a reason other than a compaction.
+    async fn cancel(&mut self, watch_id: i64, cancel_reason: String) -> Result<(), Status> {
         self.remove(watch_id);
-        let cancel_reason = DENIED.into();
         let response =
             WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };
         self.queue_response(self.newest, response, Vec::new()).await
+    }
+
+    /// Cancels a watcher that cannot continue, or fails the whole stream.
+    async fn stop(&mut self, watch_id: i64, stop: Stop) -> Result<(), Status> {
+        match stop {
+            Stop::Compacted(compacted) => self.cancel_compacted(watch_id, compacted).await,
+            // The revisions that the client has seen no longer refer to the same contents.
+            Stop::Replaced(revision) => {
+                self.newest = 0;
+                self.cancel_compacted(watch_id, revision).await
+            }
+            Stop::Failed(status) => Err(status),
+        }
     }
 
     /// Queues events for the marked watchers in round-robin order. Stops after about one batch of
@@ -371,6 +410,7 @@ impl WatchStream {
         let mut bytes = 0;
         while bytes < EVENT_BYTES
             && self.work < 2 * SLICE_WORK
+            && self.large.is_none()
             && let Some((watch_id, mark)) = self.marks.take_next(self.last_served)
         {
             self.last_served = watch_id;
@@ -386,52 +426,130 @@ impl WatchStream {
         watcher.cursor.advance(mark);
         let after = watcher.cursor.after();
         let recent = self.etcd.feed().read(&watcher.selection, after);
-        let (events, through) = match recent {
-            Some(batch) => batch,
-            None => match read_store(&self.etcd, &watcher.selection, after).await? {
-                HistoryRead::Events(batch) => batch,
-                HistoryRead::Compacted(compacted) => {
-                    self.cancel_compacted(watch_id, compacted).await?;
-                    return Ok(0);
-                }
-            },
+        let next = if let Some(batch) = recent {
+            self.work += batch.1.saturating_sub(after) as usize * REVISION_WORK;
+            watcher.backlog = None;
+            Ok(Next::Events(batch, None))
+        } else {
+            let Watcher { selection, generation, backlog, .. } = watcher;
+            let id = WatcherId { stream: self.number, watch_id };
+            let new = || Box::new(Backlog::new(&self.etcd, id, selection, *generation));
+            Box::pin(backlog.get_or_insert_with(new).next(selection, after, &self.marks)).await
         };
+        self.work += RESPONSE_WORK;
 
         // If this server is a standby (a read-only replica of another cluster), a new import may
-        // have replaced its data since the watcher was created. The revisions that the client has
-        // seen then no longer refer to the same contents.
-        if watcher.generation != self.etcd.feed().generation() {
-            self.newest = 0;
-            let revision = self.etcd.feed().through();
-            self.cancel_compacted(watch_id, revision).await?;
-            return Ok(0);
-        }
+        // have replaced its data since the watcher was created.
+        let is_replaced = watcher.generation != self.etcd.feed().generation();
+        let next = if is_replaced { Err(Stop::Replaced(self.etcd.feed().through())) } else { next };
         // The permission may have been revoked since the last batch.
-        if self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err() {
-            self.cancel_denied(watch_id).await?;
-            return Ok(0);
+        let is_denied = self.etcd.check_access(Access::Read, &watcher.selection.keys).is_err();
+        match next {
+            Err(stop) => self.stop(watch_id, stop).await?,
+            Ok(_) if is_denied => self.cancel(watch_id, DENIED.into()).await?,
+            Ok(Next::Parked) => {}
+            Ok(Next::Large(len)) if len > RESPONSE_BYTES_MAX && !watcher.accepts_fragments => {
+                let reason = format!(
+                    "the events of revision {} exceed gRPC's limit of 2 GiB; create the watch \
+                     with `fragment`, or without `prev_kv`",
+                    after + 1
+                );
+                self.cancel(watch_id, reason).await?;
+            }
+            Ok(Next::Large(unsent_len)) => {
+                let revision = after + 1;
+                self.large =
+                    Some(LargeRevision { watch_id, revision, unsent_len, has_begun: false });
+            }
+            Ok(Next::Events((events, through), charge)) => {
+                let bytes = events.iter().map(KeyChange::bytes).sum();
+                self.response_charges.extend(charge.filter(|_| bytes > 0));
+                self.advance(watch_id, through);
+                self.queue_events(watch_id, through, events, false).await?;
+                return Ok(bytes);
+            }
         }
+        Ok(0)
+    }
 
+    /// Records that a watcher has read all changes up to the revision `through`, and marks it again
+    /// if it is not up to date.
+    fn advance(&mut self, watch_id: i64, through: u64) {
+        let Some(watcher) = self.watchers.get_mut(&watch_id) else { return };
         watcher.cursor.advance(through);
-        self.work += RESPONSE_WORK + through.saturating_sub(after) as usize * REVISION_WORK;
-        // Mark the watcher again if this batch did not bring it up to date.
         if through < self.etcd.feed().through() {
             self.marks.mark(watch_id, through);
+        } else {
+            watcher.backlog = None;
         }
-        if events.is_empty() {
-            return Ok(0);
-        }
+    }
 
+    /// Queues `events` as one response, or as fragments if the client accepts them. `continues`
+    /// tells that more fragments of the same revision will follow.
+    async fn queue_events(
+        &mut self,
+        watch_id: i64,
+        through: u64,
+        events: Vec<KeyChange>,
+        continues: bool,
+    ) -> Result<(), Status> {
+        let watcher = self.watchers.get_mut(&watch_id).filter(|_| !events.is_empty());
+        let Some(watcher) = watcher else { return Ok(()) };
         watcher.is_idle = false;
-        let accepts_fragments = watcher.accepts_fragments;
-        let bytes = events.iter().map(KeyChange::bytes).sum();
-        let mut parts = split(events, accepts_fragments).into_iter().peekable();
+        let mut parts = split(events, watcher.accepts_fragments).into_iter().peekable();
         while let Some(events) = parts.next() {
-            let fragment = parts.peek().is_some();
+            let fragment = continues || parts.peek().is_some();
             let response = WatchResponse { watch_id, fragment, ..Default::default() };
             self.queue_response(through, response, events).await?;
         }
-        Ok(bytes)
+        Ok(())
+    }
+
+    /// Reads and queues the next piece of a large revision.
+    async fn send_piece(&mut self, large: LargeRevision) -> Result<(), Status> {
+        let LargeRevision { watch_id, revision, unsent_len, has_begun } = large;
+        let watcher = self.watchers.get_mut(&watch_id).expect("no request was handled meanwhile");
+        let backlog = watcher.backlog.as_mut().expect("large revisions come from the store");
+        let abort = |why| {
+            let text = format!("the events of revision {revision} {why}; resume the watch");
+            Err(Status::refusal(Code::Unavailable, text))
+        };
+        let (events, charge) = match backlog.next_piece(revision).await {
+            Ok(piece) => piece,
+            // Nothing can follow an incomplete gRPC message. The client learns of the compaction
+            // when it resumes.
+            Err(Stop::Compacted(_) | Stop::Replaced(_))
+                if has_begun && !watcher.accepts_fragments =>
+            {
+                return abort("were compacted while they were being sent");
+            }
+            Err(stop) => return self.stop(watch_id, stop).await,
+        };
+        self.etcd.check_access(Access::Read, &watcher.selection.keys)?;
+        let later_len = unsent_len.checked_sub(events_len(&events, &[]));
+        let Some(later_len) = later_len.filter(|_| !events.is_empty()) else {
+            return abort("do not match their lengths in the index");
+        };
+
+        self.response_charges.push(charge);
+        watcher.is_idle = false;
+        if watcher.accepts_fragments {
+            self.queue_events(watch_id, revision, events, later_len > 0).await?;
+        } else {
+            let mut fields = Message::default();
+            if !has_begun {
+                let header = self.etcd.header(revision).await?;
+                fields = Message::of(&WatchResponse { header, watch_id, ..Default::default() });
+            }
+            self.newest = self.newest.max(revision);
+            self.queue(fields, events, Some(Piece { is_first: !has_begun, later_len }));
+        }
+        if later_len == 0 {
+            self.advance(watch_id, revision);
+        } else {
+            self.large = Some(LargeRevision { unsent_len: later_len, has_begun: true, ..large });
+        }
+        Ok(())
     }
 
     /// Answers a progress request with the revision up to which every watcher of the stream has
@@ -463,7 +581,7 @@ impl WatchStream {
                 let has_all = allows_progress(
                     feed.through(),
                     watcher.cursor.after(),
-                    self.marks.contains(*id),
+                    self.marks.get(*id).is_some(),
                 );
                 if is_idle && watcher.wants_idle_progress && has_all {
                     idle.push(*id);
@@ -506,36 +624,6 @@ impl From<&WatchCreateRequest> for Selection {
         let has_puts = !has_filter(FilterType::Noput);
         let has_deletions = !has_filter(FilterType::Nodelete);
         Self { keys, has_puts, has_deletions, has_previous: request.prev_kv, compacted: 0 }
-    }
-}
-
-/// Result of reading a watcher's events from the store.
-enum HistoryRead {
-    Events(EventBatch),
-    /// The events have been compacted. Contains the compacted revision.
-    Compacted(u64),
-}
-
-/// Reads a watcher's events after the revision `after` from the store. This is for watchers that
-/// are too far behind to read from the feed.
-async fn read_store(etcd: &Etcd, selection: &Selection, after: u64) -> Result<HistoryRead, Status> {
-    let read = |store: &Store| (store.changes_view(after), compacted_revision(store));
-    // The caller checks the user's permission, as it does for events from the feed.
-    let (view, compacted) = etcd.node.read_inline_for_any_user(Consistency::Local, read).await?;
-    let Ok(view) = view.map(Arc::new) else { return Ok(HistoryRead::Compacted(compacted)) };
-
-    let Selection { keys, has_previous, .. } = selection.clone();
-    let read = move |map: &ReadView, mode| {
-        map.changes(&keys, after, EVENT_BYTES as u64, has_previous, mode)
-    };
-    match etcd.read_view(&view, read).await {
-        Ok((changes, through)) => {
-            Ok(HistoryRead::Events(selection.events(&changes, through, EVENT_BYTES)))
-        }
-        Err(ReadError::Refused(Refusal::Compacted { oldest })) => {
-            Ok(HistoryRead::Compacted(compacted.max(oldest + 1)))
-        }
-        Err(error) => Err(error.into()),
     }
 }
 

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
 use raftwright::Address;
+use raftwright_store::{Command, Storage, StorageOptions, Store, Txn};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
@@ -28,6 +29,8 @@ struct Client {
     requests: mpsc::UnboundedSender<Result<WatchRequest, Status>>,
     responses: BoxStream<'static, Result<Vec<Message>, Status>>,
     ready: std::vec::IntoIter<Message>,
+    /// The most bytes that the server has prepared at once.
+    prepared_max: usize,
 }
 
 impl Client {
@@ -36,7 +39,7 @@ impl Client {
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
         let responses = WatchService { etcd }.watch(receiver).boxed();
-        Self { requests, responses, ready: Vec::new().into_iter() }
+        Self { requests, responses, ready: Vec::new().into_iter(), prepared_max: 0 }
     }
 
     fn send(&self, request: RequestUnion) {
@@ -49,14 +52,27 @@ impl Client {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
-    async fn next(&mut self) -> WatchResponse {
+    async fn next_message(&mut self) -> Message {
         loop {
-            if let Some(response) = self.ready.next() {
-                return WatchResponse::decode(response.into_bytes()).expect("a response");
+            if let Some(message) = self.ready.next() {
+                return message;
             }
             let next = timeout(TIMEOUT, self.responses.next()).await.expect("a response in time");
-            self.ready = next.expect("the stream is open").expect("no error").into_iter();
+            let ready = next.expect("the stream is open").expect("no error");
+            self.prepared_max = self.prepared_max.max(ready.iter().map(Message::len).sum());
+            self.ready = ready.into_iter();
         }
+    }
+
+    /// Reads one gRPC frame, which may come in several pieces.
+    async fn next(&mut self) -> WatchResponse {
+        let mut frame = self.next_message().await.into_frame().into_bytes().to_vec();
+        let len = 5 + u32::from_be_bytes([frame[1], frame[2], frame[3], frame[4]]) as usize;
+        while frame.len() < len {
+            frame.extend(self.next_message().await.into_frame().into_bytes());
+        }
+        assert_eq!(frame.len(), len);
+        WatchResponse::decode(&frame[5..]).expect("a response")
     }
 
     /// Creates a watcher. Returns its ID and the store's current revision.
@@ -111,6 +127,21 @@ fn key(event: &Event) -> &[u8] {
 
 /// Starts a single-node cluster. The caller has to keep the returned data directory alive.
 async fn start() -> (TempDir, Arc<Etcd>) {
+    start_with(StorageOptions::default()).await
+}
+
+/// Starts a node that has no cache, and flushes every few changes.
+async fn start_on_files() -> (TempDir, Arc<Etcd>) {
+    start_with(StorageOptions {
+        memtable_bytes: 16 << 10,
+        page_bytes: 1024,
+        ..StorageOptions::for_cache(0)
+    })
+    .await
+}
+
+async fn start_with(options: StorageOptions) -> (TempDir, Arc<Etcd>) {
+    let storage = Storage::new(options);
     let dir = tempfile::tempdir().expect("a directory");
     let port = TcpListener::bind(("127.0.0.1", 0)).and_then(|socket| socket.local_addr());
     let address = Address::local(port.expect("a port").port());
@@ -118,7 +149,7 @@ async fn start() -> (TempDir, Arc<Etcd>) {
         .listen(address.clone())
         .cluster([address])
         .commands_version(raftwright_store::COMMANDS_VERSION)
-        .start(Store::default)
+        .start(move || Store::default().with_storage(&storage))
         .expect("the node starts");
     let collector = crate::top::Collector::start(&node).expect("a thread");
     (
@@ -301,8 +332,8 @@ async fn a_compaction_does_not_overtake_the_feed() {
     let (_dir, etcd) = start().await;
     let mut client = Client::new(&etcd);
     client.create(all_keys(0)).await;
-    let put = || raftwright_store::Txn::put("k", "v").into();
-    let commands = [put(), put(), raftwright_store::Command::Compact(3), put()];
+    let put = || Txn::put("k", "v").into();
+    let commands = [put(), put(), Command::Compact(3), put()];
     let node = etcd.own.clone();
     let write = move || {
         for command in commands {
@@ -313,4 +344,174 @@ async fn a_compaction_does_not_overtake_the_feed() {
     let events = client.read(4).await;
     assert_eq!(events.iter().map(changed_at).collect::<Vec<_>>(), [2, 3, 4]);
     check_history(&events);
+}
+
+/// Puts 500 bytes under each key, in the given order, and returns the resulting revision.
+async fn put_all(etcd: &Etcd, keys: impl Iterator<Item = String>) -> i64 {
+    let puts: Vec<Command> = keys.map(|key| Txn::put(key, vec![b'v'; 500]).into()).collect();
+    for outcome in join_all(puts.into_iter().map(|put| etcd.write(put))).await {
+        outcome.expect("the put succeeds");
+    }
+    store_revision(etcd).await
+}
+
+async fn store_revision(etcd: &Etcd) -> i64 {
+    etcd.wait_for_own_writes().await.expect("the node runs");
+    etcd.read_own(Store::revision).await.expect("the node runs").cast_signed()
+}
+
+async fn cache_misses(etcd: &Etcd) -> u64 {
+    etcd.read_own(Store::file_stats).await.expect("the node runs").cache_misses
+}
+
+fn pods(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest { key: "pod".into(), range_end: "poe".into(), ..all_keys(start_revision) }
+}
+
+/// Creates a watcher that has joined the shared pass, and has read only its first few events.
+async fn stalled_watcher(etcd: &Arc<Etcd>) -> (Client, Vec<Event>) {
+    let mut client = Client::new(etcd);
+    client.create(all_keys(2)).await;
+    let events = client.next().await.events;
+    (client, events)
+}
+
+#[tokio::test]
+async fn watchers_of_single_keys_do_not_read_the_history_of_other_keys() {
+    let (_dir, etcd) = start_on_files().await;
+    put_all(&etcd, (0..5).map(|number| format!("config{number}"))).await;
+    let end = put_all(&etcd, (0..600).map(|number| format!("pod{}", number % 20))).await;
+    let before = cache_misses(&etcd).await;
+    for number in 0..5 {
+        let mut client = Client::new(&etcd);
+        let key = format!("config{number}").into();
+        client.create(WatchCreateRequest { key, start_revision: 2, ..Default::default() }).await;
+        assert_eq!(client.read(end).await.len(), 1);
+    }
+    // One scan would read about 300 pages.
+    let misses = cache_misses(&etcd).await - before;
+    assert!((5..50).contains(&misses), "{misses}");
+}
+
+#[tokio::test]
+async fn lagging_watchers_of_wide_ranges_share_a_pass() {
+    let (_dir, etcd) = start_on_files().await;
+    etcd.shared_pass.set_patience(10 * TIMEOUT);
+    let end = put_all(&etcd, (0..600).map(|number| format!("pod{}", number % 20))).await;
+
+    let before = cache_misses(&etcd).await;
+    let (mut first, mut all) = stalled_watcher(&etcd).await;
+    let others = join_all((1..=10).map(async |number| {
+        let (mut client, start) = (Client::new(&etcd), 20 * number);
+        client.create(pods(start)).await;
+        (start, client.read(end).await)
+    }));
+    let (rest, others) = tokio::join!(first.read(end), others);
+    let together = cache_misses(&etcd).await - before;
+    all.extend(rest);
+    check_history(&all);
+    assert_eq!(all.len(), 600);
+    for (start, events) in others {
+        assert_eq!(events, all[start as usize - 2..]);
+    }
+
+    let before = cache_misses(&etcd).await;
+    stalled_watcher(&etcd).await.0.read(end).await;
+    let alone = cache_misses(&etcd).await - before;
+    assert!(together < 2 * alone, "11 watchers read {together} pages, and one read {alone}");
+    assert_eq!(etcd.shared_pass.sharers(), 0);
+}
+
+#[tokio::test]
+async fn a_stalled_watcher_does_not_hold_back_the_others() {
+    let (_dir, etcd) = start_on_files().await;
+    let end = put_all(&etcd, (0..200).map(|number| format!("pod{}", number % 20))).await;
+    let (mut stalled, mut all) = stalled_watcher(&etcd).await;
+    let mut client = Client::new(&etcd);
+    client.create(pods(50)).await;
+    let events = client.read(end).await;
+    all.extend(stalled.read(end).await);
+    check_history(&all);
+    assert_eq!(events, all[48..]);
+}
+
+#[tokio::test]
+async fn a_large_revision_is_sent_in_pieces() {
+    let (_dir, etcd) = start_on_files().await;
+    let last = put_all(&etcd, (0..300).map(|number| format!("pod{number:03}"))).await;
+    let mut clients = Vec::new();
+    let mut connect = async |fragment| {
+        let mut client = Client::new(&etcd);
+        client.create(WatchCreateRequest { fragment, ..pods(last + 1) }).await;
+        clients.push(client);
+    };
+    // Two watchers are up to date when the revision is applied, and two resume afterward.
+    connect(false).await;
+    connect(true).await;
+    etcd.write(Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
+    let end = put_all(&etcd, ["pod".to_owned()].into_iter()).await;
+    connect(false).await;
+    connect(true).await;
+
+    for mut client in clients {
+        let events = client.read(end).await;
+        let (put, deletions) = events.split_last().expect("events");
+        assert_eq!((key(put), deletions.len()), (&b"pod"[..], 300));
+        for (number, event) in deletions.iter().enumerate() {
+            assert_eq!(key(event), format!("pod{number:03}").as_bytes());
+            assert_eq!(event.prev_kv.as_ref().expect("a previous value").value.len(), 500);
+        }
+        assert!(client.prepared_max < 5000, "{} bytes at once", client.prepared_max);
+    }
+}
+
+/// A client that stops reading in the middle of a revision keeps no history alive. It must not
+/// mistake the part that it has received for the whole revision.
+#[tokio::test]
+async fn a_compaction_interrupts_a_large_revision() {
+    let (_dir, etcd) = start_on_files().await;
+    let last = put_all(&etcd, (0..100).map(|number| format!("pod{number:03}"))).await;
+    etcd.write(Txn::delete(Keys::prefix("pod")).into()).await.expect("the deletion succeeds");
+    let (mut whole, mut fragments) = (Client::new(&etcd), Client::new(&etcd));
+    whole.create(pods(last + 1)).await;
+    fragments.create(WatchCreateRequest { fragment: true, ..pods(last + 1) }).await;
+    assert!(whole.next_message().await.piece.is_some() && fragments.next().await.fragment);
+
+    let deletion = last.cast_unsigned() + 1;
+    etcd.write(Command::Compact(deletion)).await.expect("the compaction succeeds");
+    // The store releases the compacted changes after one of the next writes.
+    let is_held = |store: &Store| {
+        store.release_changes(u64::MAX);
+        store.changes_view(deletion - 1).is_ok()
+    };
+    while etcd.read_own(is_held).await.expect("the node runs") {
+        put_all(&etcd, ["other".to_owned()].into_iter()).await;
+    }
+
+    let error = whole.responses.next().await.expect("an error").expect_err("an error");
+    assert_eq!(error.code(), Code::Unavailable);
+    let mut response = fragments.next().await;
+    while response.fragment {
+        response = fragments.next().await;
+    }
+    assert!(response.canceled && response.compact_revision == last + 2);
+}
+
+#[test]
+fn a_large_revision_delays_the_release_only_while_it_makes_progress_and_not_for_long() {
+    let mut feed = feed::Feed::new(1 << 20);
+    feed.restart(10);
+    assert_eq!([feed.release(), feed.release()], [0, 10]);
+    feed.restart(20);
+    let mut release_after_piece = || {
+        feed.note_piece(15);
+        feed.release()
+    };
+    let released: Vec<u64> = (0..32).map(|_| release_after_piece()).collect();
+    assert_eq!((released[0], released[1], released[29], released[30]), (10, 14, 14, 20));
+
+    feed.restart(30);
+    feed.release();
+    feed.note_piece(25);
+    assert_eq!([feed.release(), feed.release()], [24, 30]);
 }

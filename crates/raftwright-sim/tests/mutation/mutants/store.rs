@@ -65,11 +65,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "watches",
         edits: &[Edit {
             file: READ,
-            find: "let mut change = change?;",
-            replace: "let mut change = change?;
-            if MUTATED && change.record.is_deleted() {
-                continue;
-            }",
+            find: "if seen <= skip {",
+            replace: "if seen <= skip || MUTATED && change.record.is_deleted() {",
         }],
     },
     Mutant {
@@ -144,6 +141,28 @@ pub(super) const ALL: &[Mutant] = &[
             file: WATCHER,
             find: "if after < self.after {",
             replace: "if after < self.after && !MUTATED {",
+        }],
+    },
+    Mutant {
+        name: "plan-forgets-changes",
+        what: "a search of the index drops changes that its plan claims to cover",
+        escaped: "synthetic",
+        caught_by: "watch reliable",
+        edits: &[Edit {
+            file: "raftwright-store/src/lsm/changes.rs",
+            find: "revs.end = first_dropped.rev;",
+            replace: "revs.end = if MUTATED { revs.end } else { first_dropped.rev };",
+        }],
+    },
+    Mutant {
+        name: "block-of-later-revisions",
+        what: "a lagging watcher reads a shared block that starts after its position",
+        escaped: "synthetic",
+        caught_by: "watch reliable",
+        edits: &[Edit {
+            file: WATCHER,
+            find: "(self.reader.after()..self.through)",
+            replace: "(if MUTATED { 0 } else { self.reader.after() }..self.through)",
         }],
     },
     Mutant {

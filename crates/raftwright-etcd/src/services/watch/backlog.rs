@@ -1,0 +1,207 @@
+//! Reads the events of a watcher from the store, because the feed does not have them.
+//!
+//! Every batch is charged to the connection before it is read, and comes from a new view. A watcher
+//! therefore keeps no files alive while it waits for its client.
+//!
+//! A revision that does not fit into a batch is read twice. The first time, the sizes of the
+//! previous values come from the index, which yields the length that gRPC needs before the first
+//! byte of a response. The second time, the events are sent in pieces, as fast as the client reads.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raftwright::budget::Charge;
+use raftwright::frontend::Frontend;
+use raftwright_protocol::Consistency;
+use raftwright_store::watcher::{
+    ChangeBatch, ChangeLimits, ChangeReader, EventBatch, Selection, compacted_revision,
+};
+use raftwright_store::{KeyChange, Keys, ReadView, Store};
+
+use crate::message::events_len;
+use crate::services::Etcd;
+use crate::services::watch::REVISION_WORK;
+use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, piece_bytes};
+use crate::status::Status;
+
+/// A plan may always take this many bytes, which the charge for its watcher includes.
+const PLAN_BYTES_MIN: usize = 512;
+
+/// The state of a watcher that reads from the store.
+#[derive(derive_more::Debug)]
+pub(super) struct Backlog {
+    #[debug(skip)]
+    etcd: Arc<Etcd>,
+    id: WatcherId,
+    generation: u64,
+    reader: ChangeReader,
+    plan_charge: Charge,
+    /// `false` for a single key, which the index always finds quickly.
+    may_share: bool,
+    /// `true` if the watcher has waited for the shared pass, and has not read anything since.
+    has_waited: bool,
+}
+
+/// What a watcher does next.
+pub(super) enum Next {
+    /// Send these events. The charge covers them unless they are shared with other watchers.
+    Events(EventBatch, Option<Charge>),
+    /// Send the next revision in pieces. Its events have this encoded length in bytes.
+    Large(usize),
+    /// Wait for the shared pass.
+    Parked,
+}
+
+/// The reason why a watcher cannot continue.
+pub(super) enum Stop {
+    /// The events have been compacted. Contains the compacted revision.
+    Compacted(u64),
+    /// A standby has reimported its data. Contains the new revision.
+    Replaced(u64),
+    Failed(Status),
+}
+
+impl Backlog {
+    pub(super) fn new(
+        etcd: &Arc<Etcd>,
+        id: WatcherId,
+        selection: &Selection,
+        generation: u64,
+    ) -> Self {
+        let may_share = !matches!(selection.keys, Keys::One(_));
+        etcd.shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
+        Self {
+            etcd: Arc::clone(etcd),
+            id,
+            generation,
+            reader: ChangeReader::new(selection, 0),
+            plan_charge: etcd.shared_pass.account.empty_charge(),
+            may_share,
+            has_waited: false,
+        }
+    }
+
+    /// Returns what follows the revision `after`. The caller checks the user's permission.
+    pub(super) async fn next(
+        &mut self,
+        selection: &Selection,
+        after: u64,
+        marks: &Arc<Marks>,
+    ) -> Result<Next, Stop> {
+        self.reader.seek(after);
+        // A watcher waits only once per batch. If the pass could not serve it, it reads by itself.
+        let waits = !std::mem::take(&mut self.has_waited);
+        if self.may_share && self.reader.is_scanning() {
+            let position = (self.generation, after);
+            match self.etcd.shared_pass.read((self.id, marks), selection, position, waits) {
+                Some(batch) => return Ok(Next::Events(batch, None)),
+                None if waits => {
+                    self.has_waited = true;
+                    return Ok(Next::Parked);
+                }
+                None => {}
+            }
+        }
+
+        for bytes_max in [EVENT_BYTES, self.piece_bytes()] {
+            let (batch, charge) = self.read(ChangeLimits::of_bytes(bytes_max)).await?;
+            if batch.is_whole() {
+                return Ok(Next::Events((batch.changes, self.reader.after()), Some(charge)));
+            }
+            self.reader.seek(after);
+        }
+
+        let mut len = 0;
+        let limits = ChangeLimits { omits_previous_values: true, ..self.piece_limits(after + 1) };
+        while self.reader.after() == after {
+            self.etcd.feed().note_piece(after + 1);
+            let (batch, _charge) = self.read(limits).await?;
+            len += events_len(&batch.changes, &batch.omitted_lengths);
+        }
+        self.reader.seek(after);
+        Ok(if len == 0 { Next::Events((Vec::new(), after + 1), None) } else { Next::Large(len) })
+    }
+
+    /// Returns the next events of the `revision` that [`Self::next`] has reported as large. The
+    /// result is empty only at the end of that revision.
+    pub(super) async fn next_piece(
+        &mut self,
+        revision: u64,
+    ) -> Result<(Vec<KeyChange>, Charge), Stop> {
+        loop {
+            self.etcd.feed().note_piece(revision);
+            let (batch, charge) = self.read(self.piece_limits(revision)).await?;
+            if !batch.changes.is_empty() || self.reader.after() >= revision {
+                return Ok((batch.changes, charge));
+            }
+        }
+    }
+
+    fn budget_bytes(&self) -> usize {
+        self.etcd.caller.account.budget().bytes_max()
+    }
+
+    fn piece_bytes(&self) -> usize {
+        piece_bytes(self.budget_bytes())
+    }
+
+    fn piece_limits(&self, revision: u64) -> ChangeLimits {
+        ChangeLimits { last_revision: revision, ..ChangeLimits::of_bytes(self.piece_bytes()) }
+    }
+
+    /// Charges the memory for a batch, reads the batch, and advances the reader.
+    async fn read(&mut self, mut limits: ChangeLimits) -> Result<(ChangeBatch, Charge), Stop> {
+        let etcd = Arc::clone(&self.etcd);
+        limits.first_bytes_max = 0;
+        limits.sharers = if self.may_share { etcd.shared_pass.sharers() } else { 1 };
+        loop {
+            // One event can be larger than the connection's share, and must still be delivered.
+            etcd.wait_for_room(limits.bytes_max.min(self.budget_bytes() / 8)).await;
+            let mut charge = etcd.caller.account.empty_charge();
+            charge.set(limits.bytes_max);
+            limits.plan_bytes_max = self.charge_new_plan();
+
+            let batch = self.read_store(limits).await?;
+            self.reader = batch.rest.clone();
+            self.plan_charge.set(self.reader.plan_bytes());
+            charge.set(batch.changes.iter().map(KeyChange::bytes).sum());
+            etcd.throttle(batch.visited * REVISION_WORK + charge.bytes()).await;
+            if batch.needed_bytes == 0 {
+                return Ok((batch, charge));
+            }
+            limits.bytes_max = batch.needed_bytes;
+        }
+    }
+
+    /// Reserves as much memory for a new plan as is available, and returns that amount. A smaller
+    /// plan only means more searches.
+    fn charge_new_plan(&mut self) -> usize {
+        let mut bytes = self.piece_bytes();
+        while bytes > PLAN_BYTES_MIN && self.plan_charge.grow(bytes).is_err() {
+            bytes /= 2;
+        }
+        bytes
+    }
+
+    async fn read_store(&self, limits: ChangeLimits) -> Result<ChangeBatch, Stop> {
+        let open = |store: &Store| {
+            if store.replaced_revisions() != self.generation {
+                return Err(Stop::Replaced(store.revision()));
+            }
+            let view = store.changes_view(self.reader.after());
+            view.map_err(|_compacted| Stop::Compacted(compacted_revision(store)))
+        };
+        let opened = self.etcd.node.read_inline_for_any_user(Consistency::Local, open).await;
+        let view = opened.map_err(|error| Stop::Failed(error.into()))??;
+        let reader = self.reader.clone();
+        let read = move |map: &ReadView, mode| reader.read(map, limits, mode);
+        self.etcd.read_view(&Arc::new(view), read).await.map_err(|error| Stop::Failed(error.into()))
+    }
+}
+
+impl Drop for Backlog {
+    fn drop(&mut self) {
+        self.etcd.shared_pass.candidates.fetch_sub(self.may_share.into(), Ordering::Relaxed);
+        self.etcd.shared_pass.leave(self.id);
+    }
+}
