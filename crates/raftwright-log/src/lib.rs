@@ -12,10 +12,10 @@
 //! snap/        snapshots, which replace the compacted part of the log
 //! ```
 //!
-//! The log is a single stream of blocks, stored in segment files that are preallocated with zeros
-//! and recycled after compaction. The stream contains the entries, the term and vote, truncations,
-//! and the last known boot of each peer. A single fsync therefore makes a whole group commit
-//! durable. `docs/reference/disk-format.md` specifies the format.
+//! The log is a single stream of blocks, stored in segment files that are preallocated, and
+//! recycled after compaction. The stream contains the entries, the term and vote, truncations, and
+//! the last known boot of each peer. A single fsync therefore makes a whole group commit durable.
+//! `docs/reference/disk-format.md` specifies the format.
 //!
 //! - [`DataDir`] opens a directory, and [`DataDir::open_log`] recovers its log.
 //! - [`LogWriter`] makes a batch of writes durable with one fsync. After an I/O error, all further
@@ -57,7 +57,7 @@ pub use dir::node_file::{InitialMember, MemberIdentity, NodeState, is_state_mach
 pub use dir::shown::{Shown, ShownMark};
 pub use dir::{DataDir, LockHolder, NewIdentity};
 pub use disk::budget::{self as disk_budget, Space};
-pub use disk::{Disk, DiskFile, FillCallback, RealDisk, reserved_descriptors};
+pub use disk::{Disk, DiskFile, RealDisk, reserved_descriptors};
 pub use error::{
     OpenError, OtherStateMachine, ReadError, SnapshotError, SpareSegmentError, WriteError, is_full,
     lacks_descriptors,

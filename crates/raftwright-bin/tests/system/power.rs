@@ -7,7 +7,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::ops::ControlFlow;
 use std::time::Instant;
 
 use raftwright_log::{Disk, RealDisk};
@@ -54,7 +53,7 @@ fn a_power_cut_removes_data_that_was_not_flushed() {
     let disk = RealDisk::open(&data).unwrap();
     let [synced, written] = ["synced", "written"].map(|name| {
         let file = disk.create(name).unwrap();
-        file.fill_with_zeros(16 * 1024).unwrap();
+        file.write_at(&[&[0; 16 * 1024]], 0).unwrap();
         file.sync_all().unwrap();
         file
     });
@@ -69,10 +68,9 @@ fn a_power_cut_removes_data_that_was_not_flushed() {
     assert_eq!((second_page("synced"), second_page("written")), (1, 0));
 }
 
-/// Under heavy write load, most of a new segment is allocated but not filled with zeros. This is
-/// safe only if two things hold. The allocated space must read as zeros and not as old disk
-/// contents, because recovery treats zeros as unwritten sectors. And `fdatasync` must be enough to
-/// make a write to that space durable.
+/// A new segment is allocated but not filled with zeros. This is safe only if two things hold. The
+/// allocated space must read as zeros and not as old disk contents, because recovery treats zeros
+/// as unwritten sectors. And `fdatasync` must be enough to make a write to that space durable.
 #[test]
 fn allocated_space_keeps_synced_pages_and_is_zero_elsewhere_after_a_power_cut() {
     const BYTES: usize = 4 << 20;
@@ -89,7 +87,7 @@ fn allocated_space_keeps_synced_pages_and_is_zero_elsewhere_after_a_power_cut() 
     disk.sync_dir(".").unwrap();
 
     let segment = disk.create("segment").unwrap();
-    segment.fill_with_zeros_slowly(BYTES as u64, &mut |_| Ok(ControlFlow::Break(()))).unwrap();
+    segment.allocate(BYTES as u64).unwrap();
     segment.sync_all().unwrap();
     disk.sync_dir(".").unwrap();
     segment.write_pages(&[&[1; 4096]], PAGE_AT as u64).unwrap();

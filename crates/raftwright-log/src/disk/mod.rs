@@ -12,7 +12,6 @@ use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IoSlice};
 use std::num::NonZero;
-use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -124,21 +123,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn write_bypassing_cache(&self, bytes: &[u8], offset: u64, _pauses: bool) -> io::Result<()> {
         self.write_at(&[bytes], offset)
     }
-    /// Writes zeros to the first `bytes` bytes of the file.
-    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        let write = |part: &[u8], offset| self.write_at(&[part], offset);
-        write_zeros(bytes, ZERO_STEP_BYTES, write, &mut |_| Ok(ControlFlow::Continue(())))?;
-        Ok(())
-    }
-    /// Fills the file with zeros like [`Self::fill_with_zeros`], but in steps, and calls `pace`
-    /// after each step.
-    ///
-    /// If `pace` returns [`ControlFlow::Break`], the rest of the file is only allocated
-    /// (`fallocate`). That part also reads as zeros, but the first fsync of each of its pages is
-    /// slower.
-    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
-        self.fill_with_zeros(bytes)?;
-        pace(bytes).map(drop)
+    /// Extends an empty file to `bytes` bytes that read as zeros, and reserves the disk space for
+    /// them (`fallocate`).
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        write_zeros(self, bytes)
     }
     /// Makes the file's contents durable, with the metadata needed to read them (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
@@ -150,10 +138,6 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// The lock is released when the file is closed, even if the process is killed.
     fn try_lock(&self) -> io::Result<bool>;
 }
-
-/// Called after each step of filling a file with zeros, with the number of bytes written so far. It
-/// may block to slow the filling down, or return an error to abort it.
-pub type FillCallback<'a> = &'a mut dyn FnMut(u64) -> io::Result<ControlFlow<()>>;
 
 /// A directory of the file system as a [`Disk`]. New files are accessible only to their owner.
 /// Symbolic links to files are not followed.
@@ -195,8 +179,7 @@ struct AlignedBuffer(Vec<u8>);
 const ZERO_STEP_BYTES: usize = 1024 * 1024;
 
 /// Smaller step for writes that compete with the log for the disk, in bytes. An fsync of the log
-/// also waits for earlier writes to other files, and takes three times as long with steps of
-/// `ZERO_STEP_BYTES`.
+/// also waits for earlier writes to other files, and takes three times as long with steps of 1 MiB.
 const SMALL_STEP_BYTES: usize = 128 * 1024;
 
 /// Maximum pause after a step of background work. The cap ensures that the work finishes even on a
@@ -209,10 +192,7 @@ pub(crate) const ALIGNMENT: usize = 4096;
 /// A staging buffer larger than this many bytes is freed after the write instead of being reused.
 const STAGING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-#[repr(align(4096))]
-struct Zeros([u8; ZERO_STEP_BYTES]);
-
-static ZEROS: Zeros = Zeros([0; ZERO_STEP_BYTES]);
+static ZEROS: [u8; ZERO_STEP_BYTES] = [0; ZERO_STEP_BYTES];
 
 /// Maximum number of buffers that the kernel accepts in one vectored write.
 const PARTS_MAX: usize = 1024;
@@ -430,29 +410,6 @@ fn make_private(file: &OwnedFd) {
     }
 }
 
-impl RealFile {
-    /// Writes zeros to the first `bytes` bytes of the file. Bypasses the page cache if possible,
-    /// because the zeros are never read. Returns the number of bytes written, which is less than
-    /// `bytes` if `pace` stopped the filling.
-    fn write_zeros_to_file(
-        &self,
-        bytes: u64,
-        step: usize,
-        pace: FillCallback<'_>,
-    ) -> io::Result<u64> {
-        if let Some(direct) = &self.direct
-            && bytes.is_multiple_of(ALIGNMENT as u64)
-        {
-            let write = |part: &[u8], offset| direct.write_all_at(part, offset);
-            match write_zeros(bytes, step, write, pace) {
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-                filled => return filled,
-            }
-        }
-        write_zeros(bytes, step, |part, offset| self.write_at(&[part], offset), pace)
-    }
-}
-
 impl AlignedBuffer {
     /// Copies all byte slices into the aligned buffer, one after another, and returns it.
     fn copy_parts(&mut self, parts: &[&[u8]]) -> &[u8] {
@@ -472,22 +429,13 @@ impl AlignedBuffer {
     }
 }
 
-fn write_zeros(
-    bytes: u64,
-    step_max: usize,
-    write: impl Fn(&[u8], u64) -> io::Result<()>,
-    pace: FillCallback<'_>,
-) -> io::Result<u64> {
-    let mut offset = 0;
-    while offset < bytes {
-        let step = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(step_max);
-        write(&ZEROS.0[..step], offset)?;
-        offset += step as u64;
-        if pace(offset)?.is_break() {
-            break;
-        }
+/// Writes zeros to the first `bytes` bytes of a file.
+fn write_zeros(file: &(impl DiskFile + ?Sized), bytes: u64) -> io::Result<()> {
+    for offset in (0..bytes).step_by(ZERO_STEP_BYTES) {
+        let step = (bytes - offset).min(ZERO_STEP_BYTES as u64);
+        file.write_at(&[&ZEROS[..step as usize]], offset)?;
     }
-    Ok(offset)
+    Ok(())
 }
 
 impl Volume {
@@ -739,18 +687,9 @@ impl DiskFile for RealFile {
         self.sync_data()
     }
 
-    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        self.write_zeros_to_file(bytes, ZERO_STEP_BYTES, &mut |_| Ok(ControlFlow::Continue(())))?;
-        Ok(())
-    }
-
-    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
-        let filled = self.write_zeros_to_file(bytes, SMALL_STEP_BYTES, pace)?;
-        if filled == bytes {
-            return Ok(());
-        }
-        match system::allocate(&self.file, filled, bytes - filled) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => self.fill_with_zeros(bytes),
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        match system::allocate(&self.file, bytes) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => write_zeros(self, bytes),
             allocated => Ok(allocated?),
         }
     }

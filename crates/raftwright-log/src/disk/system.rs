@@ -31,9 +31,9 @@ mod linux {
         Ok(fadvise(file, offset, Some(bytes), Advice::WillNeed)?)
     }
 
-    /// Allocates disk space for a byte range, which then reads as zeros.
-    pub(crate) fn allocate(file: &File, offset: u64, bytes: u64) -> rustix::io::Result<()> {
-        fallocate(file, FallocateFlags::empty(), offset, bytes)
+    /// Allocates disk space for the first `bytes` bytes of an empty file, which then read as zeros.
+    pub(crate) fn allocate(file: &File, bytes: u64) -> rustix::io::Result<()> {
+        fallocate(file, FallocateFlags::empty(), 0, bytes)
     }
 
     /// Frees the disk space of a byte range, which then reads as zeros.
@@ -61,7 +61,7 @@ mod macos {
 
     /// Always fails, so that the caller writes zeros instead. APFS is copy-on-write, so allocating
     /// in advance would not reserve anything.
-    pub(crate) const fn allocate(_: &File, _offset: u64, _bytes: u64) -> rustix::io::Result<()> {
+    pub(crate) const fn allocate(_: &File, _bytes: u64) -> rustix::io::Result<()> {
         Err(Errno::OPNOTSUPP)
     }
 

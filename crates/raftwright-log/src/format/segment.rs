@@ -1,6 +1,6 @@
 //! Segments, the files `wal/NN.seg` that make up the write-ahead log.
 //!
-//! A segment file is filled with zeros when it is created, and is recycled after log compaction.
+//! A new segment file is preallocated and reads as zeros. It is recycled after log compaction.
 //! Its name and size never change. The file number `NN` therefore says nothing about the order of
 //! the log. Each time the log starts using a file, it writes a new header with the next *sequence
 //! number* and a new random *salt*. Blocks repeat both values, which distinguishes them from old

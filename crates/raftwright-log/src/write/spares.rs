@@ -1,24 +1,26 @@
 //! Manages *spares*: segment files that are ready for the log to use.
 //!
-//! An fsync is fastest if it only has to write data, and no file system metadata. New segment files
-//! are therefore filled with zeros in advance, by a background thread that calls [`SpareMaker`].
-//! Files that log compaction frees become spares too. When the current segment is full, the writer
-//! takes a spare. If there is none, the writer has to create one and wait.
+//! A background thread preallocates segment files through [`SpareMaker`], so that a full disk is
+//! noticed before a write needs the space. When the current segment is full, the writer takes a
+//! spare. If there is none, the writer has to create one and wait.
 //!
-//! With the default options, two spares are kept ready, and segment sizes double from 1 MiB to 64
-//! MiB as the log grows. On a small disk, the size is limited further (see
+//! New files are not filled with zeros, because that would double the bytes that a growing log
+//! writes. The price is that an fsync in a new file also writes file system metadata. Files that
+//! log compaction frees are therefore recycled as spares, and a log of a steady size needs no new
+//! files.
+//!
+//! With the default options, one spare is kept ready, and segment sizes double from 1 MiB to 8 MiB.
+//! A large log gets larger segments of up to 64 MiB, and a small disk gets smaller ones (see
 //! [`SpareMaker::fit_to_disk`]).
 //!
 //! This module also contains [`SharedLogState`], which the writer, the readers and the background
 //! thread share.
 
 use std::io;
-use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::disk::budget::{DiskBudget, DiskUsage, Space};
-use crate::disk::{Disk, DiskFile, FillCallback, remove_file_if_exists};
+use crate::disk::{Disk, DiskFile, remove_file_if_exists};
 use crate::error::{SpareSegmentError, is_full};
 use crate::format::sector::{SECTOR_BYTES, Sector, classify_sectors};
 use crate::format::segment::{
@@ -32,13 +34,10 @@ mod tests;
 
 /// Bytes at the end of a segment that are reserved for one ATTEST block and one SEAL block.
 pub(crate) const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
-/// If a spare of at least this many bytes is not ready in time, the rest of it is only allocated
-/// instead of being filled with zeros.
-///
-/// The price is that each fsync in the allocated part also writes the file system's journal. Small
-/// spares are therefore always filled. In a new log, any short burst of writes makes a small spare
-/// late, and a quiet server would then pay that price for hours.
-const ALLOCATED_BYTES_MIN: u64 = 32 << 20;
+/// Segments grow beyond this many bytes only up to a quarter of the log's size. Disk space is freed
+/// in whole segments, so a small log needs small ones. A large log needs large ones, because each
+/// segment keeps a file open.
+const USUAL_SEGMENT_BYTES: u64 = 8 << 20;
 /// Size of the chunks in which startup checks a recycled file for corrupt sectors, in bytes.
 const ERASE_BYTES: u64 = 1024 * 1024;
 
@@ -47,7 +46,7 @@ const ERASE_BYTES: u64 = 1024 * 1024;
 pub struct Options {
     /// Size of the first segment in bytes: a power of two, at least 32 KiB.
     pub segment_bytes_start: u64,
-    /// Size up to which segment sizes double, in bytes: a power of two, at most 4 GiB. A segment is
+    /// Size up to which segments can grow, in bytes: a power of two, at most 4 GiB. A segment is
     /// larger only if a single entry requires it.
     pub segment_bytes_max: u64,
     /// Number of spare (preallocated) segment files to keep ready.
@@ -59,7 +58,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes_start: 1 << 20, segment_bytes_max: 64 << 20, spares: 2, seed: None }
+        Self { segment_bytes_start: 1 << 20, segment_bytes_max: 64 << 20, spares: 1, seed: None }
     }
 }
 
@@ -112,46 +111,7 @@ impl SpareMaker {
     /// Creates a spare of at least `bytes` bytes. Blocks on disk I/O.
     pub fn make(&self, bytes: u64) -> Result<(), SpareSegmentError> {
         let _guard = self.shared.lock_making();
-        self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN), None)
-    }
-
-    /// Creates a spare like [`Self::make`], but in small steps, because every fsync of a log on
-    /// this disk has to wait for the zeros written before it.
-    ///
-    /// `pause` is called between steps. It should sleep for a few milliseconds and return `true`,
-    /// or return `false` to cancel.
-    ///
-    /// The pauses are skipped if the log is filling up faster than the spare is being created, or
-    /// if the writer is waiting for the spare. In that case, the rest of a large spare is only
-    /// allocated, because writing zeros would take half the bandwidth of a disk that is already
-    /// busy.
-    pub fn make_slowly(
-        &self,
-        bytes: u64,
-        pause: &mut dyn FnMut() -> bool,
-    ) -> Result<(), SpareSegmentError> {
-        let _guard = self.shared.lock_making();
-        let bytes = bytes.next_power_of_two().max(SEGMENT_BYTES_MIN);
-        let free = self.free_bytes();
-        let mut pace = |filled: u64| {
-            // The spare should be complete by the time the log has used half of the space that was
-            // free at the start. It is late if `used / (free / 2) > filled / bytes`.
-            let used = free.saturating_sub(self.free_bytes());
-            let is_late =
-                u128::from(2 * used) * u128::from(bytes) > u128::from(filled) * u128::from(free);
-            let is_awaited = self.shared.waits.load(Ordering::Relaxed);
-            if is_late || is_awaited {
-                if bytes >= ALLOCATED_BYTES_MIN {
-                    return Ok(ControlFlow::Break(()));
-                }
-                return Ok(ControlFlow::Continue(()));
-            }
-            if filled == bytes || pause() {
-                return Ok(ControlFlow::Continue(()));
-            }
-            Err(io::Error::new(io::ErrorKind::Interrupted, "the log is closed"))
-        };
-        self.shared.make_spare(bytes, Some(&mut pace))
+        self.shared.make_spare(bytes.next_power_of_two().max(SEGMENT_BYTES_MIN))
     }
 
     /// Returns the number of bytes that the log can grow by without needing more disk space.
@@ -256,10 +216,12 @@ pub(crate) struct SparePool {
 
 impl SparePool {
     /// Returns the size of the segment that follows a segment of `bytes` bytes. Sizes double until
-    /// they reach the configured maximum or the limit for this disk.
+    /// they reach the limit for this log and this disk.
     pub(crate) fn next_segment_bytes(&self, bytes: u64) -> u64 {
-        let fitting = bytes.saturating_mul(2).min(self.fitting_bytes.unwrap_or(u64::MAX));
-        fitting.clamp(self.options.segment_bytes_start, self.options.segment_bytes_max)
+        let for_log: u64 = 1 << (self.log_bytes / 4).max(USUAL_SEGMENT_BYTES).ilog2();
+        let limit = for_log.min(self.fitting_bytes.unwrap_or(u64::MAX));
+        let Options { segment_bytes_start, segment_bytes_max, .. } = self.options;
+        bytes.saturating_mul(2).min(limit).clamp(segment_bytes_start, segment_bytes_max)
     }
 
     fn wanted_bytes(&self) -> u64 {
@@ -269,13 +231,13 @@ impl SparePool {
     /// Returns the file numbers of the spares that the log will not need soon. At least one spare
     /// is always kept, because a restart needs one.
     fn surplus(&self) -> Vec<u32> {
-        if self.fitting_bytes.is_none() {
-            return Vec::new();
-        }
+        let Some(fitting_bytes) = self.fitting_bytes else { return Vec::new() };
         let wanted = self.wanted_bytes();
+        // The disk may have filled up since the growth was announced.
+        let expected = self.expected_bytes.min(fitting_bytes.saturating_mul(2));
         // Allow twice the configured number, so that a steady load does not keep creating and
         // removing files.
-        let allowed = self.expected_bytes.saturating_add(2 * self.options.spares as u64 * wanted);
+        let allowed = expected.saturating_add(2 * self.options.spares as u64 * wanted);
         let mut files: Vec<&SegmentFile> = self.spares.iter().map(|spare| &spare.file).collect();
         files.sort_by_key(|file| {
             // Prefer to keep spares that a restart can use, and then those closest to the wanted
@@ -286,7 +248,9 @@ impl SparePool {
         let mut kept = 0;
         let mut surplus = Vec::new();
         for file in files {
-            if kept == 0 || kept + file.bytes <= allowed {
+            // The writer takes a spare below the wanted size only if it has no other.
+            let is_useful = file.bytes >= wanted || kept < wanted;
+            if kept == 0 || is_useful && kept + file.bytes <= allowed {
                 kept += file.bytes;
             } else {
                 surplus.push(file.number);
@@ -333,15 +297,13 @@ pub(crate) struct SharedLogState {
     pub(crate) disk: Arc<dyn Disk>,
     pool: Mutex<SparePool>,
     making: Mutex<()>,
-    /// `true` while the writer is waiting for a spare that is being created.
-    waits: AtomicBool,
     catalog: RwLock<Catalog>,
 }
 
 impl SharedLogState {
     pub(crate) fn new(disk: Arc<dyn Disk>, pool: SparePool, catalog: Catalog) -> Self {
         let (pool, catalog) = (Mutex::new(pool), RwLock::new(catalog));
-        Self { disk, pool, making: Mutex::new(()), waits: AtomicBool::new(false), catalog }
+        Self { disk, pool, making: Mutex::new(()), catalog }
     }
 
     // Poisoned locks are ignored. Every update is a single step, so a panic leaves nothing half
@@ -373,34 +335,28 @@ impl SharedLogState {
         if let Some(spare) = self.pool().take(least, wanted) {
             return Ok(spare);
         }
-        // The background thread may be creating a spare slowly. Tell it to skip its pauses.
-        self.waits.store(true, Ordering::Relaxed);
+        // The background thread may be creating a spare right now.
         let _guard = self.lock_making();
-        self.waits.store(false, Ordering::Relaxed);
         loop {
             if let Some(spare) = self.pool().take(least, wanted) {
                 return Ok(spare);
             }
-            match self.make_spare(wanted.max(least), None) {
+            match self.make_spare(wanted.max(least)) {
                 // A smaller file may still fit on a nearly full disk.
                 Err(SpareSegmentError::NoSpace { .. }) if wanted > least => {
-                    self.make_spare(least, None)?
+                    self.make_spare(least)?
                 }
                 made => made?,
             }
         }
     }
 
-    /// Creates a zero-filled segment file and adds it to the pool. Its size and directory entry are
-    /// durable before the log uses it, so that later writes change neither. The caller must hold
+    /// Creates a segment file and adds it to the pool. Its size and directory entry are durable
+    /// before the log uses it, so that later writes change neither. The caller must hold
     /// [`Self::lock_making`].
-    fn make_spare(
-        &self,
-        bytes: u64,
-        pace: Option<FillCallback<'_>>,
-    ) -> Result<(), SpareSegmentError> {
+    fn make_spare(&self, bytes: u64) -> Result<(), SpareSegmentError> {
         let number = self.pool().next_number;
-        let file = match self.fill_with_zeros(number, bytes, pace) {
+        let file = match self.allocate_file(number, bytes) {
             Ok(file) => file,
             Err(error) => {
                 let path = self.disk.path(&segment_name(number));
@@ -419,19 +375,11 @@ impl SharedLogState {
         Ok(())
     }
 
-    fn fill_with_zeros(
-        &self,
-        number: u32,
-        bytes: u64,
-        pace: Option<FillCallback<'_>>,
-    ) -> io::Result<Arc<dyn DiskFile>> {
+    fn allocate_file(&self, number: u32, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let temporary = temporary_name(number);
         remove_file_if_exists(&*self.disk, &temporary)?;
         let file = self.disk.create(&temporary)?;
-        match pace {
-            Some(pace) => file.fill_with_zeros_slowly(bytes, pace)?,
-            None => file.fill_with_zeros(bytes)?,
-        }
+        file.allocate(bytes)?;
         file.sync_all()?;
         self.disk.rename(&temporary, &segment_name(number))?;
         self.disk.sync_dir(WAL_DIR)?;

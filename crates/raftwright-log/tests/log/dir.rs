@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use raftwright_core::Index;
 use raftwright_log::{
-    DataDir, Disk, LockHolder, LogReader, NewIdentity, NodeState, OpenError, Options, RealDisk,
-    Shown, SpareSegmentError,
+    DataDir, Disk, LockHolder, LogReader, NewIdentity, NodeState, OpenError, RealDisk, Shown,
 };
 use raftwright_testkit::log::model::entries;
 use raftwright_testkit::log::{MemDisk, holder, identity, open, open_with, small};
@@ -87,51 +86,6 @@ fn a_log_on_a_real_disk_is_read_again() {
         );
         assert!(log.writer.counters().syncs >= 8);
     }
-}
-
-fn one_mib() -> Options {
-    Options { segment_bytes_start: 1 << 20, segment_bytes_max: 1 << 20, spares: 1, seed: Some(1) }
-}
-
-#[test]
-fn a_segment_is_created_slowly_until_the_log_needs_it() {
-    let temp = tempfile::tempdir().unwrap();
-    let (_dir, mut log) = open_with(&Real(temp.path()), one_mib()).unwrap();
-    let (spares, mut pauses) = (log.spares.clone(), 0);
-    let mut pause = || {
-        pauses += 1;
-        true
-    };
-    spares.make_slowly(1 << 20, &mut pause).unwrap();
-    assert_eq!((pauses, spares.needed_spare_bytes()), (7, None), "8 steps of 128 KiB");
-
-    let (free, mut last, mut pauses) = (spares.free_bytes(), 0, 0);
-    let mut pause = || {
-        while spares.free_bytes() > free / 2 {
-            last += 1;
-            log.writer.write(&[entries(last, 1, 1, 7000)]).unwrap();
-        }
-        pauses += 1;
-        true
-    };
-    spares.make_slowly(1 << 20, &mut pause).unwrap();
-    assert_eq!(pauses, 1, "half of the free space is used, so there are no more pauses");
-}
-
-#[test]
-fn an_abandoned_segment_leaves_no_file() {
-    let temp = tempfile::tempdir().unwrap();
-    let (_dir, log) = open_with(&Real(temp.path()), one_mib()).unwrap();
-    let disk = real(temp.path());
-    let names = disk.list("wal").unwrap();
-    let error = log.spares.make_slowly(1 << 20, &mut || false).unwrap_err();
-    assert!(matches!(error, SpareSegmentError::Io { .. }), "{error}");
-    assert_eq!(
-        (disk.list("wal").unwrap(), log.spares.needed_spare_bytes()),
-        (names, Some(1 << 20))
-    );
-    log.spares.make(1 << 20).unwrap();
-    assert_eq!(log.spares.needed_spare_bytes(), None);
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Tests file I/O through `RealDisk`.
 
-use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 
 use raftwright_log::{Disk, RealDisk};
@@ -9,7 +8,7 @@ use raftwright_log::{Disk, RealDisk};
 fn data_written_past_the_cache_is_read_correctly() {
     let dir = tempfile::tempdir().unwrap();
     let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
-    file.fill_with_zeros(16 * 1024).unwrap();
+    file.allocate(16 * 1024).unwrap();
     let mut found = vec![9; 16 * 1024];
     assert_eq!(file.read_at(&mut found, 0).unwrap(), found.len());
     let mut expected = vec![0; 16 * 1024];
@@ -24,19 +23,28 @@ fn data_written_past_the_cache_is_read_correctly() {
 }
 
 #[test]
-fn a_file_whose_filling_breaks_off_has_all_its_space_and_reads_as_zeros() {
+fn an_allocated_file_has_all_its_space_and_reads_as_zeros() {
     const BYTES: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
-    let mut steps = 0;
-    let mut pace = |_| {
-        steps += 1;
-        Ok(ControlFlow::Break(()))
-    };
-    file.fill_with_zeros_slowly(BYTES, &mut pace).unwrap();
-    assert_eq!(steps, 1);
+    file.allocate(BYTES).unwrap();
 
     let path = dir.path().join("data/segment");
     assert!(std::fs::read(&path).unwrap() == vec![0; BYTES as usize]);
     assert!(path.metadata().unwrap().blocks() * 512 >= BYTES, "a later write must find room");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_new_segment_is_not_written() {
+    let written = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        let bytes = counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap();
+        bytes.parse::<u64>().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk::open(dir.path().join("data")).unwrap().create("segment").unwrap();
+    let before = written();
+    file.allocate(8 << 20).unwrap();
+    assert_eq!(written() - before, 0);
 }

@@ -1,6 +1,6 @@
 //! Tests how the log manages disk space: full disks, large entries, and spare segments.
 
-use raftwright_core::Index;
+use raftwright_core::{Index, LogId};
 use raftwright_log::{OpenError, Options, Space, SpareSegmentError, Write, WriteError};
 use raftwright_testkit::log::model::{Model, entries, vote};
 use raftwright_testkit::log::{Crash, MemDisk, Random, open, open_with, read_all, small};
@@ -124,6 +124,30 @@ fn segments_double_up_to_the_maximum_size() {
         .collect();
     assert!(sizes.starts_with(&[64, 128, 256, 256]), "{sizes:?}");
     assert_eq!(log.spares.needed_spare_bytes(), Some(256 << 10));
+}
+
+/// Drives the log like a server whose checkpoints are 16 MiB of log apart.
+#[test]
+fn a_log_of_a_steady_size_stays_small_and_needs_no_new_files() {
+    const MIB: u64 = 1 << 20;
+    let disk = MemDisk::default();
+    let options = Options { seed: Some(1), ..Options::default() };
+    let (_dir, mut log) = open_with(&disk, options).unwrap();
+    let mut files = Vec::new();
+    for index in 1..=96 {
+        log.writer.write(&[entries(index, 1, 1, 1_000_000)]).unwrap();
+        if index % 16 == 0 {
+            log.writer.expect_growth(16 * MIB);
+            log.writer.compact(LogId::new(index, 1), 8 * MIB);
+            files.push(disk.names());
+        }
+        log.spares.fit_to_disk(Space::Unknown);
+        if let Some(bytes) = log.spares.needed_spare_bytes() {
+            log.spares.make(bytes).unwrap();
+        }
+        assert!(log.spares.log_bytes() + log.spares.free_bytes() <= 48 * MIB, "at entry {index}");
+    }
+    assert_eq!(files[3], files[5]);
 }
 
 #[test]

@@ -187,7 +187,7 @@ impl DiskFile for MountedFile {
         self.write(parts.concat().into(), offset)
     }
 
-    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
         let mut offset = 0;
         while offset < bytes {
             let step = zeros(bytes - offset);

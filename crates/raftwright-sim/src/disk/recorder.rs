@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use raftwright_log::{Disk, DiskFile, FillCallback, Space};
+use raftwright_log::{Disk, DiskFile, Space};
 
 use crate::lock;
 use crate::trace::hash::TraceHash;
@@ -193,12 +193,8 @@ impl DiskFile for RecordedFile {
         self.record_write(&[bytes], offset, self.file.write_bypassing_cache(bytes, offset, pauses))
     }
 
-    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
-        self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros(bytes))
-    }
-
-    fn fill_with_zeros_slowly(&self, bytes: u64, pace: FillCallback<'_>) -> io::Result<()> {
-        self.record(format_args!("fill {bytes}"), self.file.fill_with_zeros_slowly(bytes, pace))
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.record(format_args!("allocate {bytes}"), self.file.allocate(bytes))
     }
 
     fn sync_data(&self) -> io::Result<()> {

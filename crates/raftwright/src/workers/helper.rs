@@ -6,8 +6,6 @@
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
 
 use raftwright_log::{Disk, LogReader, ReadError, Space, SpareMaker, StateFiles};
 use raftwright_server::notice::Notice;
@@ -29,9 +27,6 @@ pub(crate) enum HelperJob {
     Disk,
 }
 
-/// Pause between the steps of preallocating a segment, unless the log needs the segment urgently.
-const PAUSE: Duration = Duration::from_millis(4);
-
 /// Starts the helper thread.
 pub(crate) fn start(
     reader: LogReader,
@@ -41,12 +36,12 @@ pub(crate) fn start(
     answers: UnboundedSender<ReactorEvent>,
 ) -> io::Result<Worker<HelperJob>> {
     let size = DirectorySize::default();
-    let helper = Helper { reader, spares, state_files, disk, size, answers: answers.clone() };
-    Worker::start("raft-helper", answers, move |job, other_jobs| {
+    let helper = Helper { reader, spares, state_files, disk, size };
+    Worker::start("raft-helper", answers, move |job| {
         Some(match job {
             HelperJob::Read(read) => helper.read(&read),
             HelperJob::Disk => helper.measure_disk(),
-            HelperJob::Spare => helper.make_segment(other_jobs),
+            HelperJob::Spare => helper.make_segment(),
         })
     })
 }
@@ -58,7 +53,6 @@ struct Helper {
     state_files: StateFiles,
     disk: Arc<dyn Disk>,
     size: DirectorySize,
-    answers: UnboundedSender<ReactorEvent>,
 }
 
 impl Helper {
@@ -95,35 +89,13 @@ impl Helper {
         self.disk.free_space().unwrap_or(Space::Unknown)
     }
 
-    /// Preallocates a spare WAL segment in small steps, and serves log reads between the steps.
-    /// Gives up if the reactor stops.
-    ///
-    /// Disk measurements are postponed until the segment is complete, because a partial segment
-    /// would count neither as free space nor as a spare.
-    fn make_segment(&self, other_jobs: &Receiver<HelperJob>) -> ReactorEvent {
+    /// Preallocates a spare WAL segment, if the log needs one.
+    fn make_segment(&self) -> ReactorEvent {
         self.spares.fit_to_disk(self.free_space());
-        let Some(bytes) = self.spares.needed_spare_bytes() else {
-            return ReactorEvent::Spare { result: Ok(()) };
+        let result = match self.spares.needed_spare_bytes() {
+            Some(bytes) => self.spares.make(bytes),
+            None => Ok(()),
         };
-        let mut must_poll_disk = false;
-        let result = self.spares.make_slowly(bytes, &mut || {
-            match other_jobs.recv_timeout(PAUSE) {
-                // If the reactor has stopped, the next `recv_timeout` detects it.
-                Ok(HelperJob::Read(read)) => {
-                    let _sent = self.answers.send(self.read(&read));
-                }
-                Ok(HelperJob::Disk) => must_poll_disk = true,
-                // A segment is already being created.
-                Ok(HelperJob::Spare) | Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return false,
-            }
-            true
-        });
-        if must_poll_disk {
-            // Report the new segment first, and then the remaining free space.
-            let _sent = self.answers.send(ReactorEvent::Spare { result });
-            return self.measure_disk();
-        }
         ReactorEvent::Spare { result }
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn start(
 ) -> io::Result<Worker<()>> {
     let mut suspected: Vec<String> = Vec::new();
     let mut waiting_since: Option<Instant> = None;
-    Worker::start("raft-host", answers, move |(), _| {
+    Worker::start("raft-host", answers, move |()| {
         waiting_since = disk.has_old_read().then(|| waiting_since.unwrap_or_else(Instant::now));
         observed.set_read_wait(waiting_since.map(|since| since.elapsed().as_millis() as u64));
         observed.set_resources(memory_usage(), descriptor_usage());

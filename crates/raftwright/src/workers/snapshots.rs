@@ -69,7 +69,7 @@ fn start_thread(
 ) -> io::Result<Worker<SnapshotJob>> {
     let mut worker = SnapshotWorker::new(snapshots);
     let mut is_first = true;
-    Worker::start(name, answers, move |job, _| {
+    Worker::start(name, answers, move |job| {
         if std::mem::take(&mut is_first) {
             system::lower_thread_priority();
         }

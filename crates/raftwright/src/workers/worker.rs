@@ -20,19 +20,16 @@ pub(crate) struct Worker<Job> {
 
 impl<Job: Send + 'static> Worker<Job> {
     /// Starts a thread that calls `work` for each job and sends any resulting event to `answers`.
-    ///
-    /// `work` also receives the job queue, so that it can handle other jobs in the middle of a long
-    /// one.
     pub(crate) fn start(
         name: &str,
         answers: UnboundedSender<ReactorEvent>,
-        mut work: impl FnMut(Job, &mpsc::Receiver<Job>) -> Option<ReactorEvent> + Send + 'static,
+        mut work: impl FnMut(Job) -> Option<ReactorEvent> + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, submitted) = mpsc::channel();
         let run = move || {
             let run_jobs = || {
                 for job in &submitted {
-                    let Some(result) = work(job, &submitted) else { continue };
+                    let Some(result) = work(job) else { continue };
                     if answers.send(result).is_err() {
                         return;
                     }
