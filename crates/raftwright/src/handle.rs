@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::format::commands_version;
 use raftwright_protocol::users::{Access, Permissions, Scope};
-use raftwright_protocol::{
-    Address, Answer, Consistency, IdempotencyKey, Outcome, Request, UserId, WaitCondition,
-};
+use raftwright_protocol::{Address, Answer, Consistency, IdempotencyKey, Outcome, Request, UserId};
 use raftwright_server::replica::URGENT;
 use raftwright_server::users::Users;
 use raftwright_server::{DiskStateMachine, StateMachine, StateView};
@@ -298,20 +296,20 @@ impl<M: StateMachine> Node<M> {
         Ok(result)
     }
 
-    /// Waits until the state machine's [version](crate::state_machine::Queries::version) is greater
-    /// than `version`, and returns the current version.
-    ///
-    /// This is a long poll. If nothing changes within half of the handle's timeout, it returns the
-    /// unchanged version.
+    /// Waits until the state machine's [version](crate::state_machine::Queries::version) differs
+    /// from `version`, and returns the current version. The handle's timeout does not apply.
     ///
     /// # Errors
     /// Fails if the node has stopped.
-    pub fn changed(&self, version: u64) -> Pending<u64> {
-        let within = u32::try_from(self.timeout.as_millis() / 2).unwrap_or(u32::MAX);
-        let wait = Some(WaitCondition { after: version, within });
-        let request =
-            Request::Read { query: bytes::Bytes::new(), consistency: Consistency::Local, wait };
-        self.send(request, take!(Answer::Read(answer), _ => answer.version))
+    pub async fn changed(&self, version: u64) -> Result<u64, ClientError> {
+        // A request to the event loop would wake it once more for every change.
+        let mut versions = self.shared.observed.state_version.subscribe();
+        let changed = async { versions.wait_for(|it| *it != version).await.map(|it| *it) };
+        tokio::select! {
+            biased;
+            Ok(version) = changed => Ok(version),
+            _ = self.ended() => Err(ended_error("the node has stopped")),
+        }
     }
 
     /// Returns `true` if the node has stopped, either on request or because of a failure.

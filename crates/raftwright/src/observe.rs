@@ -17,6 +17,7 @@ use raftwright_protocol::report::RecentEvent;
 use raftwright_protocol::report::host::{Host, Resource};
 use raftwright_protocol::stats::{Counters, Durations, Stats};
 use raftwright_server::notice::Notice;
+use tokio::sync::watch;
 
 use crate::notice;
 use crate::threads::lock;
@@ -50,6 +51,8 @@ pub(crate) struct Observed {
     /// The size of that file system, in bytes.
     pub(crate) disk_size: AtomicU64,
     pub(crate) repairs: AtomicU64,
+    /// The version of the state machine, for [`Node::changed`](crate::Node::changed).
+    pub(crate) state_version: watch::Sender<u64>,
     pub(crate) syncs: Latencies,
     pub(crate) requests: Latencies,
     sync_durations: Durations<AtomicU64>,
@@ -179,6 +182,7 @@ impl Observed {
             sync_durations: Durations::default(),
             apply_durations: Durations::default(),
             log_write_since_us: AtomicU64::new(0),
+            state_version: watch::Sender::new(0),
             events: Mutex::default(),
             dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),

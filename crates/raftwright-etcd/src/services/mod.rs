@@ -45,7 +45,7 @@ use raftwright_store::watcher::{ChangeLimits, ChangeReader, EventBatch, KeySet};
 use raftwright_store::{Answer, Command, Keys, ReadError, ReadView, Refusal, Store};
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::call_counts::{CallCounters, CallCounts};
 use crate::caller::Caller;
@@ -391,7 +391,10 @@ impl Etcd {
                 sleep(PAUSE_PER_WATCHER.mul_f64(marked as f64).min(PAUSE_MAX)).await;
             }
             if through >= revision {
-                return self.own.changed(version).await;
+                // A repair replaces the store without changing its version, and the new store must
+                // be told to hold changes too.
+                let changed = timeout(REQUEST_TIMEOUT / 2, self.own.changed(version)).await;
+                return changed.unwrap_or(Ok(version));
             }
         }
     }

@@ -243,6 +243,13 @@ impl Machine {
         self.apply.name()
     }
 
+    /// Returns the [version](crate::state_machine::Queries::version) of the state as of the last
+    /// job.
+    #[must_use]
+    pub const fn state_version(&self) -> u64 {
+        self.version
+    }
+
     /// Returns the format version that the cluster uses.
     #[must_use]
     pub const fn format(&self) -> u32 {

@@ -19,6 +19,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -36,7 +37,7 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
 use tokio::sync::Notify;
-use tokio::time::sleep_until;
+use tokio::time::{Sleep, sleep_until};
 
 use crate::backup::rescue;
 use crate::batch::{Call, Caller, Inbox, Submission, deliver};
@@ -142,6 +143,7 @@ impl<'a> Reactor<'a> {
     /// next. Log writes that were already submitted are completed before this returns.
     pub(crate) async fn run(mut self) -> Result<Next, Failure> {
         self.execute_actions();
+        let mut timer = pin!(sleep_until(tokio::time::Instant::now()));
         loop {
             self.flush();
             if let Some(failure) = self.failure.take() {
@@ -152,7 +154,7 @@ impl<'a> Reactor<'a> {
             }
 
             let deadline = self.next_deadline();
-            self.wait(deadline).await;
+            self.wait(deadline, timer.as_mut()).await;
             if deadline.is_some_and(|deadline| deadline <= self.context.now()) {
                 // Read the sockets before the timer fires: a buffered heartbeat must prevent an
                 // election.
@@ -177,19 +179,26 @@ impl<'a> Reactor<'a> {
 
     /// Waits for an event, a result from the WAL thread, or `deadline`, whichever comes first. If
     /// there is already work to do, this only yields once.
-    async fn wait(&mut self, deadline: Option<Time>) {
+    ///
+    /// `timer` stays registered between cycles. If the runtime has no timer, registering one makes
+    /// the runtime wake itself, which costs two system calls.
+    async fn wait(&mut self, deadline: Option<Time>, mut timer: Pin<&mut Sleep>) {
         let has_requests = self.context.clients.has_requests();
         if self.server.has_work() || has_requests || self.sockets.needs_flush() {
             tokio::task::yield_now().await;
             return;
         }
         let at = self.context.faults.to_instant(deadline.unwrap_or_default());
+        if timer.deadline() != at {
+            // A timer that is reset to a later time would still wake the thread at the old one.
+            timer.set(sleep_until(at));
+        }
         let wake = Arc::clone(&self.wal_wake);
         tokio::select! {
             biased;
             Some(incoming) = self.context.next() => self.handle_event(incoming),
             () = wake.notified() => {}
-            () = sleep_until(at), if deadline.is_some() => {}
+            () = timer, if deadline.is_some() => {}
         }
     }
 
@@ -322,6 +331,14 @@ impl<'a> Reactor<'a> {
     fn notify_program(&mut self) {
         if let Some(members) = self.server.member_mut().and_then(Member::take_members) {
             self.context.membership.set(Membership { state: MembershipState::Member, members });
+        }
+
+        if let Some(replica) = self.server.member().map(Member::replica)
+            && !replica.is_machine_busy()
+        {
+            let version = replica.machine().state_version();
+            let published = &self.context.observed.state_version;
+            published.send_if_modified(|old| std::mem::replace(old, version) != version);
         }
 
         let database =

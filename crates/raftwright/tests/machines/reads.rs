@@ -181,3 +181,20 @@ async fn a_linearizable_read_does_not_share_the_barrier_of_a_local_one() {
     let _local = begin_read(&node, Consistency::Local);
     assert!(begin_read(&node, Consistency::Linearizable).await.is_err());
 }
+
+#[test]
+fn waiting_for_a_change_ends_with_a_write_or_with_the_node() {
+    let cluster = lone_member();
+    let node = cluster.node(0);
+    block_on(node.ready()).expect("a leader");
+    let mut version = block_on(node.changed(u64::MAX)).expect("a version");
+    for key in 0..3 {
+        node.write(take(key)).wait().expect("applied");
+        let newer = block_on(node.changed(version)).expect("a version");
+        assert!(newer > version, "{newer} after {version}");
+        version = newer;
+    }
+    block_on(node.shutdown()).expect("stopped");
+    let last = block_on(node.changed(u64::MAX)).expect("a version");
+    assert!(block_on(node.changed(last)).is_err());
+}
