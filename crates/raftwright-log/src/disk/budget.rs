@@ -18,11 +18,11 @@
 //! | [`history_min`](DiskBudget::history_min) | 1/32 | free space + state files - reserve |
 //! | [`deletion_reserve`](DiskBudget::deletion_reserve) | 1/6 | free space + state files |
 //! | [`memtable`](DiskBudget::memtable) | 1/64 | free space + state files |
-//! | [`log_segment`](DiskBudget::log_segment) | 1/32 | free space + log |
-//! | [`log_below_snapshot`](DiskBudget::log_below_snapshot) | 1/16 | free space + log |
-//! | [`log_for_backup`](DiskBudget::log_for_backup) | 1/4 | free space + log |
-//! | [`log_for_peers`](DiskBudget::log_for_peers) | 1/2 | free space + log |
-//! | [`log_between_checkpoints`](DiskBudget::log_between_checkpoints) | 1/8 | free space |
+//! | [`log_segment`](DiskBudget::log_segment) | 1/32 | free space + log - reserve |
+//! | [`log_below_snapshot`](DiskBudget::log_below_snapshot) | 1/16 | free space + log - reserve |
+//! | [`log_for_backup`](DiskBudget::log_for_backup) | 1/4 | free space + log - reserve |
+//! | [`log_for_peers`](DiskBudget::log_for_peers) | 1/2 | free space + log - reserve |
+//! | [`log_between_checkpoints`](DiskBudget::log_between_checkpoints) | 1/8 | free space - reserve |
 //!
 //! The budgets need not add up to the volume. The log shrinks as the state files grow, and the
 //! state files tolerate less garbage as the free space runs low.
@@ -34,7 +34,7 @@
 //! |---|---|
 //! | the state files | what the state machine asks for |
 //! | [a standby's import](reserve_for_import) | 1.5 times the staged records |
-//! | [the spare segments of the log](reserve_with_spares) | a quarter on top of the above, plus four small segments |
+//! | [the spare segments of the log](reserve_with_spares) | an eighth on top of the above, plus two small segments |
 
 /// An amount of disk space, if the file system reports it.
 ///
@@ -92,7 +92,8 @@ pub struct DiskBudget {
     /// Size of a memtable, which also determines how much garbage is tolerated in the state files.
     /// Depends on `free` and `file_bytes`.
     pub memtable: u64,
-    /// Size of a new log segment. Depends on `free` and `log_bytes`, as do the next three fields.
+    /// Size of a new log segment. Depends on `free`, `log_bytes` and `reserved_bytes`, as do the
+    /// next three fields.
     pub log_segment: u64,
     /// Amount of log that is kept although a snapshot covers it, for slightly lagging members.
     pub log_below_snapshot: u64,
@@ -100,7 +101,7 @@ pub struct DiskBudget {
     pub log_for_backup: u64,
     /// Log size above which entries are no longer retained for a lagging peer.
     pub log_for_peers: u64,
-    /// Amount of new log after which a checkpoint is due. Depends on `free`.
+    /// Amount of new log after which a checkpoint is due. Depends on `free` and `reserved_bytes`.
     pub log_between_checkpoints: u64,
 }
 
@@ -172,7 +173,7 @@ impl DiskBudget {
     /// Computes the budgets for a volume. See the table in the [module documentation](self).
     #[must_use]
     pub const fn of(usage: DiskUsage) -> Self {
-        let for_log = usage.free.plus(usage.log_bytes);
+        let for_log = usage.free.plus(usage.log_bytes).minus(usage.reserved_bytes);
         let for_files = usage.free.plus(usage.file_bytes);
         let for_records = for_files.minus(usage.reserved_bytes);
         Self {
@@ -185,7 +186,7 @@ impl DiskBudget {
             log_below_snapshot: for_log.fraction(16),
             log_for_backup: for_log.fraction(4),
             log_for_peers: for_log.fraction(2),
-            log_between_checkpoints: usage.free.fraction(8),
+            log_between_checkpoints: usage.free.minus(usage.reserved_bytes).fraction(8),
         }
     }
 }
@@ -200,15 +201,15 @@ pub const fn reserve_for_import(staged_bytes: u64) -> u64 {
 /// Returns the free space that a member must report for `reserved_bytes` to be really available to
 /// its state files.
 ///
-/// The reported free space includes the log's spare segments, which state files cannot use. Four
-/// spares take an eighth of the space, but at least four times `segment_bytes_min`, the smallest
-/// segment size.
+/// The reported free space includes the log's spare segments, which state files cannot use. On a
+/// nearly full volume, the log has at most two spares and the rest of its current segment. Each is
+/// 1/32 of the free space, but at least `segment_bytes_min`.
 #[must_use]
 pub const fn reserve_with_spares(reserved_bytes: u64, segment_bytes_min: u64) -> u64 {
     if reserved_bytes == 0 {
         return 0;
     }
-    reserved_bytes + reserved_bytes / 4 + 4 * segment_bytes_min
+    reserved_bytes + reserved_bytes / 8 + 2 * segment_bytes_min
 }
 
 #[cfg(test)]
@@ -218,9 +219,10 @@ mod tests {
 
     const SIZES: [u64; 5] = [0, 1000, 64 << 20, 100 << 30, 1 << 50];
 
-    /// Returns the maximum number of spares: the log keeps up to twice the configured number.
+    /// Returns the maximum number of spares: twice the configured number, and two for the growth that
+    /// the log expects.
     fn spares_max() -> u64 {
-        2 * Options::default().spares as u64
+        2 * Options::default().spares as u64 + 2
     }
 
     #[test]
@@ -244,8 +246,18 @@ mod tests {
             let free = reserve_with_spares(reserved, segment_bytes_min);
             let budget =
                 DiskBudget::of(DiskUsage { free: Space::Bytes(free), ..DiskUsage::default() });
-            assert!(reserved + spares_max() * budget.log_segment.max(segment_bytes_min) <= free);
+            let spares = (3 * budget.log_segment).max(2 * segment_bytes_min);
+            assert!(reserved + spares <= free);
         }
+    }
+
+    #[test]
+    fn the_log_retains_nothing_in_the_reserve() {
+        let (free, reserved_bytes) = (Space::Bytes(1 << 30), 1 << 30);
+        let usage = DiskUsage { free, reserved_bytes, log_bytes: 1 << 20, ..DiskUsage::default() };
+        let budget = DiskBudget::of(usage);
+        assert!(budget.log_for_peers < usage.log_bytes, "{budget:?}");
+        assert_eq!(budget.log_between_checkpoints, 0);
     }
 
     #[test]

@@ -104,8 +104,15 @@ impl Replica {
         DiskBudget::of(DiskUsage {
             free: Space::from_limit(self.space.own_free),
             log_bytes: self.snapshots.log_bytes,
+            reserved_bytes: self.bytes_reserved_for_files(),
             ..DiskUsage::default()
         })
+    }
+
+    /// Returns `true` if the log is larger than the free space that is left above the reserve. The
+    /// log then retains no entries that a snapshot covers.
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.snapshots.log_bytes > self.disk_budget().log_for_peers
     }
 
     /// Schedules a leadership transfer to the voter with the most free space, if this member cannot

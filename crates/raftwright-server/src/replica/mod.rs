@@ -223,7 +223,7 @@ impl Replica {
 
         let members = MemberRequests::new(config.election_timeout);
         let signals = SignalHistory::new(config.election_timeout);
-        let file_scheduler = FileScheduler::new(now);
+        let file_scheduler = FileScheduler::new(now, seed);
         let file_repair = FileRepair::new(config.election_timeout);
         let snapshots = ReplicaSnapshots::new(&machine, recovered.commit_index, &limits.snapshots);
         let raft = Raft::restore(config, recovered, seed, now);
@@ -289,6 +289,7 @@ impl Replica {
         self.continue_verification(now);
         self.continue_repair(now);
         self.serve_backup(now);
+        self.release_log_for_space();
         self.propose_queued_requests(now);
         self.propose_own_command(now);
         self.note_refusals(now, Asked::Write);
@@ -356,7 +357,8 @@ impl Replica {
         // a job.
         let reads = self.queries.next_deadline().filter(|_| !self.is_machine_busy());
         let clock = self.clock.next_deadline(self.idle_machine());
-        let own = [self.next_database_deadline(), self.verification_deadline(), repair];
+        let checkpoint = self.file_scheduler.next_deadline();
+        let own = [self.next_database_deadline(), self.verification_deadline(), repair, checkpoint];
         [self.core_due, reads, clock].into_iter().chain(own).flatten().min()
     }
 

@@ -19,6 +19,10 @@
 //!    to 8500 instead of 9000, and keeps another 64 MiB before that index.
 //! 4. If the log is still larger than 2 GiB, the leader ignores the follower and compacts up to
 //!    9000, again keeping 64 MiB. A follower that needs deleted entries receives the snapshot.
+//!
+//! If the state is kept in files, a snapshot is a cheap *checkpoint* that only lists those files,
+//! and the log is kept in proportion to the state. With 100 MiB of files, a checkpoint is due after
+//! at most 25 MiB of log, and half as much is kept before it while all members are connected.
 
 use std::collections::BTreeMap;
 
@@ -49,6 +53,10 @@ const LARGE_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
 /// On a nearly full disk, the log growth between two snapshots can shrink to
 /// [`SnapshotLimits::bytes`] divided by this number.
 const SHRINK_MAX: u64 = 16;
+/// A checkpoint is due when the log has grown by the size of the state divided by this number.
+const STATE_PER_CHECKPOINT: u64 = 4;
+/// Log growth in bytes below which a small state does not make checkpoints more frequent.
+const CHECKPOINT_LOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Limits for taking snapshots and compacting the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,11 +67,15 @@ pub struct SnapshotLimits {
     /// After a large snapshot, the threshold rises to at most four times this value, plus half of
     /// the amount by which that snapshot exceeds 1 GiB. The threshold is lowered if the disk is
     /// nearly full.
+    ///
+    /// For a state that is kept in files, the threshold is also lowered to a quarter of the state's
+    /// size, but not below 16 MiB or a sixteenth of this value.
     pub bytes: u64,
     /// Number of new entries after which a snapshot is taken, regardless of their size.
     pub entries: u64,
     /// Bytes of log that are kept before a snapshot, so that a slightly lagging member can catch up
-    /// without the snapshot. Less is kept on a small or full disk.
+    /// without the snapshot. Less is kept on a small or full disk, and for a small state in files
+    /// while all members are connected.
     pub keep_bytes: u64,
     /// Log size in bytes above which entries are deleted even if a peer still needs them.
     ///
@@ -134,6 +146,10 @@ pub(super) struct ReplicaSnapshots {
     pub(super) newest: LogId,
     /// Size of the newest snapshot in bytes, excluding files that it shares with other snapshots.
     size: u64,
+    /// Size in bytes of the last snapshot that this member wrote, including all its files.
+    state_bytes: u64,
+    /// Whether the disk was [short of space](Replica::is_short_of_space) at the last step.
+    was_short_of_space: bool,
     /// Last entry of the snapshot that is being written.
     writing: Option<LogId>,
     /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
@@ -233,6 +249,11 @@ impl ReplicaSnapshots {
         self.is_file_needed.then_some(self.not_before)
     }
 
+    /// Returns the last index of the snapshot that is being written, or else of the newest one.
+    pub(super) fn last_started(&self) -> Index {
+        self.writing.unwrap_or(self.newest).index
+    }
+
     /// Returns `true` while a snapshot is being written.
     pub(super) const fn is_writing(&self) -> bool {
         self.writing.is_some()
@@ -308,21 +329,29 @@ impl Replica {
             return false;
         }
         let bytes = snapshots.log_bytes.saturating_sub(snapshots.log_bytes_baseline);
-        bytes >= self.log_bytes_between_snapshots() || entries >= self.limits.snapshots.entries
+        let mut bytes_max = self.log_bytes_between_snapshots();
+        if self.persistence() == Persistence::Files {
+            bytes_max = self.file_scheduler.stagger(bytes_max);
+        }
+        bytes >= bytes_max || entries >= self.limits.snapshots.entries
     }
 
     /// Returns the bytes of new log after which a snapshot is due.
     ///
     /// If the state is kept in files, a snapshot is a cheap checkpoint that only lists those files.
-    /// It is taken before the log can use up the disk space that the files need, even if the
-    /// entries changed nothing.
+    /// It is taken before the log grows out of proportion to the files, or uses up the disk space
+    /// that they need, even if the entries changed nothing.
     fn log_bytes_between_snapshots(&self) -> u64 {
         let free = self.space.own_free;
         let usual = self.limits.snapshots.bytes_after(self.snapshots.size, free);
         match self.persistence() {
             Persistence::Files => {
                 let fitting = self.disk_budget().log_between_checkpoints;
-                usual.min(fitting.max(self.limits.reserved_log_bytes))
+                let in_proportion = (self.snapshots.state_bytes / STATE_PER_CHECKPOINT)
+                    .max(self.snapshots.size.saturating_mul(LOG_PER_SNAPSHOT))
+                    .max(self.limits.snapshots.bytes / SHRINK_MAX)
+                    .max(CHECKPOINT_LOG_BYTES_MIN);
+                usual.min(in_proportion).min(fitting.max(self.limits.reserved_log_bytes))
             }
             Persistence::Snapshot | Persistence::Database => usual,
         }
@@ -384,6 +413,7 @@ impl Replica {
 
         let at = frozen.at();
         self.snapshots.writing = Some(at);
+        self.file_scheduler.plan_next_checkpoint();
         self.snapshots.waiting.append(&mut self.snapshots.requesters);
         self.snapshots.log_bytes_baseline = self.snapshots.log_bytes;
         if std::mem::take(&mut self.snapshots.is_file_needed) {
@@ -401,6 +431,7 @@ impl Replica {
             Ok(SnapshotInfo { file_bytes, bytes, .. }) => {
                 self.snapshots.newest = self.snapshots.newest.max(at);
                 self.snapshots.size = file_bytes;
+                self.snapshots.state_bytes = bytes;
                 self.snapshots.error = None;
                 self.file_scheduler.note_checkpoint(now, file_bytes);
                 let until = self.keep_file_until(now);
@@ -458,23 +489,48 @@ impl Replica {
             return;
         }
         let unneeded = self.last_unneeded_entry(through.index);
-        let SnapshotLimits { keep_bytes, log_bytes_max, .. } = self.limits.snapshots;
-        let log_bytes_max =
-            log_bytes_max.saturating_add(self.snapshots.size.saturating_sub(LARGE_SNAPSHOT_BYTES));
-        let budget = self.disk_budget();
+        let excess = self.snapshots.size.saturating_sub(LARGE_SNAPSHOT_BYTES);
+        let log_bytes_max = self.limits.snapshots.log_bytes_max.saturating_add(excess);
+        let (keep_bytes, spare_bytes) = if self.is_short_of_space() {
+            (0, 0)
+        } else {
+            (self.log_bytes_to_keep(), self.log_bytes_between_snapshots())
+        };
         self.ready.compaction = Some(Compaction {
             through,
             unneeded,
-            keep_bytes: keep_bytes.min(budget.log_below_snapshot),
-            log_bytes_max: log_bytes_max.min(budget.log_for_peers),
-            spare_bytes: match self.persistence() {
-                // A state machine that keeps its state in files requests checkpoints long before
-                // the log reaches the snapshot threshold, so the log would never fill the spare
-                // segments.
-                Persistence::Files => 0,
-                Persistence::Snapshot | Persistence::Database => self.log_bytes_between_snapshots(),
-            },
+            keep_bytes,
+            log_bytes_max: log_bytes_max.min(self.disk_budget().log_for_peers),
+            spare_bytes,
         });
+    }
+
+    /// Returns the bytes of log to keep although a snapshot covers them.
+    fn log_bytes_to_keep(&self) -> u64 {
+        let limit = self.limits.snapshots.keep_bytes.min(self.disk_budget().log_below_snapshot);
+        let is_present = |id: &NodeId| *id == self.raft.id() || self.peers.is_linked(*id);
+        let are_all_present = self.membership().members.keys().all(is_present);
+        if self.persistence() == Persistence::Files && are_all_present {
+            return limit.min(self.log_bytes_between_snapshots() / 2);
+        }
+        limit
+    }
+
+    /// Compacts the log when the disk becomes short of space, without waiting for the next
+    /// snapshot. Otherwise, writes could be rejected while the log holds entries that it can do
+    /// without.
+    pub(super) fn release_log_for_space(&mut self) {
+        // After a leader's snapshot was installed, its last entry may not be in the log on disk
+        // yet. A repair replays entries from the log.
+        let is_log_ready = self.snapshots.newest.index <= self.raft.durable_index()
+            && !self.snapshots.is_resetting_log()
+            && self.diverged_at.is_none()
+            && !self.file_repair.holds_checkpoints();
+        let is_short = is_log_ready && self.is_short_of_space();
+        let was_short = std::mem::replace(&mut self.snapshots.was_short_of_space, is_short);
+        if is_short && !was_short {
+            self.compact_log();
+        }
     }
 
     /// Returns the last entry, at most `through`, that can be deleted without affecting a peer, a

@@ -4,8 +4,18 @@
 //! are three kinds of work: checkpoints (snapshots that only list the files), background work such
 //! as LSM compaction, and the *scrub*, which slowly reads all files to detect corruption.
 //! `file_repair.rs` handles the corruption that is found.
+//!
+//! # Staggered checkpoints
+//!
+//! All members apply the same entries, so they would all take their checkpoints at the same moment,
+//! and no quorum would be fast. Each member therefore picks a random moment for each checkpoint:
+//!
+//! - If log growth triggers it, the threshold is between 3/4 of the limit and the limit.
+//! - If the state machine asks for it, it is delayed. For example, if the request comes 1,000
+//!   entries after the last checkpoint, the member waits for up to 500 more entries, but for at
+//!   most two seconds.
 
-use raftwright_core::Time;
+use raftwright_core::{Index, Random, Time};
 use raftwright_log::ScrubStep;
 use raftwright_log::disk_budget::reserve_with_spares;
 use raftwright_protocol::fill;
@@ -24,6 +34,9 @@ const RETRY_MS: u64 = 10_000;
 /// machine has to wait in proportion to that file's size before it gets another.
 const CHECKPOINT_BYTES_PER_MS: u64 = 10_000;
 
+/// Maximum random delay of a checkpoint that the state machine has asked for, in milliseconds.
+const CHECKPOINT_DELAY_MS_MAX: u64 = 2000;
+
 /// The scrub speeds up as the files grow, so that a pass takes at most this many milliseconds.
 const SCRUB_PASS_MS: u64 = 3 * 3_600_000;
 /// Limits of the pause between two steps of the scrub, in milliseconds. With the shortest pause, it
@@ -41,13 +54,19 @@ const STRONG_BACKPRESSURE_BEGINS: u64 = 1600;
 const STRONG_BACKPRESSURE_ENDS: u64 = 800;
 
 /// Decides when work on the state machine's files runs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FileScheduler {
     /// Whether the files or the free space have changed, so that the state machine must be asked
     /// again what its files need.
     pub(super) needs_refresh: bool,
     /// Earliest time for the next checkpoint that the state machine requests.
     checkpoint_at: Time,
+    /// The checkpoint that the state machine has asked for is due at this time or at this applied
+    /// index, whichever comes first.
+    wanted_checkpoint: Option<(Time, Index)>,
+    /// Percentage of the limit for log growth at which the next checkpoint is due.
+    log_percent: u64,
+    random: Random,
     /// Earliest time for the next step of background work. `None` while a step is running.
     work_at: Option<Time>,
     /// Earliest time for the next step of the scrub. `None` while a step is running.
@@ -65,13 +84,40 @@ pub(super) struct FileScheduler {
 }
 
 impl FileScheduler {
-    pub(super) fn new(now: Time) -> Self {
-        Self {
+    pub(super) fn new(now: Time, seed: u64) -> Self {
+        let mut scheduler = Self {
+            needs_refresh: false,
+            checkpoint_at: Time(0),
+            wanted_checkpoint: None,
+            log_percent: 100,
+            // The Raft core uses `seed` itself.
+            random: Random::new(!seed),
             work_at: Some(now),
             scrub_at: Some(now + SCRUB_PAUSE_MIN_MS),
             first_scrub_steps: FIRST_SCRUB_STEPS,
-            ..Self::default()
-        }
+            last_step: Time(0),
+            scrubbed_bytes: 0,
+            scrubbed_at: None,
+            backpressure_since: None,
+        };
+        scheduler.plan_next_checkpoint();
+        scheduler
+    }
+
+    /// Picks the threshold for the next checkpoint. Called whenever a checkpoint starts.
+    pub(super) const fn plan_next_checkpoint(&mut self) {
+        self.wanted_checkpoint = None;
+        self.log_percent = 100 - self.random.below(26);
+    }
+
+    /// Returns the log growth, at most `limit`, at which the next checkpoint is due.
+    pub(super) const fn stagger(&self, limit: u64) -> u64 {
+        limit - limit / 100 * (100 - self.log_percent)
+    }
+
+    /// Returns the time at which the delay of a wanted checkpoint ends, unless it has passed.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.wanted_checkpoint.map(|(at, _)| at).filter(|at| *at > self.last_step)
     }
 
     /// Records a finished checkpoint. `file_bytes` is the size of the checkpoint's own file,
@@ -115,9 +161,30 @@ impl Replica {
         reserve_with_spares(self.machine.file_needs.reserved_bytes, self.limits.reserved_log_bytes)
     }
 
-    /// Returns `true` if the state machine wants a checkpoint and the rate limit allows one now.
+    /// Returns `true` if the state machine wants a checkpoint, and neither the rate limit nor the
+    /// random delay holds it back.
     pub(super) fn is_checkpoint_wanted(&self, now: Time) -> bool {
-        self.machine.file_needs.wants_checkpoint && self.file_scheduler.checkpoint_at <= now
+        let FileScheduler { checkpoint_at, wanted_checkpoint, .. } = self.file_scheduler;
+        let Some((at, index)) = wanted_checkpoint else { return false };
+        let is_due = at <= now || index <= self.machine.applied() || self.is_short_of_space();
+        self.machine.file_needs.wants_checkpoint && checkpoint_at <= now && is_due
+    }
+
+    /// Picks the random delay for a checkpoint that the state machine has just asked for.
+    fn delay_wanted_checkpoint(&mut self, now: Time) {
+        // During a job, the placeholder does not know what the files need.
+        if self.is_machine_busy() {
+            return;
+        }
+        let FileScheduler { wanted_checkpoint, random, .. } = &mut self.file_scheduler;
+        if !self.machine.file_needs.wants_checkpoint {
+            *wanted_checkpoint = None;
+        } else if wanted_checkpoint.is_none() {
+            let applied = self.machine.applied().0;
+            let entries = applied.saturating_sub(self.snapshots.last_started().0);
+            let index = Index(applied + random.below(entries / 2 + 1));
+            *wanted_checkpoint = Some((now + random.below(CHECKPOINT_DELAY_MS_MAX), index));
+        }
     }
 
     /// Returns `true` if the next step has work to do for the files. Background work that is
@@ -132,6 +199,7 @@ impl Replica {
     pub(super) fn schedule_file_work(&mut self, now: Time) {
         self.file_scheduler.last_step = now;
         self.file_scheduler.note_backpressure(now, self.machine.file_stats.backpressure_percent);
+        self.delay_wanted_checkpoint(now);
         // A blocked state machine does not stop the scrub, which may find more files to repair.
         if self.jobs.has_halted() || self.diverged_at.is_some() {
             return;

@@ -100,6 +100,10 @@ pub trait FileStorage: StateMachine {
 #[derive(Clone, Debug, Default)]
 pub struct FileNeeds {
     /// `true` if a checkpoint would free memory or disk space.
+    ///
+    /// So that the members do not all take theirs at the same moment, the server delays the
+    /// checkpoint by a random amount: up to half as many entries as were applied since the last
+    /// checkpoint, and at most two seconds.
     pub wants_checkpoint: bool,
     /// Disk space to keep free, in bytes. Checkpoints and background work need this space to write
     /// new files before old files can be deleted.

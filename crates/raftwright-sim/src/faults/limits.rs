@@ -3,7 +3,7 @@
 
 use raftwright_core::{Config, NodeId, Random};
 use raftwright_log::Options;
-use raftwright_server::replica::Limits;
+use raftwright_server::replica::{Limits, SnapshotLimits};
 use raftwright_server::sessions::{self, Sessions};
 use raftwright_store::StorageOptions;
 
@@ -35,7 +35,7 @@ impl RunSettings {
 
     /// Returns the limits of the replicas in this simulation run.
     pub(crate) fn replica_limits(&self) -> Limits {
-        let snapshots = self.snapshots.unwrap_or_default();
+        let snapshots = self.snapshots.unwrap_or(SnapshotLimits::every(u64::MAX));
         let commit_interval = self.commit_interval.unwrap_or_default();
         let verify_interval = self.verify_interval;
         let usual = Limits { snapshots, commit_interval, verify_interval, ..Limits::default() };

@@ -1,6 +1,7 @@
 //! Tests snapshots in a replica: when they are written, which log entries may then be compacted,
 //! and how a leader's snapshot is installed.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Mutex;
 
@@ -23,6 +24,7 @@ use super::fixture::{
 
 const NOOP: (Kind, &[u8]) = (Kind::NOOP, b"");
 const PAGE: u64 = 4096;
+const MIB: u64 = 1 << 20;
 
 fn with(snapshots: SnapshotLimits) -> Fixture {
     Fixture::with(Limits { snapshots, ..Limits::default() }, Index(0))
@@ -288,10 +290,11 @@ fn a_failed_snapshot_is_tried_again_later() {
 
 // ---- compaction of the log --------------------------------------------------------------------
 
-/// A state machine that reports the length of its last command as its need for space and as its
-/// backpressure. It also records the prefetched commands.
+/// A state machine that reports the length of its last command as its need for space in MiB and as
+/// its backpressure. It also records the prefetched commands, and wants a checkpoint after an empty
+/// command.
 #[derive(Default)]
-struct InFiles(u64, Mutex<Vec<Bytes>>);
+struct InFiles(u64, Mutex<Vec<Bytes>>, bool);
 
 impl StateMachine for InFiles {
     const NAME: &str = "in-files";
@@ -302,6 +305,7 @@ impl StateMachine for InFiles {
     fn apply(&mut self, entry: Entry<'_>) -> io::Result<Bytes> {
         assert!(self.1.lock().unwrap().contains(&entry.command), "every command is prefetched");
         self.0 = entry.command.len() as u64;
+        self.2 = entry.command.is_empty();
         Ok(Bytes::new())
     }
 
@@ -318,6 +322,7 @@ impl FileStorage for InFiles {
     fn use_files(&mut self, _: StateFiles) {}
 
     fn checkpoint(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.2 = false;
         self.snapshot()
     }
 
@@ -326,7 +331,7 @@ impl FileStorage for InFiles {
     }
 
     fn file_needs(&self) -> FileNeeds {
-        FileNeeds { reserved_bytes: self.0, ..FileNeeds::default() }
+        FileNeeds { reserved_bytes: self.0 * MIB, wants_checkpoint: self.2, work: None }
     }
 
     fn file_stats(&self) -> FileStats {
@@ -346,20 +351,118 @@ impl FileStorage for InFiles {
     }
 }
 
-#[test]
-fn the_log_keeps_no_spares_for_a_state_whose_files_were_all_deleted() {
-    let state = Box::new(Hosted::new(InFiles::default));
-    let machine = Machine::new(state, Index(0), initial_members());
-    let mut fixture = Fixture::of(machine, Limits::default());
-    fixture.lead();
-    let session = fixture.session();
-    for (sequence, command) in [(1, &b"data"[..]), (2, b"")] {
-        fixture.ask(write(session, sequence, command));
+/// A leader whose state is kept in files.
+struct FileLeader {
+    fixture: Fixture,
+    session: u64,
+    sequence: u64,
+}
+
+impl FileLeader {
+    fn new() -> Self {
+        let state = Box::new(Hosted::new(InFiles::default));
+        let machine = Machine::new(state, Index(0), initial_members());
+        let mut fixture = Fixture::of(machine, Limits::default());
+        fixture.lead();
+        let session = fixture.session();
+        Self { fixture, session, sequence: 0 }
+    }
+
+    /// Applies a command. Returns `true` if a checkpoint has started.
+    fn apply(&mut self, command: &'static [u8]) -> bool {
+        self.sequence += 1;
+        let (sequence, fixture) = (self.sequence, &mut self.fixture);
+        fixture.ask(write(self.session, sequence, command));
         fixture.persisted();
         fixture.matched(N2, fixture.replica.raft().last_log_id().index.0);
-        fixture.snapshot();
-        assert_eq!(fixture.compaction().map(|done| done.spare_bytes), Some(0));
+        let has_begun = fixture.begun().is_some();
+        has_begun || self.wait(0)
     }
+
+    /// Advances the clock. Returns `true` if a checkpoint has started.
+    fn wait(&mut self, ms: u64) -> bool {
+        self.fixture.now += ms;
+        self.fixture.step(Vec::new());
+        self.fixture.begun().is_some()
+    }
+
+    /// Reports the free space and the log's size. Returns `true` if a checkpoint has started.
+    fn set_space(&mut self, free: u64, log: u64) -> bool {
+        self.fixture.step(vec![call(move |replica, now| replica.set_log_space(now, free, log))]);
+        self.fixture.begun().is_some()
+    }
+
+    /// Takes a checkpoint whose files have `bytes`, and returns the compaction that follows.
+    fn checkpoint(&mut self, bytes: u64) -> Compaction {
+        self.apply(b"data");
+        self.fixture.ask(Request::Snapshot);
+        let info = SnapshotInfo { id: NINTH, file_bytes: 9, bytes, checksum: 0 };
+        let written = call(move |replica, now| replica.handle_snapshot_written(now, Ok(info)));
+        self.fixture.step(vec![written]);
+        self.fixture.compaction().expect("a compaction of the log")
+    }
+}
+
+#[test]
+fn the_log_is_kept_in_proportion_to_the_files_unless_a_member_is_away() {
+    let mut leader = FileLeader::new();
+    for (files, keep, spare) in [(4096, 64, 256), (200, 25, 50), (0, 8, 16)] {
+        let Compaction { keep_bytes, spare_bytes, .. } = leader.checkpoint(files * MIB);
+        assert_eq!((keep_bytes, spare_bytes), (keep * MIB, spare * MIB), "{files} MiB of files");
+    }
+    leader.fixture.link(N3, false);
+    assert_eq!(leader.checkpoint(0).keep_bytes, 64 * MIB);
+}
+
+#[test]
+fn the_log_gives_up_what_it_retains_before_the_reserve_is_reached() {
+    let mut leader = FileLeader::new();
+    leader.set_space(1000 * MIB, 10 * MIB);
+    let through = leader.checkpoint(0).through;
+    // The files reserve 4 MiB, or 6.5 MiB with the spare segments. Writes need 3 MiB more.
+    leader.set_space(18 * MIB, 10 * MIB);
+    assert_eq!(leader.fixture.compaction(), None);
+    leader.set_space(16 * MIB, 10 * MIB);
+    let done = leader.fixture.compaction().expect("a compaction of the log");
+    assert_eq!((done.through, done.keep_bytes, done.spare_bytes), (through, 0, 0));
+    assert!(done.log_bytes_max < 10 * MIB, "entries are kept for n3: {done:?}");
+    leader.set_space(15 * MIB, 10 * MIB);
+    assert_eq!(leader.fixture.compaction(), None, "there is nothing more to give up");
+}
+
+#[test]
+fn log_growth_triggers_each_checkpoint_at_another_size() {
+    let mut leader = FileLeader::new();
+    let mut sizes = BTreeSet::new();
+    for _ in 0..20 {
+        leader.set_space(u64::MAX, 0);
+        leader.apply(b"data");
+        let size = (1..=16).find(|size| leader.set_space(u64::MAX, size * MIB));
+        sizes.insert(size.expect("a checkpoint within the limit"));
+        leader.fixture.written(Ok(9));
+    }
+    assert!(sizes.len() >= 3 && sizes.first() >= Some(&12), "{sizes:?}");
+}
+
+#[test]
+fn a_wanted_checkpoint_is_delayed_by_a_random_number_of_entries() {
+    let mut leader = FileLeader::new();
+    let mut delays = BTreeSet::new();
+    for _ in 0..10 {
+        leader.checkpoint(0);
+        assert!(!(0..19).any(|_| leader.apply(b"data")));
+        delays.insert((0..=10).find(|_| leader.apply(b"")).expect("at most half as many entries"));
+        leader.fixture.written(Ok(9));
+    }
+    assert!(delays.len() >= 3, "{delays:?}");
+}
+
+#[test]
+fn a_wanted_checkpoint_does_not_wait_for_entries_that_never_come() {
+    let mut leader = FileLeader::new();
+    assert!(!(0..100).any(|_| leader.apply(b"data")));
+    assert!(!leader.apply(b""));
+    assert!(leader.wait(2000));
 }
 
 #[test]
