@@ -95,6 +95,8 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         has_keys: false,
         has_leases: false,
         has_wrong_states: false,
+        // A comparison of the states would add entries that the lesson does not explain.
+        verify_interval: None,
         ..RunSettings::draw(plan)
     };
     if !lesson.compacts_log {
@@ -108,7 +110,6 @@ fn calm_settings(lesson: &Lesson, plan: &Plan) -> RunSettings {
         has_files: false,
         open_files_max: None,
         commit_interval: None,
-        verify_interval: None,
         ..settings
     }
 }
