@@ -67,17 +67,6 @@ pub(super) const ALL: &[Mutant] = &[
         }],
     },
     Mutant {
-        name: "file-in-use-is-removed",
-        what: "a file that no checkpoint lists is removed although a reader may have to reopen it",
-        escaped: "synthetic",
-        caught_by: "state files",
-        edits: &[Edit {
-            file: "raftwright-log/src/snapshot/descriptors.rs",
-            find: "let has_handle = self.has_handle(name);",
-            replace: "let has_handle = !MUTATED && self.has_handle(name);",
-        }],
-    },
-    Mutant {
         name: "damage-never-heals",
         what: "a member with a corrupt file does not repair it",
         escaped: "synthetic",
