@@ -127,6 +127,14 @@ impl Disk for RecordedDisk {
         self.disk.open_files_max()
     }
 
+    fn total_space(&self) -> io::Result<Space> {
+        self.disk.total_space()
+    }
+
+    fn has_old_read(&self) -> bool {
+        self.disk.has_old_read()
+    }
+
     fn find_loss(&self) -> Option<String> {
         self.disk.find_loss()
     }

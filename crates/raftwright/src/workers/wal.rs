@@ -207,6 +207,6 @@ mod tests {
         wal.submit(Some(WriteId(1)), write);
         let woken = tokio::time::timeout(Duration::from_secs(20), wake.notified()).await;
         assert!(woken.is_ok(), "the reactor was not woken");
-        assert_eq!(wal.take_report().map_err(|it| it.class), Err(crate::FailureClass::Panicked));
+        assert_eq!(wal.take_report().map_err(|it| it.class), Err(FailureClass::Panicked));
     }
 }

@@ -81,8 +81,7 @@ impl TreeCheckpoint {
         dir: &StateFiles,
         peers: &RepairPeers,
     ) -> io::Result<(Arc<FileSet>, Totals)> {
-        let mut empty = FileSet::default();
-        empty.point = self.set.point;
+        let empty = FileSet { point: self.set.point, ..FileSet::default() };
         let tree = LsmTree::new(&self.storage, empty);
         tree.set_dir(dir.clone());
         let mut builder = IndexBuilder {
