@@ -8,7 +8,7 @@
 //! All integers are little-endian. A *piece* is a `u32` length followed by that many bytes.
 //!
 //! ```text
-//! u8       format: 4 for a full snapshot, 5 for a checkpoint
+//! u8       format: 4 for a full snapshot, 6 for a checkpoint
 //! u64      number of messages in files
 //! u64      number of remaining messages
 //! pieces   the remaining messages
@@ -40,7 +40,7 @@ use crate::standby::Standby;
 /// First byte of a full snapshot.
 const FORMAT: u8 = 4;
 /// First byte of a checkpoint.
-pub(crate) const CHECKPOINT_FORMAT: u8 = 5;
+pub(crate) const CHECKPOINT_FORMAT: u8 = 6;
 
 /// Buffer size in bytes for reading a snapshot.
 const BUFFER_BYTES: usize = 64 * 1024;

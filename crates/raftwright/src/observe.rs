@@ -67,6 +67,8 @@ pub(crate) struct Observed {
     gauges: Mutex<BTreeMap<String, u64>>,
     /// The last measurement of the process's memory and file descriptors.
     host: Mutex<Host>,
+    /// Since when a read from the data directory has been in progress, at least.
+    reading_since: Mutex<Option<Instant>>,
     /// Describes a corrupt block that the scrub of the log has found.
     log_corruption: Mutex<Option<String>>,
 }
@@ -187,6 +189,7 @@ impl Observed {
             dir: path::absolute(dir).unwrap_or_else(|_| dir.into()),
             gauges: Mutex::default(),
             host: Mutex::default(),
+            reading_since: Mutex::default(),
             log_corruption: Mutex::default(),
         })
     }
@@ -261,13 +264,20 @@ impl Observed {
         (host.memory, host.descriptors) = (memory, descriptors);
     }
 
-    /// Sets [`Host::read_wait_ms`].
-    pub(crate) fn set_read_wait(&self, ms: Option<u64>) {
-        lock(&self.host).read_wait_ms = ms;
+    /// Sets the time from which [`Host::read_wait_ms`] is measured.
+    pub(crate) fn set_reading_since(&self, since: Option<Instant>) {
+        *lock(&self.reading_since) = since;
+    }
+
+    fn host(&self) -> Host {
+        let waited = lock(&self.reading_since).map(|since| since.elapsed().as_millis() as u64);
+        let mut host = lock(&self.host).clone();
+        host.read_wait_ms = waited.filter(|ms| *ms >= 1000);
+        host
     }
 
     pub(crate) fn has_hanging_read(&self) -> bool {
-        lock(&self.host).hanging_read_ms().is_some()
+        self.host().hanging_read_ms().is_some()
     }
 
     /// Records the corrupt block that the log has now, if any. Logs it unless it is known already.
@@ -316,7 +326,7 @@ impl Observed {
             disk_free: Space::from_limit(read(&self.disk_free)).known(),
             disk_size: Space::from_limit(read(&self.disk_size)).known(),
             log_write_ms,
-            host: lock(&self.host).clone(),
+            host: self.host(),
             data_dir: self.dir.display().to_string(),
             gauges: lock(&self.gauges).clone()
         })

@@ -85,7 +85,12 @@ fn data_that_other_users_can_access_is_made_private() {
     let mut cluster = Cluster::start(1);
     cluster.servers[0].terminate();
     let dir = cluster.servers[0].dir().to_owned();
-    let names = ["member", "member/KEY", "member/wal", "member/wal/00.seg"];
+    let names = ["member", "member/KEY", "member/wal"];
+    // A restart may replace segments, so list them each time.
+    let segments = || fs::read_dir(dir.join("member/wal")).expect("a directory").flatten();
+    for segment in segments() {
+        fs::set_permissions(segment.path(), fs::Permissions::from_mode(0o777)).expect("allowed");
+    }
     for name in names.iter().chain(&["."]) {
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o777)).expect("allowed");
     }
@@ -94,6 +99,9 @@ fn data_that_other_users_can_access_is_made_private() {
     for name in names {
         let mode = fs::metadata(dir.join(name)).expect("it exists").permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "{name}");
+    }
+    for segment in segments().filter_map(|segment| segment.metadata().ok()) {
+        assert_eq!(segment.permissions().mode() & 0o077, 0);
     }
 }
 

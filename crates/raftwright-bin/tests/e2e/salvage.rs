@@ -125,8 +125,8 @@ fn a_corrupt_identity_is_rewritten_while_running_and_does_not_prevent_a_salvage(
 fn a_missing_index_is_rebuilt_without_loss() {
     let (mut cluster, port, all) = stopped_member();
     for (file, bytes) in contents(&cluster.servers[0].dir().join("member/snap")) {
-        // A value-log file starts with the length of an empty key.
-        if file.extension().is_some_and(|it| it == "data") && bytes[..4] != [0; 4] {
+        // A value-log file starts with the two lengths of an empty key.
+        if file.extension().is_some_and(|it| it == "data") && bytes[..2] != [0; 2] {
             fs::remove_file(file).expect("removed");
         }
     }

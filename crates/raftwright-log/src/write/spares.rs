@@ -9,8 +9,9 @@
 //! log compaction frees are therefore recycled as spares, and a log of a steady size needs no new
 //! files.
 //!
-//! With the default options, one spare is kept ready, and segment sizes double from 1 MiB to 8 MiB.
-//! A large log gets larger segments of up to 64 MiB, and a small disk gets smaller ones (see
+//! With the default options, two spares are kept ready. A restart needs one, so it still works if
+//! the disk fills up just after the writer has taken the other. Segment sizes double from 1 MiB to
+//! 8 MiB. A large log gets larger segments of up to 64 MiB, and a small disk gets smaller ones (see
 //! [`SpareMaker::fit_to_disk`]).
 //!
 //! This module also contains [`SharedLogState`], which the writer, the readers and the background
@@ -58,7 +59,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes_start: 1 << 20, segment_bytes_max: 64 << 20, spares: 1, seed: None }
+        Self { segment_bytes_start: 1 << 20, segment_bytes_max: 64 << 20, spares: 2, seed: None }
     }
 }
 

@@ -30,7 +30,8 @@ pub(crate) fn start(
     let mut waiting_since: Option<Instant> = None;
     Worker::start("raft-host", answers, move |()| {
         waiting_since = disk.has_old_read().then(|| waiting_since.unwrap_or_else(Instant::now));
-        observed.set_read_wait(waiting_since.map(|since| since.elapsed().as_millis() as u64));
+        // This job reads the disk too. If it hangs, no later job can report that.
+        observed.set_reading_since(Some(waiting_since.unwrap_or_else(Instant::now)));
         observed.set_resources(memory_usage(), descriptor_usage());
         // A corrupt block is only reported. The member may well compact it before anything needs it,
         // so stopping would turn a few flipped bits on a majority into an outage.
@@ -40,7 +41,9 @@ pub(crate) fn start(
             Err(LogFault::Corrupt(what)) => (None, Some(what)),
         };
         observed.set_log_corruption(corrupt);
-        let Some(loss) = disk.find_loss().or(overwritten) else {
+        let loss = disk.find_loss().or(overwritten);
+        observed.set_reading_since(waiting_since);
+        let Some(loss) = loss else {
             suspected.clear();
             return None;
         };
