@@ -299,6 +299,23 @@ fn put(key: &str, value: impl Into<Bytes>) -> Bytes {
     Command::from(Txn::put(key.to_owned(), value.into())).encode()
 }
 
+#[test]
+fn a_large_file_without_its_root_is_searched_batch_by_batch() {
+    let mut members =
+        [Member::new(0, StorageOptions { compresses: false, ..StorageOptions::default() })];
+    members[0].use_files();
+    apply_to_all(&mut members, (0..100).map(|at| put(&format!("k{at}"), vec![b'v'; 33_333])));
+    let [mut member] = members;
+    let expected = saved(&member.store);
+    let name = member.file_names().into_iter().max_by_key(|name| member.disk.read(name).len());
+    member.disk.damage(&name.unwrap(), |bytes| {
+        assert!(bytes.len() > 3 << 20, "the repair needs several batches");
+        bytes.pop();
+    });
+    member.repair(&[]).unwrap();
+    assert!(saved(&member.store) == expected);
+}
+
 /// Flips a bit of `text` in the files of a member that contain it.
 fn corrupt(member: &Member, text: &str) {
     for name in member.file_names() {

@@ -1,5 +1,6 @@
 //! Settings for the key-value store's memory and files, and the cache of pages and records.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -70,6 +71,10 @@ pub struct Storage {
     /// The most recent measurement of the free disk space and of the size of the files.
     disk: Mutex<DiskUsage>,
     pub(crate) counters: Counters,
+    /// The lowest and highest revision in each chunk of a corrupt value-log file that a repair has
+    /// searched, by file name and offset. It is kept here because each request of a peer opens the
+    /// checkpoint anew. An entry describes 256 KiB, so it is not worth removing.
+    pub(super) searched_chunks: Mutex<BTreeMap<(u64, u64), (Revision, Revision)>>,
     /// Created on first use. A store without files never needs it.
     #[debug(skip)]
     cache: OnceLock<Cache<CacheKey, Cached, ByBytes, FixedState>>,

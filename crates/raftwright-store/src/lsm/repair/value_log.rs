@@ -49,12 +49,13 @@ pub(super) fn search(
         (checksum_of(&Record::from_bytes(&copy)?) == checksum).then(|| Bytes::from(copy))
     };
     let mut found = BTreeMap::new();
-    table.search_entries(|rev, offset| {
-        if rev >= table.metadata.lowest && !found.contains_key(&rev) {
-            found.extend(read(rev, offset).map(|copy| (rev, copy)));
-        }
-        found.len() < changes.len()
-    });
+    if let (Some((first, _)), Some((last, _))) = (changes.first(), changes.last()) {
+        table.search_entries(&(*first..=*last), |rev, offset| {
+            if !found.contains_key(&rev) {
+                found.extend(read(rev, offset).map(|copy| (rev, copy)));
+            }
+        });
+    }
     found
 }
 

@@ -8,14 +8,18 @@
 //! no harm, because a pointer contains the checksum of its page.
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use raftwright_server::StateFile;
 
 use super::page::{HEADER_BYTES_MAX, Header};
 use super::{Entry, Key, KeyHash, PAGE_BYTES_MAX, Page, Pointer, SsTable, TableMetadata};
+use crate::lsm::tree::locked;
 use crate::lsm::{Revision, Storage};
+
+/// Size of the chunks in which [`SsTable::search_entries`] reads a file.
+const SEARCH_BYTES: usize = 256 << 10;
 
 /// The unit in which a disk fails to read, in bytes.
 const SECTOR_BYTES: u64 = 512;
@@ -132,30 +136,58 @@ impl CorruptTable {
 impl SsTable {
     /// Finds the uncompressed entries of a value-log file without its inner pages, which a truncated
     /// file has lost. Calls `visit` with the revision and the value's offset for everything that
-    /// looks like an entry, until it returns `false`. The caller must verify the values.
-    pub(in crate::lsm) fn search_entries(&self, mut visit: impl FnMut(Revision, u64) -> bool) {
-        let (mut offset, mut step) = (0, 1 << 20);
-        loop {
-            let length = (self.file.bytes() - offset).min(step) as usize;
-            if length < HEADER_BYTES_MAX {
-                return;
-            }
-            // Smaller reads approach the point at which the file ends.
-            let Ok(bytes) = self.file.read(offset, length) else {
-                step /= 2;
+    /// looks like a `wanted` entry. The caller must verify the values.
+    ///
+    /// A repair searches the file once for each batch. Only the first search reads all of it, and
+    /// later ones skip the chunks that have no wanted revision.
+    pub(in crate::lsm) fn search_entries(
+        &self,
+        wanted: &RangeInclusive<Revision>,
+        mut visit: impl FnMut(Revision, u64),
+    ) {
+        let searched = || locked(&self.storage.searched_chunks);
+        let possible = self.metadata.lowest..=self.metadata.highest;
+        for start in (0..self.file.bytes()).step_by(SEARCH_BYTES) {
+            let chunk = (self.file.name(), start);
+            let known = searched().get(&chunk).copied();
+            if known.is_some_and(|(low, high)| high < *wanted.start() || low > *wanted.end()) {
                 continue;
-            };
-            for mut window in bytes.windows(HEADER_BYTES_MAX) {
+            }
+            // Chunks overlap, so that each header is completely within one of them.
+            let length = (self.file.bytes() - start).min((SEARCH_BYTES + HEADER_BYTES_MAX) as u64);
+            let bytes = self.read_prefix(start, length as usize);
+            let (mut low, mut high) = (Revision::default().inverted(), Revision::default());
+            for (offset, mut window) in (start..).zip(bytes.windows(HEADER_BYTES_MAX)) {
                 let has_empty_key = matches!(window, [0, 0, 1..=0xff, ..]);
                 if has_empty_key
-                    && let Some(header) = Header::take(&mut window)
-                    && !visit(header.rev, offset + (HEADER_BYTES_MAX - window.len()) as u64)
+                    && let Some(Header { rev, .. }) = Header::take(&mut window)
+                    && possible.contains(&rev)
                 {
-                    return;
+                    (low, high) = (low.min(rev), high.max(rev));
+                    if wanted.contains(&rev) {
+                        visit(rev, offset + (HEADER_BYTES_MAX - window.len()) as u64);
+                    }
                 }
-                offset += 1;
             }
+            if bytes.len() < length as usize {
+                return;
+            }
+            searched().insert(chunk, (low, high));
         }
+    }
+
+    /// Reads up to `length` bytes, and stops at the first that is unreadable.
+    fn read_prefix(&self, offset: u64, length: usize) -> Vec<u8> {
+        let (mut bytes, mut step) = (Vec::new(), length);
+        while step > 0 {
+            match self.file.read(offset + bytes.len() as u64, step) {
+                Ok(more) => bytes.extend(more),
+                // Smaller reads approach the point at which the file ends.
+                Err(_) => step /= 2,
+            }
+            step = step.min(length - bytes.len());
+        }
+        bytes
     }
 
     /// Returns the bytes of a page that does not match its checksum.
