@@ -132,7 +132,7 @@ impl ClusterService<'_> {
             let enough = view.index.0 / 10 * IN_SYNC_TENTHS;
             row.id.0 == request.id && row.match_index.is_some_and(|at| at.0 > enough)
         };
-        if !view.members.iter().any(is_in_sync) {
+        if !view.members.iter().any(is_in_sync) || self.is_out_of_service(&member.address).await {
             let text = "can only promote a learner member which is in sync with leader";
             return Err(precondition(text));
         }
@@ -157,6 +157,15 @@ impl ClusterService<'_> {
     async fn is_running(&self, address: &Address) -> bool {
         let Ok(client) = (self.etcd.connect)(address.clone()) else { return false };
         matches!(timeout(PROBE_TIMEOUT, client.status()).await, Ok(Ok(_)))
+    }
+
+    /// Returns `true` if the server at `address` reports that it is out of service. The leader may
+    /// still see it as caught up, but its promotion would block other changes until it times out.
+    async fn is_out_of_service(&self, address: &str) -> bool {
+        let Ok(address) = address.parse::<Address>() else { return false };
+        let Ok(client) = (self.etcd.connect)(address) else { return false };
+        let status = timeout(PROBE_TIMEOUT, client.status()).await;
+        matches!(status, Ok(Ok(status)) if status.is_out_of_service())
     }
 
     /// Converts a member to etcd's `Member` message.
