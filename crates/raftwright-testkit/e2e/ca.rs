@@ -15,7 +15,7 @@ impl<'a> Ca<'a> {
     pub fn create(test_dir: &'a TestDir) -> Self {
         super::require(&["openssl"]);
         let ca = Self { test_dir };
-        ca.openssl("req -x509 -nodes -days 9 -subj /CN=Company -keyout ca.key -out ca.pem");
+        ca.openssl("req -x509 -nodes -days 365 -subj /CN=Company -keyout ca.key -out ca.pem");
         ca
     }
 

@@ -12,6 +12,9 @@ use super::problem::{MemberProblem, ProblemKind};
 /// The measurements cover this many milliseconds before the report.
 pub const WINDOW_MS: u64 = 10_000;
 
+/// The words with which a server rejects a client at its connection limit.
+pub(super) const TOO_MANY_CONNECTIONS: &str = "too many connections";
+
 /// Wall clocks agree if they differ by at most this many milliseconds.
 const SKEW_MS_MAX: u64 = 2_000;
 
@@ -43,6 +46,10 @@ pub struct Host {
     pub memory: Option<Resource>,
     /// Open file descriptors. `None` if they are unknown.
     pub descriptors: Option<Resource>,
+    /// Authenticated client connections, and how many the descriptors and the memory allow.
+    pub connections: Option<Resource>,
+    /// Whether a connection was rejected in the window for lack of descriptors or memory.
+    pub rejects_connections: bool,
     /// Total length of the event loop's [slow](slow_ms) pauses in the window.
     pub paused_ms: u64,
     /// For how long in the window the state machine was in a job that was already
@@ -113,7 +120,16 @@ pub(super) fn find_problems(host: &Host) -> Vec<MemberProblem> {
         let details = format!("using {} of {} MiB", memory.used >> 20, memory.max >> 20);
         add(ProblemKind::LowMemory, "low memory", details);
     }
-    // Clients are turned away well before the limit, because some descriptors are reserved.
+    // Clients are turned away well before the descriptors run out, because many are reserved.
+    if let Some(clients @ Resource { used, max }) = host.connections {
+        let details = format!("{used} of at most {max} client connections are open");
+        if host.rejects_connections {
+            let details = format!("new clients were rejected in the last {seconds} s; {details}");
+            add(ProblemKind::ConnectionLimit, TOO_MANY_CONNECTIONS, details);
+        } else if clients.percent() >= 80 {
+            add(ProblemKind::ManyConnections, "many connections", details);
+        }
+    }
     if let Some(Resource { used, max }) = host.descriptors.filter(|files| files.percent() >= 80) {
         let details = format!("using {used} of {max} file descriptors");
         add(ProblemKind::LowDescriptors, "too many open files", details);

@@ -85,7 +85,7 @@ pub enum ProblemKind {
     StateNearlyFull,
     /// The history is being compacted early because it is running out of space.
     HistoryShortened,
-    /// One of the server's certificates has expired or will expire soon.
+    /// One of the server's certificates, or a CA that they depend on, will expire soon.
     Certificate,
     /// Committed entries have been waiting for the state machine for several election timeouts.
     NotApplied,
@@ -158,6 +158,14 @@ pub enum ProblemKind {
     ReadHangs,
     /// Writes have long been slowed down, because the background work on files cannot keep up.
     Backpressure,
+    /// One of the server's certificates, or a CA that they depend on, has expired.
+    CertificateExpired,
+    /// The certificate files cannot be loaded, or the peer certificate is not from a trusted CA.
+    CertificateUnusable,
+    /// The clients have nearly reached the limit on connections.
+    ManyConnections,
+    /// The server rejects new clients, because it has reached the limit on connections.
+    ConnectionLimit,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,
@@ -250,18 +258,6 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
         add(ProblemKind::WritesRejected, "writes rejected", why);
     }
 
-    match stats.certificate_seconds {
-        Some(left) if left < 0 => {
-            let details = "clients and members that verify the certificate cannot connect";
-            add(ProblemKind::Certificate, "certificate expired", details);
-        }
-        Some(left) if left < CERTIFICATE_SECONDS_LOW => {
-            let details = format!("in {} days", left / 86_400);
-            add(ProblemKind::Certificate, "certificate expires soon", &details);
-        }
-        _ => {}
-    }
-
     // A member that is out of service or waits for its disk already reports the cause.
     let is_explained = status.is_out_of_service() || stats.log_write_ms > election_timeout;
     if status.signals.apply_wait_ms > status.signals.patience_ms() && !is_explained {
@@ -278,9 +274,35 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
         add(ProblemKind::Backup, &summary, &details);
     }
+    problems.extend(find_certificate_problems(stats));
     problems.extend(find_lack_of_progress(status));
     problems.extend(stats.files.as_ref().and_then(FilesStatus::problem));
     problems.extend(super::host::find_problems(&stats.host));
+    problems
+}
+
+fn find_certificate_problems(stats: &Stats) -> Vec<MemberProblem> {
+    let mut problems = Vec::new();
+    let mut add = |kind, summary, details: &str| {
+        problems.push(MemberProblem::new(kind, summary, details));
+    };
+    let which = stats.expiring_certificate.as_ref().map(|it| format!(" ({it})"));
+    let which = which.unwrap_or_default();
+    match stats.certificate_seconds {
+        Some(left) if left < 0 => {
+            let details =
+                format!("clients and members that verify the certificate cannot connect{which}");
+            add(ProblemKind::CertificateExpired, "certificate expired", &details);
+        }
+        Some(left) if left < CERTIFICATE_SECONDS_LOW => {
+            let details = format!("in {} days{which}", left / 86_400);
+            add(ProblemKind::Certificate, "certificate expires soon", &details);
+        }
+        _ => {}
+    }
+    if let Some(error) = &stats.certificate_error {
+        add(ProblemKind::CertificateUnusable, "certificate unusable", error);
+    }
     problems
 }
 
@@ -459,5 +481,28 @@ mod tests {
         assert_eq!([rejecting(200_000), waiting(20_000)], [[], []]);
         assert_eq!(rejecting(240_000), [(ProblemKind::RequestsRejected, Severity::Warning)]);
         assert_eq!(waiting(31_000), [(ProblemKind::CommitsStalled, Severity::Critical)]);
+    }
+
+    #[test]
+    fn a_certificate_becomes_critical_when_it_expires() {
+        let with = |left| findings(|status| status.stats.certificate_seconds = Some(left));
+        assert_eq!(with(1), [(ProblemKind::Certificate, Severity::Warning)]);
+        assert_eq!(with(-1), [(ProblemKind::CertificateExpired, Severity::Critical)]);
+        let unusable = findings(|status| status.stats.certificate_error = Some("why".into()));
+        assert_eq!(unusable, [(ProblemKind::CertificateUnusable, Severity::Warning)]);
+    }
+
+    #[test]
+    fn connections_become_critical_when_a_client_is_rejected() {
+        let with = |used, rejects| {
+            findings(|status| {
+                status.stats.host.connections =
+                    Some(crate::report::host::Resource { used, max: 100 });
+                status.stats.host.rejects_connections = rejects;
+            })
+        };
+        assert_eq!(with(79, false), []);
+        assert_eq!(with(80, false), [(ProblemKind::ManyConnections, Severity::Warning)]);
+        assert_eq!(with(5, true), [(ProblemKind::ConnectionLimit, Severity::Critical)]);
     }
 }

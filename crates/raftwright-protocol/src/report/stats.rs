@@ -177,6 +177,12 @@ pub struct Stats {
     /// Seconds until the first of the server's certificates expires. Negative if it has already
     /// expired, and `None` if the server has no certificate.
     pub certificate_seconds: Option<i64>,
+    /// Names the certificate that expires first, which may be a CA's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiring_certificate: Option<String>,
+    /// Why the certificate files will not work for new connections or after a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_error: Option<String>,
     /// Status of the continuous backup, or `None` if this server has no backup target.
     pub backup: Option<BackupStatus>,
     /// Why the last snapshot failed, if the state machine caused the failure.

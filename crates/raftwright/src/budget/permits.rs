@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftwright_log::reserved_descriptors;
+use raftwright_protocol::report::host::{Host, Resource, WINDOW_MS};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -78,6 +79,8 @@ pub(super) struct Connections {
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
     client_bytes: usize,
+    /// When a connection was last rejected for lack of descriptors or memory.
+    rejected_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -107,6 +110,7 @@ impl Budget {
     ) -> Option<ConnectionPermit> {
         // The OS assigns the lowest free descriptor, so all lower descriptors are in use.
         if socket.as_raw_fd() as usize + reserved_descriptors(self.files) >= self.files {
+            lock(&self.connections).rejected_at = Some(Instant::now());
             return None;
         }
         let _permit = self.wait_for_permit().await;
@@ -135,6 +139,23 @@ impl Budget {
         let unauthenticated =
             self.unauthenticated_max - self.unauthenticated_permits.available_permits();
         (lock(&self.connections).client_count, unauthenticated)
+    }
+
+    /// Records in `host` how close the clients are to the connection limit.
+    pub fn describe(&self, host: &mut Host) {
+        let Connections { client_count, client_bytes, rejected_at, .. } = *lock(&self.connections);
+        let average_bytes = client_bytes.checked_div(client_count).unwrap_or(0);
+        let max = self.client_files().min(self.bytes_max / 2 / average_bytes.max(1));
+        host.connections = Some(Resource { used: client_count as u64, max: max as u64 });
+        host.rejects_connections =
+            rejected_at.is_some_and(|at| at.elapsed() < Duration::from_millis(WINDOW_MS));
+    }
+
+    /// Returns the number of descriptors that authenticated clients may use.
+    fn client_files(&self) -> usize {
+        let unavailable =
+            reserved_descriptors(self.files) + KEPT_FOR_MEMBERS + self.unauthenticated_max;
+        self.files.saturating_sub(unavailable)
     }
 
     /// Returns the limit on open files that this budget is based on.
@@ -199,12 +220,9 @@ impl Connections {
     /// free file descriptors, on the share of its IP address, and on memory: the fixed overhead of
     /// all client connections may use at most half of the budget.
     fn has_room(&self, permit: &ConnectionPermit, budget: &Budget) -> bool {
-        let unavailable_files =
-            reserved_descriptors(budget.files) + KEPT_FOR_MEMBERS + budget.unauthenticated_max;
-        let files = budget.files.saturating_sub(unavailable_files);
         let by_memory =
             (budget.bytes_max / 2).saturating_sub(self.client_bytes) / permit.bytes.max(1);
-        let free = files.saturating_sub(self.client_count).min(by_memory);
+        let free = budget.client_files().saturating_sub(self.client_count).min(by_memory);
         self.clients.get(&permit.peer).copied().unwrap_or(0) < free.saturating_mul(MACHINE_SHARE)
     }
 }
@@ -228,7 +246,11 @@ impl ConnectionPermit {
         }
         let budget = &self.account.budget;
         let mut connections = lock(&budget.connections);
-        if *self.is_displaced.borrow() || !connections.has_room(self, budget) {
+        let has_room = connections.has_room(self, budget);
+        if !has_room {
+            connections.rejected_at = Some(Instant::now());
+        }
+        if *self.is_displaced.borrow() || !has_room {
             return Err(ConnectionLimit { clients: connections.client_count, files: budget.files });
         }
         // Another thread may have authenticated the connection while this thread waited for the
@@ -260,6 +282,29 @@ impl Drop for ConnectionPermit {
             lock(&budget.connections).remove_client(self);
         } else {
             lock(&budget.connections).remove_unauthenticated(self);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn either_limit_is_reported_before_a_client_is_rejected() {
+        for (files, bytes) in [(256, 1), (1024, 1), (1024, 1 << 24)] {
+            let budget = Budget::new(1 << 30, files);
+            let (mut clients, mut host) = (Vec::new(), Host::default());
+            loop {
+                budget.describe(&mut host);
+                let permit = budget.admit(&0, [10, 0, 0, 1].into(), bytes).await.unwrap();
+                if permit.authenticate().is_err() {
+                    break;
+                }
+                clients.push(permit);
+            }
+            assert!(host.connections.unwrap().percent() >= 90 && !host.rejects_connections);
+            assert!(lock(&budget.connections).rejected_at.is_some());
         }
     }
 }

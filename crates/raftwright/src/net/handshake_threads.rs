@@ -113,12 +113,6 @@ impl HandshakeThreads {
         *lock(&self.security.cluster) = cluster;
     }
 
-    /// Returns the number of seconds until the earliest expiry among this server's certificates, or
-    /// `None` if it has no certificates.
-    pub(crate) fn certificate_seconds_left(&self) -> Option<i64> {
-        self.security.all_certificates().map(|(certificates, _)| certificates.seconds_left()).min()
-    }
-
     /// Starts accepting connections on `listeners` until the node stops. Also starts the tasks that
     /// reload the certificates and the cluster secret when their files change.
     pub(crate) fn accept_from(

@@ -805,7 +805,10 @@ impl<'a> Reactor<'a> {
         self.prober.add_silence(&mut report.status.signals.contacts);
         self.prober.describe(self.context.now(), &mut stats.host);
         stats.insecure = self.context.handshakes.security.trusts_everybody();
-        stats.certificate_seconds = self.context.handshakes.certificate_seconds_left();
+        for (certificates, users) in self.context.handshakes.security.all_certificates() {
+            certificates.describe(users, &mut stats);
+        }
+        self.context.budget.describe(&mut stats.host);
         #[cfg(feature = "backup")]
         {
             stats.backup = self.context.backup.as_ref().map(|backup| backup.status());

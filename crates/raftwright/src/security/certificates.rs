@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use raftwright_protocol::UserId;
+use raftwright_protocol::report::stats::Stats;
 use raftwright_server::notice::Notice;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -29,8 +30,9 @@ use crate::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
-use crate::security::x509::fields::{expiry_of, name_in_certificate};
+use crate::security::x509::fields::name_in_certificate;
 use crate::security::x509::keys::own_certificate;
+use crate::security::x509::lifetime::{Expiry, IssuerPath, best_path};
 use crate::security::x509::names::AllowedNames;
 use crate::security::x509::revocation::RevocationLists;
 use crate::security::x509::trust::{TrustedClients, TrustedServers};
@@ -42,6 +44,9 @@ pub(crate) const PROTOCOL: &[u8] = b"raft-certificate";
 /// The ALPN protocols that a server offers: for clients with certificates, for members, and for its
 /// HTTP listener.
 const PROTOCOLS: [&[u8]; 4] = [PROTOCOL, PEER_PROTOCOL, b"h2", b"http/1.1"];
+
+/// Names the users of the peer certificates in messages.
+pub(crate) const FOR_MEMBERS: &str = "members";
 
 /// How often the certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -86,7 +91,12 @@ struct TlsConfigs {
     http: Arc<ServerConfig>,
     /// The configuration for outbound connections to other members. `None` if no CA is configured.
     peer: Option<Arc<ClientConfig>>,
-    expires: SystemTime,
+    /// The earliest expiry among the certificates that connections depend on.
+    expiry: Expiry,
+    /// The file with a certificate of this server that none of the trusted CAs has issued.
+    untrusted: Option<PathBuf>,
+    /// Why the files that have replaced these cannot be loaded.
+    reload_error: Option<String>,
 }
 
 /// Identifies a version of a file by its modification time, inode and size.
@@ -121,11 +131,13 @@ impl CertificateFiles {
     }
 
     /// Builds the verifier for client certificates.
-    fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    fn client_verifier(
+        &self,
+        trusted: Vec<CertificateDer<'static>>,
+    ) -> Result<Arc<dyn ClientCertVerifier>, String> {
         let Some(client_ca) = &self.client_ca else {
             return Ok(WebPkiClientVerifier::no_client_auth());
         };
-        let trusted = read_certificates(client_ca)?;
         let revoked = match &self.client_crl {
             Some(file) => read_revocation_lists(file)?,
             None => RevocationLists::default(),
@@ -151,13 +163,23 @@ impl CertificateFiles {
     }
 
     fn load(&self) -> Result<TlsConfigs, String> {
-        let (own, expires) = read_pair(&self.certificate, &self.key)?;
-        let verifier = self.client_verifier()?;
-        let (for_dials, expires_for_dials) = match &self.for_dials {
-            Some((certificate, key)) => read_pair(certificate, key)?,
-            None => (Arc::clone(&own), expires),
-        };
-        let expires = expires.min(expires_for_dials);
+        let trusted = self.client_ca.as_deref().map(read_certificates).transpose()?;
+        let trusted = trusted.unwrap_or_default();
+        let (own, path) = read_pair(&self.certificate, &self.key, &trusted)?;
+        let verifier = self.client_verifier(trusted.clone())?;
+        let mut untrusted = (!path.is_trusted).then(|| self.certificate.clone());
+        let mut expiry = path.expiry;
+        let mut for_dials = Arc::clone(&own);
+        if let Some((certificate, key)) = &self.for_dials {
+            let (pair, path) = read_pair(certificate, key, &trusted)?;
+            for_dials = pair;
+            untrusted = untrusted.or_else(|| (!path.is_trusted).then(|| certificate.clone()));
+            expiry = expiry.min(path.expiry);
+        }
+        // It is unknown which CAs the remote ends depend on, but they need at least one.
+        if let Some(last) = trusted.iter().filter_map(Expiry::of).max() {
+            expiry = expiry.min(last);
+        }
 
         let configure = |provider, versions: &[_]| {
             let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
@@ -176,10 +198,10 @@ impl CertificateFiles {
         let own_port = configure(provider(), &[&TLS13])?;
 
         let peer = match &self.client_ca {
-            Some(file) => Some(client_config(for_dials, read_certificates(file)?, PEER_PROTOCOL)?),
+            Some(_) => Some(client_config(for_dials, trusted, PEER_PROTOCOL)?),
             None => None,
         };
-        Ok(TlsConfigs { own_port, http, peer, expires })
+        Ok(TlsConfigs { own_port, http, peer, expiry, untrusted, reload_error: None })
     }
 }
 
@@ -216,9 +238,14 @@ impl ServerCertificates {
                     *lock(&self.current) = loaded;
                     Notice::Fact(format!("reloaded the certificates for {users}"))
                 }
-                Err(why) => Notice::Warning(format!(
-                    "cannot use the new certificates for {users}: {why}; the old ones stay in use"
-                )),
+                Err(why) => {
+                    let text = format!(
+                        "cannot use the new certificates for {users}: {why}; the old ones stay in \
+                         use"
+                    );
+                    lock(&self.current).reload_error = Some(text.clone());
+                    Notice::Warning(text)
+                }
             };
             notice::emit(&outcome);
         }
@@ -241,14 +268,38 @@ impl ServerCertificates {
         lock(&self.current).peer.clone()
     }
 
-    /// Returns the number of seconds until the server's certificate expires. The value is negative
-    /// if it has already expired.
+    /// Returns the number of seconds until the server's certificate, one of its issuers, or the
+    /// last trusted CA expires. The value is negative if that has already happened.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-        match lock(&self.current).expires.duration_since(SystemTime::now()) {
+        match lock(&self.current).expiry.at.duration_since(SystemTime::now()) {
             Ok(left) => seconds(left),
             Err(past) => -seconds(past.duration()),
+        }
+    }
+
+    /// Adds the expiry and the problems of these certificates to `stats`. `users` is as for
+    /// [`Self::reload_on_change`].
+    pub(crate) fn describe(&self, users: &str, stats: &mut Stats) {
+        let left = self.seconds_left();
+        let current = lock(&self.current);
+        if stats.certificate_seconds.is_none_or(|other| left < other) {
+            stats.certificate_seconds = Some(left);
+            stats.expiring_certificate = Some(match &current.expiry.name {
+                Some(name) => format!("{name:?} among the certificates for {users}"),
+                None => format!("one of the certificates for {users}"),
+            });
+        }
+        // Members trust the same CAs as each other, whereas clients often trust a different one.
+        if let Some(file) = current.untrusted.as_ref().filter(|_| users == FOR_MEMBERS) {
+            stats.certificate_error = Some(format!(
+                "{} was not issued by a CA that this member trusts, so members with the same CAs \
+                 reject its new connections",
+                file.display()
+            ));
+        } else if current.reload_error.is_some() {
+            stats.certificate_error.clone_from(&current.reload_error);
         }
     }
 }
@@ -300,18 +351,19 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Reads a certificate chain and its private key. Also returns the certificate's expiry time.
+/// Reads a certificate chain and its private key. Also returns its best path toward `trusted`.
 fn read_pair(
     certificate: &Path,
     key: &Path,
-) -> Result<(Arc<SingleCertAndKey>, SystemTime), String> {
+    trusted: &[CertificateDer<'static>],
+) -> Result<(Arc<SingleCertAndKey>, IssuerPath), String> {
     let chain = read_certificates(certificate)?;
     let private = PrivateKeyDer::from_pem_file(key)
         .map_err(|error| explain_pem(key, &error, "private key"))?;
-    let expires = chain.first().and_then(expiry_of);
+    let path = chain.split_first().and_then(|(own, issuers)| best_path(own, issuers, trusted));
     let pair =
         own_certificate(chain, private).map_err(|error| explain_pair(certificate, key, &error))?;
-    Ok((pair, expires.ok_or("cannot read the certificate's expiry date")?))
+    Ok((pair, path.ok_or("cannot read the certificate's expiry date")?))
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -358,4 +410,63 @@ fn read_revocation_lists(file: &Path) -> Result<RevocationLists, String> {
 /// name.
 pub(crate) fn user_of_certificate(certificate: &CertificateDer<'_>) -> Option<UserId> {
     name_in_certificate(certificate).map(|name| UserId::of_certificate(&name))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Creates `NAME.pem` and `NAME.key`. The subject is the first letter of the name.
+    fn issue(dir: &Path, name: &str, days: u32, issuer: Option<&str>) {
+        let by = issuer.map(|it| format!("-CA {it}.pem -CAkey {it}.key")).unwrap_or_default();
+        let line = format!(
+            "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days {days} \
+             -subj /CN={} -keyout {name}.key -out {name}.pem {by}",
+            &name[..1]
+        );
+        let made = Command::new("openssl").args(line.split_whitespace()).current_dir(dir).output();
+        let made = made.expect("openssl starts");
+        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    }
+
+    #[test]
+    fn the_certificates_that_connections_depend_on_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        issue(dir, "root-old", 10, None);
+        issue(dir, "root-new", 90, None);
+        issue(dir, "intermediate", 20, Some("root-new"));
+        issue(dir, "a", 50, Some("root-old"));
+        issue(dir, "b", 50, Some("root-new"));
+        issue(dir, "c", 50, Some("intermediate"));
+        // Returns the name of the certificate that expires first, and whether there is an error.
+        let check = |users, chain: &[&str], trusted: &[&str]| {
+            let join = |to: &str, names: &[&str]| {
+                let read = |name| fs::read(dir.join(format!("{name}.pem"))).unwrap();
+                fs::write(dir.join(to), Vec::from_iter(names.iter().flat_map(read))).unwrap();
+                dir.join(to)
+            };
+            let files = CertificateFiles {
+                certificate: join("chain", chain),
+                key: dir.join(format!("{}.key", chain[0])),
+                client_ca: (!trusted.is_empty()).then(|| join("trusted", trusted)),
+                ..CertificateFiles::default()
+            };
+            let mut stats = Stats::default();
+            ServerCertificates::load(files).unwrap().describe(users, &mut stats);
+            let name = stats.expiring_certificate.unwrap().chars().nth(1).unwrap();
+            (name, stats.certificate_error.is_some())
+        };
+        let both = ["root-old", "root-new"];
+        assert_eq!(check(FOR_MEMBERS, &["a"], &both), ('r', false));
+        assert_eq!(check(FOR_MEMBERS, &["b", "root-old"], &both), ('b', false));
+        assert_eq!(check(FOR_MEMBERS, &["c", "intermediate"], &both), ('i', false));
+        assert_eq!(check(FOR_MEMBERS, &["b"], &["b"]), ('b', false));
+        assert_eq!(check(FOR_MEMBERS, &["c"], &both), ('c', true));
+        assert_eq!(check(FOR_MEMBERS, &["b", "root-new"], &["root-old"]), ('r', true));
+        assert_eq!(check("clients", &["b"], &["root-old"]), ('r', false));
+        assert_eq!(check("clients", &["c", "intermediate", "root-new"], &[]), ('i', false));
+    }
 }

@@ -185,7 +185,9 @@ impl Security {
         &self,
     ) -> impl Iterator<Item = (&Arc<ServerCertificates>, &'static str)> {
         let for_members = match &self.peers {
-            PeerTrust::Certificates(peers) => Some((&peers.files, "members")),
+            PeerTrust::Certificates(peers) => {
+                Some((&peers.files, super::certificates::FOR_MEMBERS))
+            }
             PeerTrust::Secret | PeerTrust::Everybody => None,
         };
         self.certificates.iter().map(|certificates| (certificates, "clients")).chain(for_members)

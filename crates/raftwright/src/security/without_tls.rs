@@ -12,6 +12,7 @@ use std::{io, iter};
 use bytes::{Bytes, BytesMut};
 use raftwright_log::{DataDir, NewIdentity};
 use raftwright_protocol::credential::{Credential, has_key, incarnation_without_key};
+use raftwright_protocol::report::stats::Stats;
 use raftwright_protocol::{Address, UserId};
 use tokio::net::TcpStream;
 
@@ -158,7 +159,7 @@ impl TlsKey {
 }
 
 impl ServerCertificates {
-    pub(crate) fn seconds_left(&self) -> i64 {
+    pub(crate) fn describe(&self, _users: &str, _stats: &mut Stats) {
         match *self {}
     }
 

@@ -8,7 +8,7 @@ use raftwright_protocol::health::{
     Absence, Diagnosis, Finding, Observation, Recovery, Remedy, Server, diagnose,
 };
 use raftwright_protocol::report::backup::BackupStatus;
-use raftwright_protocol::{ProblemKind, join_words};
+use raftwright_protocol::{LOST_FILES_ADVICE, ProblemKind, join_words};
 
 use super::store::StoreState;
 use super::survey::SurveyedServer;
@@ -30,6 +30,14 @@ const NO_ANSWER_AT_URLS: &str = "check the client URLs, and start the members th
 /// The hint if all servers that respond are out of service.
 const OUT_OF_SERVICE: &str = "add the client URL of a healthy member to --endpoints; if there is \
                               none, restore a backup or salvage a data directory";
+
+/// The advice for these kinds comes first, because they cause other findings, such as a partition or
+/// a missing leader.
+const CAUSES: [ProblemKind; 3] = [
+    ProblemKind::CertificateExpired,
+    ProblemKind::CertificateUnusable,
+    ProblemKind::ConnectionLimit,
+];
 
 /// The diagnosis of a cluster, with what is needed to present it.
 #[derive(Debug)]
@@ -124,7 +132,18 @@ impl StatusReport {
         };
         let mut problem = Problem::failed_check(Exit::NotFound, what);
         problem.hint = self.first_step();
+        // Other remedies restart servers, which must not happen before their state is saved.
+        if self.has(ProblemKind::FilesLost)
+            && self.diagnosis.leader.is_none()
+            && let Some(hint) = problem.hint.as_mut().filter(|hint| *hint != LOST_FILES_ADVICE)
+        {
+            *hint = format!("{hint}. Where files are lost, {LOST_FILES_ADVICE}");
+        }
         Some(problem)
+    }
+
+    fn has(&self, kind: ProblemKind) -> bool {
+        self.diagnosis.findings().any(|finding| finding.kind == kind)
     }
 
     /// Returns a problem that makes the rest of the report unreliable: split brain, denied access,
@@ -148,8 +167,17 @@ impl StatusReport {
             );
         }
 
+        if let Some(server) = servers.iter().find(|it| it.absence() == Some(Absence::Untrusted)) {
+            let what = format!("cannot verify the certificate of {}", server.address);
+            let mut problem = Problem::failed_check(Exit::Denied, what);
+            problem.hint = server.findings.first().map(|it| self.word_remedy(&it.remedy));
+            return Some(problem);
+        }
+
+        let is_full = self.has(ProblemKind::ConnectionLimit);
         let what = match cluster {
             None if self.is_answered() => "there is no cluster yet",
+            None if is_full => "no server accepts another connection",
             None => self.diagnosis.describe_silence(),
             Some(_) => return None,
         };
@@ -158,7 +186,7 @@ impl StatusReport {
             servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
         problem.hint = if is_running {
             Some(OUT_OF_SERVICE.into())
-        } else if self.route.uses_client_urls() && !self.is_answered() {
+        } else if self.route.uses_client_urls() && !self.is_answered() && !is_full {
             Some(NO_ANSWER_AT_URLS.into())
         } else {
             self.first_step()
@@ -173,7 +201,7 @@ impl StatusReport {
     /// Words the most urgent remedy among the findings.
     fn first_step(&self) -> Option<String> {
         let remedies = || self.diagnosis.findings().map(|finding| &finding.remedy);
-        let urgency = |remedy: &&Remedy| match remedy {
+        let urgency = |finding: &&Finding| match finding.remedy {
             Remedy::Recover(_) | Remedy::AcceptLoss { .. } => 0,
             Remedy::CorrectEndpoints | Remedy::Authenticate => 1,
             Remedy::Start { .. } => 2,
@@ -181,9 +209,10 @@ impl StatusReport {
             Remedy::Preserve { .. } => 4,
             Remedy::Add { .. } | Remedy::InitOrJoin { .. } => 5,
             Remedy::Replace { .. } | Remedy::Join { .. } => 6,
-            Remedy::Advice { .. } => 7,
+            Remedy::Advice { .. } if CAUSES.contains(&finding.kind) => 7,
+            Remedy::Advice { .. } => 8,
         };
-        match remedies().min_by_key(urgency)? {
+        match &self.diagnosis.findings().min_by_key(urgency)?.remedy {
             // These are already part of their findings' lines.
             Remedy::Replace { .. } | Remedy::Join { .. } => None,
             Remedy::Start { .. } => {

@@ -110,6 +110,38 @@ fn missing_leader_reason(seen: Vec<SurveyedServer>) -> String {
     report.diagnosis.missing_leader().expect("a reason").cause.clone()
 }
 
+fn hint_for(seen: Vec<SurveyedServer>) -> String {
+    report_of(seen).problem().expect("a problem").hint.expect("a hint")
+}
+
+#[test]
+fn without_a_leader_the_hint_says_to_save_the_state_of_members_that_lost_files() {
+    let lost = |id| {
+        let mut status = status_without_leader(id);
+        status.lost_files = Some("wal was deleted".into());
+        status.stats.problems = vec![MemberProblem::new(ProblemKind::FilesLost, "files lost", "")];
+        answered_server(status)
+    };
+    let advice = raftwright_protocol::LOST_FILES_ADVICE;
+    assert_eq!(hint_for(vec![lost(1), lost(2), lost(3)]), advice);
+    assert!(hint_for(vec![lost(1), lost(2), silent_server(9992)]).ends_with(advice));
+    assert!(hint_for(vec![lost(1), lost(2), leaderless(3)]).ends_with(advice));
+}
+
+#[test]
+fn a_server_that_runs_but_gives_no_status_gets_a_hint_for_the_cause() {
+    let failing = |error| SurveyedServer { address: Address::local(9992), answer: Err(error) };
+    let mut leader = example_status(1);
+    leader.signals.contacts = vec![fill!(Contact { id: NodeId(3), connected: true })];
+    let hint = |error| hint_for(vec![answered_server(leader.clone()), healthy(2), failing(error)]);
+
+    let full = || NoAnswer::silence("not applied: too many connections: 31 are open");
+    assert!(hint(full()).contains("ulimit") && hint_for(vec![failing(full())]).contains("ulimit"));
+    assert!(hint(NoAnswer::silence("connection closed")).contains("connection limit"));
+    let absence = raftwright_protocol::health::Absence::Untrusted;
+    assert!(hint(NoAnswer { absence, what: "expired".into() }).contains("server's certificate"));
+}
+
 #[test]
 fn a_healthy_cluster() {
     let mut behind = example_status(3);

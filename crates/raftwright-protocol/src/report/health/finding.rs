@@ -155,6 +155,8 @@ const fn severity_of(kind: ProblemKind) -> Severity {
         | Kind::Fenced
         | Kind::InitialMembersDiffer
         | Kind::CannotCreateFiles
+        | Kind::CertificateExpired
+        | Kind::ConnectionLimit
         | Kind::Standby => Severity::Critical,
         _ => Severity::Warning,
     }
@@ -213,7 +215,16 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
         Kind::Backpressure => {
             "write less, or give the member more CPU time, a faster disk or more free disk space"
         }
-        Kind::Certificate => "overwrite the certificate file with a new certificate",
+        Kind::ManyConnections | Kind::ConnectionLimit => {
+            "let clients share connections, or restart the server with a higher limit on open \
+             files (ulimit -n) and more client memory"
+        }
+        Kind::Certificate | Kind::CertificateExpired => {
+            "overwrite the certificate file with a new certificate"
+        }
+        Kind::CertificateUnusable => {
+            "correct the certificate files, or add the issuer to the trusted CAs of every member"
+        }
         Kind::Backup => "check the backup target, and the backup settings of all members",
         Kind::Unknown | Kind::BeingReplaced => "check again in a moment",
         Kind::NoCluster | Kind::Removed | Kind::WrongServer => {

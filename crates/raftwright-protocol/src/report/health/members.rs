@@ -5,7 +5,20 @@ use std::collections::BTreeSet;
 
 use super::servers::listed_by;
 use super::{Absence, Diagnosis, Finding, NoAnswer, Remedy, Server, Severity};
+use crate::report::host::TOO_MANY_CONNECTIONS;
 use crate::{MemberProblem, MembershipState, NodeStatus, ProblemKind, ServerRole};
+
+/// The remedy for [`Absence::Untrusted`].
+pub(super) const UNTRUSTED: Remedy = Remedy::Advice {
+    text: "if the server's certificate has expired, lacks this host name or comes from the wrong \
+           CA, replace it. Otherwise trust its CA, at a client URL with --cacert",
+};
+
+/// The remedy for a server that closes the observer's connection without giving a reason.
+const CLOSES: Remedy = Remedy::Advice {
+    text: "the server is running, but closes new connections, as it does at its connection limit; \
+           read its log or its metric raft_finding",
+};
 
 impl Diagnosis {
     pub(super) fn find_server_problems(&self, server: &Server) -> Vec<Finding> {
@@ -37,6 +50,12 @@ impl Diagnosis {
         let finding = |kind, summary| Finding::new(kind, summary, format!("{summary} ({error})"));
         let silent = finding(ProblemKind::NoResponse, "no response");
         match error.absence {
+            Absence::Silent if error.what.contains(TOO_MANY_CONNECTIONS) => {
+                Finding::new(ProblemKind::ConnectionLimit, TOO_MANY_CONNECTIONS, &error.what)
+            }
+            Absence::Silent if error.what.contains("closed") && self.is_connected(server) => {
+                silent.with_remedy(CLOSES)
+            }
             // The address may be the typo in a list of initial members.
             Absence::Silent if server.voter.is_none() && self.initial_members_differ() => silent,
             Absence::Silent => {
@@ -49,8 +68,18 @@ impl Diagnosis {
             Absence::WrongProtocol => silent.with_remedy(Remedy::CorrectEndpoints),
             Absence::Denied => finding(ProblemKind::AccessDenied, "access denied")
                 .with_remedy(Remedy::Authenticate),
+            Absence::Untrusted => {
+                finding(ProblemKind::AccessDenied, "untrusted certificate").with_remedy(UNTRUSTED)
+            }
             Absence::Unknown => finding(ProblemKind::Unknown, "unknown"),
         }
+    }
+
+    /// Returns `true` if a member has a connection to `server`.
+    fn is_connected(&self, server: &Server) -> bool {
+        let statuses = self.servers.iter().filter_map(Server::status);
+        let mut contacts = statuses.flat_map(|status| &status.signals.contacts);
+        contacts.any(|it| Some(it.id) == server.id && it.connected)
     }
 
     /// Turns a problem that a server reports about itself into a finding.

@@ -1,5 +1,6 @@
 //! Findings about the whole cluster: why it has no leader, and how it can get one again.
 
+use super::members::UNTRUSTED;
 use super::servers::{addresses, join_names};
 use super::{Absence, Diagnosis, Finding, Recovery, Remedy, Server, VotingRights};
 use crate::{LostEntries, MembershipState, NodeStatus, ProblemKind, ServerRole, join_words};
@@ -33,6 +34,11 @@ impl Diagnosis {
         if absent(Absence::Denied).next().is_some() {
             let why = format!("access denied by {}", join_names(absent(Absence::Denied)));
             return Some(unknown(ProblemKind::AccessDenied, why).with_remedy(Remedy::Authenticate));
+        }
+        if absent(Absence::Untrusted).next().is_some() {
+            let names = join_names(absent(Absence::Untrusted));
+            let why = format!("cannot verify the certificate of {names}");
+            return Some(unknown(ProblemKind::AccessDenied, why).with_remedy(UNTRUSTED));
         }
         let unqueried = self.servers.iter().filter(|server| {
             server.findings.iter().any(|finding| finding.kind == ProblemKind::Unknown)
@@ -201,7 +207,16 @@ impl Diagnosis {
     /// surviving member with the most up-to-date log should start a new cluster.
     fn plan_recovery(&self) -> Option<Remedy> {
         let survivors = self.available_voters().filter_map(|it| Some((it, it.status()?)));
-        let (survivor, status) = survivors.max_by_key(|(_, status)| status.last_log_id)?;
+        let Some((survivor, status)) = survivors.max_by_key(|(_, status)| status.last_log_id)
+        else {
+            // Every voter that responds is out of service, and has a remedy of its own. Lost files
+            // come first, because a restart would destroy what is left of them.
+            let members = self.voters().filter(|server| server.is_member(self.cluster));
+            let causes = [ProblemKind::FilesLost, ProblemKind::Damaged];
+            let findings: Vec<&Finding> = members.flat_map(|server| &server.findings).collect();
+            let cause = causes.iter().find_map(|kind| findings.iter().find(|it| it.kind == *kind));
+            return cause.map(|finding| finding.remedy.clone());
+        };
         let is_damaged = |server: &Server| {
             server.status().is_some_and(|it| it.damage.is_some() || it.lost_files.is_some())
         };

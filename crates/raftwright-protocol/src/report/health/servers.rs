@@ -39,6 +39,8 @@ pub enum Absence {
     Silent,
     /// The server is running, but denies access to the observer.
     Denied,
+    /// The server is running, but the observer does not accept its certificate.
+    Untrusted,
     /// The server is running, but has stopped serving because of this kind of problem. It therefore
     /// cannot authenticate the observer, and gives only the reason.
     OutOfService(ProblemKind),
@@ -140,6 +142,10 @@ impl From<ClientError> for NoAnswer {
             return stopped;
         }
         let absence = match error.reason {
+            // These are the words of rustls. If the server rejects the observer, it sends an alert.
+            Some(Reason::Denied { .. }) if error.what.contains("invalid peer certificate") => {
+                Absence::Untrusted
+            }
             Some(Reason::Denied { .. }) => Absence::Denied,
             Some(Reason::Invalid(_)) => Absence::WrongProtocol,
             _ => Absence::Silent,

@@ -11,6 +11,7 @@
 mod direct;
 pub(crate) mod fields;
 pub(crate) mod keys;
+pub(crate) mod lifetime;
 pub(crate) mod names;
 pub(crate) mod revocation;
 mod signed;
