@@ -311,3 +311,19 @@ fn a_deletion_whose_tombstones_do_not_fit_succeeds_in_parts() {
     assert_eq!(volume.0.store.key_count(), 0);
     assert!(volume.add(&put_random_keys(chance)));
 }
+
+#[test]
+fn the_reserve_covers_long_keys_with_a_lease_among_short_keys() {
+    let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
+    for first in (0..2000).step_by(100) {
+        assert!(volume.add(&put_jobs(first..first + 100, 0)));
+    }
+    volume.0.apply(&Command::GrantLease { id: 1, ttl_ms: 1 << 30 }.encode());
+    let mut put_leased = || {
+        let key = (0..1000).map(|_| chance.below(256) as u8).collect();
+        txn([Op::Update { key, value: Some(Bytes::new()), lease: Some(1) }])
+    };
+    while volume.add(&put_leased()) {}
+    volume.0.apply(&Command::RevokeLease(1).encode());
+    assert!(volume.add(&put_leased()));
+}

@@ -271,7 +271,8 @@ mod tests {
     /// Returns how many minutes the scrub pauses in one pass over `gib` GiB.
     fn minutes_per_pass(gib: u64) -> u64 {
         let step = ScrubStep { has_more: true, total_bytes: gib << 30, ..ScrubStep::default() };
-        let mut scheduler = FileScheduler::new(Time(0), 0);
+        let mut scheduler =
+            FileScheduler { first_scrub_steps: 0, ..FileScheduler::new(Time(0), 0) };
         scheduler.note_scrub_step(Time(0), step);
         scheduler.scrub_at.unwrap().0 * (step.total_bytes / SCRUB_BYTES) / 60_000
     }

@@ -53,10 +53,11 @@ pub(super) struct IndexFile {
 #[derive(Debug)]
 pub(super) struct IndexFileWriter {
     table: SsTableWriter,
+    page_bytes: usize,
     merged_through: u64,
     first: Box<[u8]>,
     last_key: Vec<u8>,
-    /// The size of `last_key` after prefix compression.
+    /// The disk space of `last_key` after prefix compression.
     last_key_bytes: i64,
     summary: Summary,
     live_key_bytes: i64,
@@ -231,6 +232,7 @@ impl IndexFileWriter {
         Self {
             // Every put reads the index, so write it through the page cache to keep it warm.
             table: SsTableWriter::new(TableKind::Index, dir, Writing::Cached, storage),
+            page_bytes: storage.options.page_bytes.max(1),
             merged_through,
             first: bound_of(first).into(),
             last_key: Vec::new(),
@@ -264,7 +266,10 @@ impl IndexFileWriter {
             let shared = shared_bytes(&self.last_key, key);
             self.last_key.truncate(shared);
             self.last_key.extend_from_slice(&key[shared..]);
-            self.last_key_bytes = (key.len() - shared) as i64;
+            // Inner pages repeat the last key of each page, which matters for very long keys.
+            let rest = key.len() - shared;
+            self.last_key_bytes =
+                (rest + rest * key.len().min(self.page_bytes) / self.page_bytes) as i64;
         }
         self.live_key_bytes += weight.signum() * self.last_key_bytes;
         if weight < 1 && entry.rev.main > self.merged_through {

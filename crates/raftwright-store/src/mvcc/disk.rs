@@ -37,13 +37,10 @@ impl MvccMap {
     pub(super) fn reserved_bytes(&self) -> u64 {
         let Some(flusher) = &self.flusher else { return 0 };
         let FileStatus { deletion_bytes, work_bytes, .. } = flusher.tree.status();
-        let mut for_deletion =
-            deletion_bytes.min(flusher.tree.storage.disk_budget(0).deletion_reserve);
-        if for_deletion < deletion_bytes {
-            // `check_deletions` cannot reject the expiry of a lease, so its keys always count.
-            let per_key = deletion_bytes / self.key_count().max(1);
-            for_deletion = for_deletion.max(per_key * self.leases.key_count());
-        }
+        // `check_deletions` cannot reject the expiry of a lease, so its keys always count in full.
+        // A tombstone stores its key at most four times.
+        let limit = flusher.tree.storage.disk_budget(0).deletion_reserve;
+        let for_deletion = deletion_bytes.min(limit.max(4 * self.leases.key_bytes()));
         flusher.waiting_bytes() + work_bytes + for_deletion
     }
 

@@ -18,8 +18,6 @@ pub(crate) struct Leases {
     ends: BTreeSet<(u64, u64)>,
     /// Memory used by the key sets of all leases, in bytes.
     key_bytes: u64,
-    /// Number of keys in these sets.
-    key_count: u64,
 }
 
 /// Memory overhead of each key in a lease's key set, in bytes.
@@ -48,17 +46,12 @@ impl Leases {
         self.key_bytes
     }
 
-    /// Returns the number of keys that have a lease.
-    pub(crate) const fn key_count(&self) -> u64 {
-        self.key_count
-    }
-
     /// Detaches all keys from all leases.
     pub(crate) fn forget_keys(&mut self) {
         for lease in self.all.values_mut() {
             lease.keys.clear();
         }
-        (self.key_bytes, self.key_count) = (0, 0);
+        self.key_bytes = 0;
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&Lease> {
@@ -114,7 +107,6 @@ impl Leases {
         let was_scheduled = self.ends.remove(&(lease.ends_at, id));
         assert!(was_scheduled, "lease {id} has no scheduled expiry");
         self.key_bytes -= lease.keys.iter().map(|key| key.len() as u64 + KEY_OVERHEAD).sum::<u64>();
-        self.key_count -= lease.keys.len() as u64;
         Some(lease)
     }
 
@@ -128,13 +120,11 @@ impl Leases {
             && lease.keys.remove(key)
         {
             self.key_bytes -= bytes;
-            self.key_count -= 1;
         }
         if let Some(lease) = self.all.get_mut(&to)
             && lease.keys.insert(Bytes::copy_from_slice(key))
         {
             self.key_bytes += bytes;
-            self.key_count += 1;
         }
     }
 }
