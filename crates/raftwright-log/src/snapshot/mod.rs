@@ -235,8 +235,8 @@ impl Snapshots {
     /// from.
     ///
     /// Files that are being read or written are kept. One intact older snapshot is kept as a
-    /// fallback, unless `newest` lists state files. In that case, the older snapshot would share
-    /// most files with `newest` anyway, and would keep the obsolete ones from being removed.
+    /// fallback, unless either of the two lists state files. In that case, the older snapshot would
+    /// share most files with `newest` anyway, and would keep the obsolete ones from being removed.
     pub fn prune(&self, newest: LogId) -> Result<(), SnapshotError> {
         self.remove_needless_files(newest, None)
     }
@@ -267,9 +267,12 @@ impl Snapshots {
         // the rest. Collect the state files that the remaining snapshots list.
         let (mut needed, mut unknown, mut has_oldest) = (BTreeSet::new(), false, false);
         let (mut removed, mut is_postponed) = (false, false);
+        let mut has_newest = false;
         for id in self.list()? {
             let name = file_name(id);
-            if (has_oldest || Some(id.index) <= in_database)
+            // Its files may be the corrupt ones that `newest` was written to replace.
+            let is_old_checkpoint = || has_newest && self.open(id).is_ok_and(|it| it.lists_files());
+            if (has_oldest || Some(id.index) <= in_database || is_old_checkpoint())
                 && !store.lock_held().contains_key(&name)
             {
                 if !store.disk.is_protected(&name) {
@@ -282,6 +285,7 @@ impl Snapshots {
             match self.open(id) {
                 Ok(reader) => {
                     let is_older = (id.index, id.term) < (newest.index, newest.term);
+                    has_newest |= id == newest;
                     has_oldest |= is_older || (id == newest && reader.lists_files());
                     needed.extend(reader.file_rows.iter().map(|row| row.id.file_name()));
                 }
