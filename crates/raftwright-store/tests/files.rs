@@ -355,6 +355,7 @@ fn a_record_without_an_intact_copy_is_never_made_up_and_is_dropped_once_it_is_de
     let error = member.repair(&[&peer]).unwrap_err();
     assert!(error.to_string().contains("intact copy of a record of revision 2"), "{error}");
 
+    member.restart().unwrap();
     member.apply(&put("lost", "new"));
     member.apply(&Command::Compact(member.store.revision()).encode());
     member.checkpoint();
