@@ -230,16 +230,29 @@ impl OnVolume {
         Self::BYTES.checked_sub(self.0.file_bytes() as u64).expect("the files fit on the volume")
     }
 
-    /// Does what the server and the leader do between commands.
+    fn measure(&mut self) {
+        self.0.disk.set_free(Some(self.free()));
+        self.0.snapshots.state_files().set_free_space(Space::Bytes(self.free()));
+        self.0.store.reclaim();
+    }
+
+    /// Does what the server and the leader do between commands. Background work may run out of
+    /// space a few times, but a checkpoint must always fit.
     fn settle(&mut self) {
+        let mut failures = 0;
         loop {
-            self.0.snapshots.state_files().set_free_space(Space::Bytes(self.free()));
-            self.0.store.reclaim();
+            self.measure();
+            let needs = self.0.store.file_needs();
             if let Some(compaction) = self.0.store.leader_proposal(0) {
                 self.0.apply(&compaction);
-            } else if self.0.store.file_needs().wants_checkpoint {
-                self.0.checkpoint();
-            } else if !self.0.work() {
+            } else if needs.wants_checkpoint {
+                self.0.capture();
+                let result = self.0.try_write_captured();
+                assert!(result.is_ok(), "{result:?}: {needs:?}, {:?}", self.0.store.file_stats());
+            } else if let Some(work) = needs.work {
+                failures += u32::from(work.step().is_err());
+                assert!(failures < 10, "{:?}", self.0.store.file_stats());
+            } else {
                 return;
             }
         }
@@ -304,8 +317,8 @@ fn a_deletion_whose_tombstones_do_not_fit_succeeds_in_parts() {
     let Err(NotAdmitted::Invalid(why)) = volume.delete(Keys::ALL) else {
         panic!("it was admitted")
     };
-    assert!(why.contains("in 3 or more parts"), "{why}");
-    for end in ["5", "a", "g"] {
+    assert!(why.contains("or more parts"), "{why}");
+    for end in ["3", "6", "9", "c", "g"] {
         volume.delete(Keys::Between("0".into(), end.into())).unwrap();
     }
     assert_eq!(volume.0.store.key_count(), 0);
@@ -326,4 +339,32 @@ fn the_reserve_covers_long_keys_with_a_lease_among_short_keys() {
     while volume.add(&put_leased()) {}
     volume.0.apply(&Command::RevokeLease(1).encode());
     assert!(volume.add(&put_leased()));
+}
+
+#[test]
+fn deletions_on_a_full_volume_wait_until_earlier_ones_are_reclaimed() {
+    let (mut volume, chance) = (OnVolume(new_member(1, OPTIONS)), &mut Chance::new(1, 0));
+    let mut keys = Vec::new();
+    loop {
+        let key: Bytes = (0..1000).map(|_| chance.below(256) as u8).collect();
+        if !volume.add(&txn([Op::Put(key.clone(), Bytes::new())])) {
+            break;
+        }
+        keys.push(key);
+    }
+
+    // The background work runs only while a deletion is waiting.
+    let mut waits = 0;
+    for key in keys {
+        let command = txn([Op::Delete(Keys::One(key))]);
+        if let Err(why) = volume.0.store.admits(&command, 0) {
+            assert!(matches!(why, NotAdmitted::Undecided(_)), "{why:?}");
+            waits += 1;
+            volume.settle();
+            assert_eq!(volume.0.store.admits(&command, 0), Ok(()));
+        }
+        volume.0.apply(&command);
+        volume.measure();
+    }
+    assert!(waits > 0 && volume.add(&put_jobs(0..100, 100)));
 }

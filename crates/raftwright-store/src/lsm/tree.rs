@@ -30,6 +30,9 @@ use crate::Keys;
 /// byte for each byte that clients write.
 const GARBAGE_PERCENT: [u64; 5] = [33, 20, 10, 5, 3];
 
+/// Upper estimate for the size of a file's row in a checkpoint, without the bounds of its keys.
+const LISTED_BYTES: u64 = 256;
+
 /// Maximum number of [`LsmTree::drop_later`] calls whose memtables may be waiting to be freed.
 const GARBAGE_MAX: usize = 2;
 
@@ -88,7 +91,8 @@ pub(crate) struct FileStatus {
     pub(crate) backpressure: u64,
     /// Disk space for the tombstones of all keys.
     pub(crate) deletion_bytes: u64,
-    /// Disk space for the output of one task of each kind, and for the files that they replace.
+    /// Disk space for the output of one task of each kind, for the files that they replace, and for
+    /// the checkpoint that deletes those.
     pub(crate) work_bytes: u64,
     /// Size of the files that were replaced since the last checkpoint. They are not deleted until
     /// the next checkpoint.
@@ -393,7 +397,11 @@ impl Shared {
             flushed_bytes.max((OVERLAP_MAX as u64 + 1) * sizes.index + largest_bytes);
         let gc_bytes =
             set.log_files.iter().map(ValueLogFile::bytes).fold(sizes.value_log, u64::max);
-        status.work_bytes = compaction_bytes.min(status.index_bytes)
+        let bounds_bytes: usize = set.index.files().map(|it| it.first.len() + it.last.len()).sum();
+        let list_bytes =
+            bounds_bytes as u64 + LISTED_BYTES * (status.index_files + status.value_log_files);
+        status.work_bytes = list_bytes
+            + compaction_bytes.min(status.index_bytes)
             + (gc_bytes + memtable_bytes).min(status.value_log_bytes);
     }
 

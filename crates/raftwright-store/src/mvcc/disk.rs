@@ -21,6 +21,10 @@ use crate::command::parse_single_put;
 use crate::lsm::FileStatus;
 use crate::{Keys, Op, Txn};
 
+/// A tombstone stores its key in the value log and in the index, whose inner pages repeat a very
+/// long key twice more.
+const KEY_COPIES_MAX: u64 = 4;
+
 /// Calls `visit` for each operation of both branches, including those of nested transactions.
 fn visit_ops(txn: &Txn, visit: &mut impl FnMut(&Op)) {
     for op in txn.success.iter().chain(&txn.failure) {
@@ -38,40 +42,56 @@ impl MvccMap {
         let Some(flusher) = &self.flusher else { return 0 };
         let FileStatus { deletion_bytes, work_bytes, .. } = flusher.tree.status();
         // `check_deletions` cannot reject the expiry of a lease, so its keys always count in full.
-        // A tombstone stores its key at most four times.
         let limit = flusher.tree.storage.disk_budget(0).deletion_reserve;
-        let for_deletion = deletion_bytes.min(limit.max(4 * self.leases.key_bytes()));
+        let for_deletion = deletion_bytes.min(limit.max(KEY_COPIES_MAX * self.leases.key_bytes()));
         flusher.waiting_bytes() + work_bytes + for_deletion
     }
 
-    /// Rejects a deletion of a range whose tombstones do not fit on the disk. They could never be
-    /// flushed, and without a flush no space can be reclaimed.
+    /// Keeps tombstones out of the space that is needed to reclaim space. If they could not be
+    /// flushed, nothing would ever be freed again.
+    ///
+    /// A deletion waits while earlier ones are being reclaimed, and is rejected if it is too large
+    /// even then.
     pub(crate) fn check_deletions(&self, command: &Bytes) -> Result<(), NotAdmitted> {
         let Some(flusher) = &self.flusher else { return Ok(()) };
+        let FileStatus { deletion_bytes: all_bytes, work_bytes, .. } = flusher.tree.status();
+        let room = flusher.tree.storage.disk_usage().free.as_limit().saturating_sub(work_bytes);
+        // Estimates count whole files, so they cannot tell apart deletions below this size.
+        let small_bytes = 4 * flusher.memtable_bytes();
         // Usually all keys could be deleted, and the command need not be decoded.
-        let free = flusher.tree.storage.disk_usage().free.as_limit();
-        let all_bytes = flusher.tree.status().deletion_bytes;
-        if all_bytes <= free {
+        if all_bytes <= room.max(small_bytes) {
             return Ok(());
         }
+
         let Some(txn) = txn_in(command) else { return Ok(()) };
         let mut needed = 0;
-        visit_ops(&txn, &mut |op| {
-            if let Op::Delete(keys @ (Keys::Between(..) | Keys::From(_))) = op {
-                needed += self.layers.files.index.deletion_bytes(keys);
-            }
+        visit_ops(&txn, &mut |op| match op {
+            Op::Delete(Keys::One(key)) => needed += KEY_COPIES_MAX * key.len() as u64,
+            Op::Delete(keys) => needed += self.layers.files.index.deletion_bytes(keys),
+            _ => {}
         });
-        // The estimate counts whole files, so it is too high for a small range. Such a range must
-        // always be admitted, because nothing else may be able to free space.
         let needed = needed.min(all_bytes);
-        if needed <= free || needed <= 4 * flusher.memtable_bytes() {
+        let excess_history = self.history_bytes.saturating_sub(self.history_room_on_disk());
+        let unsettled = KEY_COPIES_MAX * flusher.waiting_bytes() + excess_history;
+        if needed == 0 || needed + unsettled <= room {
+            return Ok(());
+        }
+
+        let needs = self.file_needs();
+        if excess_history > 0 || needs.wants_checkpoint || needs.work.is_some() {
+            let why = "the disk is nearly full, and space is being reclaimed";
+            return Err(NotAdmitted::Undecided(why.into()));
+        }
+        // A small deletion is always admitted, because nothing else may be able to free space.
+        let room = room.max(small_bytes);
+        if needed <= room {
             return Ok(());
         }
         Err(NotAdmitted::Invalid(format!(
             "the disk is too full to delete these keys at once: their tombstones need about \
-             {needed} bytes, and {free} are free; delete the range in {} or more parts, each of \
-             which frees space for the next",
-            needed / free.max(1) + 1
+             {needed} bytes, and there is room for {room}; delete the range in {} or more parts, \
+             each of which frees space for the next",
+            needed / room + 1
         )))
     }
 

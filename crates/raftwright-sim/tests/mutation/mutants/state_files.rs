@@ -106,8 +106,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "liveness",
         edits: &[Edit {
             file: "raftwright-store/src/lsm/repair/value_log.rs",
-            find: "found.len() < changes.len()",
-            replace: "!MUTATED && found.len() < changes.len()",
+            find: "if !found.contains_key(&rev) {",
+            replace: "if !MUTATED && !found.contains_key(&rev) {",
         }],
     },
     Mutant {
