@@ -56,6 +56,10 @@ const PAGE_BYTES_MAX: u32 = 32 << 20;
 /// large allocation.
 const COMPRESSION_MAX: u32 = 256;
 
+/// Maximum size in bytes of a root page that stays in memory. Very long keys make a root larger, and
+/// it then has to compete for the cache.
+const PINNED_BYTES_MAX: u64 = 32 << 10;
+
 /// What an SSTable contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableKind {
@@ -123,7 +127,7 @@ pub(super) struct SsTable {
     pub(super) metadata: TableMetadata,
     pub(super) storage: Arc<Storage>,
     /// The root page, if this is an index file. It is kept in memory so that the number of keys in a
-    /// range can always be estimated without disk I/O.
+    /// range can be estimated without disk I/O.
     root: Option<Arc<Page>>,
 }
 
@@ -189,7 +193,9 @@ impl SsTable {
         // If the root is unreadable, the file is now marked as corrupt. The store can still be
         // opened, and only the reads that need this file fail.
         if metadata.kind == TableKind::Index
+            && u64::from(metadata.root.bytes) <= PINNED_BYTES_MAX
             && let Ok(root) = table.read_page(metadata.root)
+            && root.bytes() <= PINNED_BYTES_MAX
         {
             table.root = Some(Arc::new(root));
         }
