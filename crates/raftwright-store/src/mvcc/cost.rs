@@ -135,7 +135,9 @@ impl MvccMap {
                     let limit = if *limit == 0 { u64::MAX } else { *limit };
                     if self.add_range_bytes(keys, limit, bytes).is_err() {
                         let records = self.layers.estimate_count(keys).min(limit);
-                        *bytes += records.saturating_mul(UNIT_BYTES as u64).min(READ_BYTES_MAX);
+                        // The sizes are not in memory, so assume the store's average.
+                        let average = (self.bytes / self.key_count().max(1)).max(RECORD_BYTES_MIN);
+                        *bytes += records.saturating_mul(average).min(READ_BYTES_MAX);
                     }
                 }
                 Op::Txn(txn) => self.add_read_bytes(txn, bytes),
