@@ -17,12 +17,12 @@ use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{CertificateError, ClientConfig, ServerConfig};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ use crate::notice;
 use crate::security::peers::PEER_PROTOCOL;
 use crate::security::secret::PEM_BEGIN;
 use crate::security::tls::provider;
-use crate::security::x509::fields::name_in_certificate;
+use crate::security::x509::fields::{name_in_certificate, start_of};
 use crate::security::x509::keys::own_certificate;
 use crate::security::x509::lifetime::{Expiry, IssuerPath, best_path};
 use crate::security::x509::names::AllowedNames;
@@ -95,6 +95,10 @@ struct TlsConfigs {
     expiry: Expiry,
     /// The file with a certificate of this server that none of the trusted CAs has issued.
     untrusted: Option<PathBuf>,
+    /// Why this server would reject the certificate that it presents when it connects.
+    own_verdict: Option<rustls::Error>,
+    /// The time from which the server's certificate is valid.
+    start: Option<SystemTime>,
     /// Why the files that have replaced these cannot be loaded.
     reload_error: Option<String>,
 }
@@ -181,6 +185,15 @@ impl CertificateFiles {
             expiry = expiry.min(last);
         }
 
+        let start = read_certificates(&self.certificate)?.first().and_then(start_of);
+        let dialing = self.for_dials.as_ref().map_or(&self.certificate, |(file, _)| file);
+        let own_verdict = match read_certificates(dialing)?.split_first() {
+            Some((own, issuers)) if self.client_ca.is_some() => {
+                verifier.verify_client_cert(own, issuers, UnixTime::now()).err()
+            }
+            _ => None,
+        };
+
         let configure = |provider, versions: &[_]| {
             let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
                 .with_protocol_versions(versions)
@@ -201,7 +214,16 @@ impl CertificateFiles {
             Some(_) => Some(client_config(for_dials, trusted, PEER_PROTOCOL)?),
             None => None,
         };
-        Ok(TlsConfigs { own_port, http, peer, expiry, untrusted, reload_error: None })
+        Ok(TlsConfigs {
+            own_port,
+            http,
+            peer,
+            expiry,
+            untrusted,
+            own_verdict,
+            start,
+            reload_error: None,
+        })
     }
 }
 
@@ -298,9 +320,30 @@ impl ServerCertificates {
                  reject its new connections",
                 file.display()
             ));
+        } else if let Some(error) = current.own_verdict.as_ref().filter(|it| stops_all(it, users)) {
+            stats.certificate_error =
+                Some(format!("the certificates for {users} cannot be verified: {error}"));
+        } else if current.start > Some(SystemTime::now()) {
+            let file = self.files.certificate.display();
+            stats.certificate_error =
+                Some(format!("{file} is not valid yet, so {users} reject it"));
         } else if current.reload_error.is_some() {
             stats.certificate_error.clone_from(&current.reload_error);
         }
+    }
+}
+
+/// Returns `true` if connections fail, given that a server's own certificate is rejected with
+/// `error`. A member's certificate must be acceptable to the other members, which have the same
+/// settings. An unusable revocation list locks out everyone.
+fn stops_all(error: &rustls::Error, users: &str) -> bool {
+    use CertificateError::{InvalidPurpose, InvalidPurposeContext, Revoked};
+    match error {
+        rustls::Error::InvalidCertRevocationList(_) => true,
+        rustls::Error::InvalidCertificate(
+            Revoked | InvalidPurpose | InvalidPurposeContext { .. },
+        ) => users == FOR_MEMBERS,
+        _ => false,
     }
 }
 

@@ -234,7 +234,12 @@ impl Diagnosis {
 /// Returns the remedy for a corrupt file if waiting for the other members is not going to help.
 fn remedy_without_copy(status: &NodeStatus) -> Option<Remedy> {
     let signals = &status.signals;
-    let text = if signals.cannot_repair {
+    let lacks_space = status.stats.problems.iter().any(|problem| {
+        matches!(problem.kind, ProblemKind::DiskNearlyFull | ProblemKind::CannotCreateFiles)
+    });
+    let text = if signals.cannot_repair && lacks_space {
+        "free some disk space first, because the repair has to write a new file"
+    } else if signals.cannot_repair {
         crate::CANNOT_REPAIR_ADVICE
     } else if signals.corrupt_file.is_some() && signals.contacts.is_empty() {
         "this is the only member, so keep it running, check its disk and take a backup. If the \

@@ -241,7 +241,11 @@ pub(super) fn match_to_configuration(mut seen: Vec<Observation>) -> Diagnosis {
         let by_address = || seen.iter().position(|it| it.is_at(&member.address) && is_free(it));
         let answer = match by_id.or_else(by_address) {
             Some(position) => seen.remove(position).answer,
-            None => Err(NoAnswer::unknown("not queried")),
+            // If nothing answered at a shared address, that is true for both members.
+            None => match servers.iter().find(|other| other.address == member.address) {
+                Some(Server { answer: Err(error), .. }) => Err(error.clone()),
+                _ => Err(NoAnswer::unknown("not queried")),
+            },
         };
         let mut server = Server::new(member.address.clone(), answer);
         server.id = member.id;

@@ -62,6 +62,12 @@ pub(crate) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> 
     SystemTime::UNIX_EPOCH.checked_add(validity.not_after.to_unix_duration())
 }
 
+/// Returns the time from which a certificate is valid.
+pub(crate) fn start_of(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let validity: Validity<Raw> = raw_fields(certificate)?.validity.decode_as().ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(validity.not_before.to_unix_duration())
+}
+
 /// Returns `true` if a certificate has no subject alternative name extension. Version 1
 /// certificates never have one.
 pub(crate) fn lacks_alternative_names(certificate: &[u8]) -> bool {
