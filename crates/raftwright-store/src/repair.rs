@@ -19,8 +19,9 @@ use crate::mvcc::open_for_repair;
 use crate::snapshot::CHECKPOINT_FORMAT;
 use crate::snapshot_codec::{SnapshotReader, damage_error};
 
-/// Approximate size limit of a request or a response, in bytes.
-pub(crate) const BATCH_BYTES: usize = 1 << 20;
+/// Approximate size limit of a request or a response, in bytes. It is small enough to cross a link
+/// of 1 Mbit/s well within the time that a member waits for a response.
+pub(crate) const BATCH_BYTES: usize = 128 << 10;
 
 /// First byte of a request for messages, which is followed by the position of the first message as
 /// a `u64`. The other values of that byte belong to [`Fetch`].

@@ -160,7 +160,7 @@ fn invalid_snapshots_are_refused_and_change_nothing() {
     newer[0] = 9;
     let error = store.restore(&mut &newer[..]).expect_err("a newer format");
     assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 4 and 5");
+    assert_eq!(error.to_string(), "the store's snapshot has format 9; this version reads 4 and 6");
     let longer = [&bytes[..], &[0]].concat();
     let error = store.restore(&mut &longer[..]).expect_err("additional bytes").to_string();
     assert_eq!(error, "the store's snapshot is corrupt: unexpected data after the end");
