@@ -43,7 +43,9 @@ impl MvccMap {
         let FileStatus { deletion_bytes, work_bytes, .. } = flusher.tree.status();
         // `check_deletions` cannot reject the expiry of a lease, so its keys always count in full.
         let limit = flusher.tree.storage.disk_budget(0).deletion_reserve;
-        let for_deletion = deletion_bytes.min(limit.max(KEY_COPIES_MAX * self.leases.key_bytes()));
+        let limit = limit.max(KEY_COPIES_MAX * self.leases.key_bytes());
+        // The margin is for the last admitted writes, which use up space and add keys.
+        let for_deletion = limit.min(deletion_bytes + deletion_bytes / 16);
         flusher.waiting_bytes() + work_bytes + for_deletion
     }
 
