@@ -237,7 +237,12 @@ impl SnapshotWorker {
                 // Chunks can still arrive after the transfer has failed or been abandoned.
                 let Some((transfer, receiver)) = &mut self.received else { return Ok(None) };
                 let added = answer_snapshot_error(receiver.add(offset, &bytes))?;
-                SnapshotDone::Wanted(*transfer, added.map(|()| receiver.next_wanted_offset()))
+                let (transfer, wanted) = (*transfer, added.map(|()| receiver.next_wanted_offset()));
+                if wanted.is_err() {
+                    // The receiver protects its files from pruning, and no other transfer may follow.
+                    self.received = None;
+                }
+                SnapshotDone::Wanted(transfer, wanted)
             }
             SnapshotJob::Finish(machine) => {
                 SnapshotDone::Received(self.finish_received_snapshot(machine)?)
