@@ -170,7 +170,12 @@ impl Member {
 
     /// Records why a server that claims to be a member was rejected, for later diagnosis.
     fn note_refused_connection(&mut self, now: Time, refused: &HelloRefused) {
+        // The peer may be looking for a member that used to have this address. That member is
+        // reported as missing, and nothing is wrong with the peer.
+        let wants_another = matches!(&refused.reason, HelloReason::WrongNode { believed }
+            if believed.id.is_some() && believed.id != refused.refuser.id);
         if let Some(peer) = refused.refused.id
+            && !wants_another
             && self.members().members.contains_key(&peer)
         {
             self.replica.note_refusal(now, RefusedItem::Hello { from: peer, why: refused.why() });
