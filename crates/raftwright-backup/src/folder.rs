@@ -22,6 +22,14 @@ pub(crate) struct Folder<'a, T> {
     pub(crate) id: &'a str,
 }
 
+/// The objects of one kind that a listing has found.
+pub(crate) struct Listing<N> {
+    /// The valid names, in sorted order.
+    pub(crate) names: Vec<N>,
+    /// The full name of an object whose name is not valid. Such objects are never read or deleted.
+    pub(crate) stray: Option<String>,
+}
+
 impl<T: Target> Folder<'_, T> {
     /// Returns the full name of an object in the backup target.
     pub(crate) fn name_of<N: Name>(&self, name: &N) -> String {
@@ -48,37 +56,54 @@ impl<T: Target> Folder<'_, T> {
         if names.is_empty() { Ok(()) } else { self.target.remove(names).await }
     }
 
-    /// Lists the objects of one kind in sorted order. Objects with unrecognized names are ignored,
-    /// so they are never deleted either.
-    async fn list<N: Name>(&self, after: &str) -> Result<Vec<N>, Error> {
-        let listed = self.target.list(&format!("{}/{}", self.id, N::FOLDER), after).await?;
-        let parse = |text: &String| N::parse(text).filter(|name| name.encode() == *text);
-        let mut names: Vec<N> = listed.iter().filter_map(parse).collect();
-        names.sort_unstable();
-        Ok(names)
+    /// Lists the objects of one kind whose names sort after `after`.
+    pub(crate) async fn list<N: Name>(&self, after: &str) -> Result<Listing<N>, Error> {
+        let folder = format!("{}/{}", self.id, N::FOLDER);
+        let mut listing = Listing { names: Vec::new(), stray: None };
+        for text in self.target.list(&folder, after).await? {
+            match N::parse(&text).filter(|name| name.encode() == text) {
+                Some(name) => listing.names.push(name),
+                None => listing.stray = listing.stray.max(Some(format!("{folder}/{text}"))),
+            }
+        }
+        listing.names.sort_unstable();
+        Ok(listing)
     }
 
     pub(crate) async fn checkpoints(&self) -> Result<Vec<CheckpointNumber>, Error> {
-        self.list("").await
+        Ok(self.list("").await?.names)
     }
 
     pub(crate) async fn chunks(&self) -> Result<BTreeSet<ChunkId>, Error> {
-        Ok(self.list("").await?.into_iter().collect())
+        Ok(self.list("").await?.names.into_iter().collect())
     }
 
-    /// Lists the log objects that contain entries after `index`, in sorted order.
+    /// Returns the log objects that contain entries after `index`, in sorted order.
     pub(crate) async fn log_after(&self, index: Index) -> Result<Vec<EntryRange>, Error> {
+        Ok(self.list_log(index).await?.names)
+    }
+
+    /// Lists the log objects that contain entries after `index`.
+    pub(crate) async fn list_log(&self, index: Index) -> Result<Listing<EntryRange>, Error> {
         let after = EntryRange::names_after(index);
-        let ranges: Vec<EntryRange> = self.list(&after).await?;
-        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ranges) };
-        if end_of_chain(first.first, &ranges) == last.last {
-            return Ok(ranges);
+        let listing = self.list::<EntryRange>(&after).await?;
+        let (Some(&first), Some(&last)) = (listing.names.first(), listing.names.last()) else {
+            return Ok(listing);
+        };
+        if end_of_chain(first.first, &listing.names) == last.last {
+            return Ok(listing);
         }
         // The listing has a gap, which may be a race: a listing that runs concurrently with uploads
         // can miss one new object but include the next. A second listing includes both. Ignore any
         // even newer objects in it, because those could be subject to the same race.
-        let again: Vec<EntryRange> = self.list(&after).await?;
-        Ok(again.into_iter().filter(|range| range.last <= last.last).collect())
+        let mut again = self.list::<EntryRange>(&after).await?;
+        again.names.retain(|range| range.last <= last.last);
+        Ok(again)
+    }
+
+    /// Returns the highest index in the names of the log objects, or 0 if there are none.
+    pub(crate) async fn end(&self) -> Result<Index, Error> {
+        Ok(self.list::<EntryRange>("").await?.names.last().map_or(Index(0), |range| range.last))
     }
 
     /// Downloads and decodes the manifest of a checkpoint.
@@ -99,15 +124,22 @@ impl<T: Target> Folder<'_, T> {
         stream::iter(numbers).map(read).buffered(DOWNLOADS)
     }
 
+    /// Downloads a log object, and returns its header and its encoded entries.
+    pub(crate) async fn log_object(&self, range: EntryRange) -> Result<(LogHeader, Bytes), Error> {
+        let mut body = self.read(&range).await?;
+        match LogHeader::decode_length_delimited(&mut body) {
+            Ok(header) => Ok((header, body)),
+            Err(error) => Err(Error::damaged(&self.name_of(&range), error)),
+        }
+    }
+
     /// Downloads and decodes a log object, and checks that its entries match its name.
     pub(crate) async fn entries(
         &self,
         range: EntryRange,
     ) -> Result<(LogHeader, Vec<Entry>), Error> {
         let name = self.name_of(&range);
-        let mut body = self.read(&range).await?;
-        let header = LogHeader::decode_length_delimited(&mut body);
-        let header = header.map_err(|error| Error::damaged(&name, error))?;
+        let (header, body) = self.log_object(range).await?;
         let entries = decode_entries(&body).map_err(|error| Error::damaged(&name, error))?;
         let found = entries.first().zip(entries.last());
         if found.map(|(first, last)| (first.index, last.index)) != Some((range.first, range.last)) {

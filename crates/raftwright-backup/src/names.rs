@@ -4,13 +4,16 @@
 //! | name | contents |
 //! |---|---|
 //! | `ID/checkpoints/NUMBER` | the manifest of a checkpoint, which lists its chunks |
-//! | `ID/chunks/NUMBER-HASH` | a chunk of data; `NUMBER` is the first checkpoint that uses it |
-//! | `ID/log/LAST-FIRST` | the log entries from index `FIRST` to index `LAST` |
+//! | `ID/chunks/NUMBER-HASH-WRITER` | a chunk of data, first used by checkpoint `NUMBER` |
+//! | `ID/log/LAST-FIRST-WRITER` | the log entries from index `FIRST` to index `LAST` |
+//! | `ID/probe` | nothing; members create it to check that they may write |
+//!
+//! A listing thus shows who wrote each chunk and log object. A manifest names its [`Writer`] in its
+//! body instead, because leaders must compete for the same name.
 
 use raftwright_core::Index;
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
-
-use crate::objects::FORMAT;
+use raftwright_protocol::backup::Writer;
+use xxhash_rust::xxh3::xxh3_128;
 
 pub(crate) const CHECKPOINTS: &str = "checkpoints";
 pub(crate) const CHUNKS: &str = "chunks";
@@ -18,18 +21,18 @@ pub(crate) const LOG: &str = "log";
 
 const ID_DIGITS: usize = 16;
 
-/// Returns the ID of a cluster's backup, which is also the name of its folder.
-///
-/// The encryption key and the format are part of the hash, so changing either starts a new backup.
-/// As a result, a backup never mixes keys or formats, and an upload never extends or deletes
-/// objects that it cannot read.
-pub(crate) fn backup_id(cluster: u128, nonce: u64, key: &str) -> String {
-    let mut hash = Xxh3Default::new();
-    hash.update(&[FORMAT]);
-    hash.update(&cluster.to_le_bytes());
-    hash.update(&nonce.to_le_bytes());
-    hash.update(key.as_bytes());
-    format!("{:0ID_DIGITS$x}", hash.digest())
+/// Returns the name of the folder of the backup `id`.
+pub(crate) fn folder_name(id: u64) -> String {
+    format!("{id:0ID_DIGITS$x}")
+}
+
+fn encode_writer(writer: Writer) -> String {
+    format!("{}.{:08x}", writer.since, writer.tag)
+}
+
+fn parse_writer(text: &str) -> Option<Writer> {
+    let (since, tag) = text.split_once('.')?;
+    Some(Writer { since: since.parse().ok()?, tag: u32::from_str_radix(tag, 16).ok()? })
 }
 
 pub(crate) fn is_backup_id(name: &str) -> bool {
@@ -48,8 +51,7 @@ pub(crate) trait Name: Ord + Sized {
     fn parse(name: &str) -> Option<Self>;
 }
 
-/// The sequence number of a checkpoint. It is one higher than the number of the checkpoint that
-/// this one builds on.
+/// The sequence number of a checkpoint. Checkpoint n builds on checkpoint n - 2.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CheckpointNumber(pub(crate) u32);
 
@@ -59,6 +61,7 @@ pub(crate) struct ChunkId {
     /// The checkpoint for which the chunk was uploaded.
     pub(crate) checkpoint: CheckpointNumber,
     pub(crate) hash: u128,
+    pub(crate) writer: Writer,
 }
 
 /// The inclusive range of log entries in one object. Ranges that were uploaded by different leaders
@@ -69,6 +72,7 @@ pub(crate) struct EntryRange {
     /// all objects that end before a checkpoint.
     pub(crate) last: Index,
     pub(crate) first: Index,
+    pub(crate) writer: Writer,
 }
 
 impl Name for CheckpointNumber {
@@ -93,13 +97,15 @@ impl Name for ChunkId {
     const FOLDER: &str = CHUNKS;
 
     fn encode(&self) -> String {
-        format!("{}-{:032x}", self.checkpoint.encode(), self.hash)
+        format!("{}-{:032x}-{}", self.checkpoint.encode(), self.hash, encode_writer(self.writer))
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let (checkpoint, hash) = name.split_once('-')?;
+        let (checkpoint, rest) = name.split_once('-')?;
+        let (hash, writer) = rest.split_once('-')?;
+        let writer = parse_writer(writer)?;
         let checkpoint = CheckpointNumber::parse(checkpoint)?;
-        Some(Self { checkpoint, hash: u128::from_str_radix(hash, 16).ok()? })
+        Some(Self { checkpoint, hash: u128::from_str_radix(hash, 16).ok()?, writer })
     }
 }
 
@@ -115,13 +121,15 @@ impl Name for EntryRange {
     const FOLDER: &str = LOG;
 
     fn encode(&self) -> String {
-        format!("{:020}-{:020}", self.last.0, self.first.0)
+        format!("{:020}-{:020}-{}", self.last.0, self.first.0, encode_writer(self.writer))
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let (last, first) = name.split_once('-')?;
+        let (last, rest) = name.split_once('-')?;
+        let (first, writer) = rest.split_once('-')?;
+        let writer = parse_writer(writer)?;
         let (last, first) = (Index(last.parse().ok()?), Index(first.parse().ok()?));
-        (1 <= first.0 && first <= last && last.0 < 1 << 63).then_some(Self { last, first })
+        (1 <= first.0 && first <= last && last.0 < 1 << 63).then_some(Self { last, first, writer })
     }
 }
 

@@ -7,13 +7,14 @@
 use bytes::{BufMut, Bytes};
 use raftwright_core::{Index, LogId};
 use raftwright_log::Span;
+use raftwright_protocol::backup::{Predecessor, Writer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::Error;
 use crate::names::{CheckpointNumber, ChunkId};
 
 const MAGIC: &[u8] = b"raftbak";
-pub(crate) const FORMAT: u8 = 2;
+pub(crate) const FORMAT: u8 = 3;
 
 /// Builds the object that is stored under `name`, by concatenating the parts of `body` and adding
 /// the header and the checksum.
@@ -47,6 +48,12 @@ pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
         ))),
         None => Err(corrupt()),
     }
+}
+
+/// Returns `true` if `object` is an unmodified object that was written under `name`.
+#[must_use]
+pub fn is_intact(name: &str, object: &Bytes) -> bool {
+    open(name, object).is_ok()
 }
 
 fn checksum(name: &str, bytes: &[u8]) -> u64 {
@@ -89,6 +96,14 @@ pub(crate) struct Manifest {
     /// Hash of the leader's state, computed at the snapshot's index or shortly after it.
     #[prost(message, optional, tag = "11")]
     pub(crate) hash: Option<StateHash>,
+    #[prost(message, required, tag = "12")]
+    pub(crate) writer: Writer,
+    /// The backup that this backup takes the place of.
+    #[prost(message, optional, tag = "13")]
+    pub(crate) replaces: Option<Predecessor>,
+    /// Cluster time at which the oldest chunk that this checkpoint may use was uploaded.
+    #[prost(uint64, tag = "14")]
+    pub(crate) base_time_ms: u64,
 }
 
 /// A `u128` split into two halves, because protobuf has no 128-bit integer.
@@ -109,6 +124,8 @@ pub(crate) struct ChunkRef {
     hash: Wide,
     #[prost(uint32, tag = "3")]
     bytes: u32,
+    #[prost(message, required, tag = "4")]
+    writer: Writer,
 }
 
 /// A state file that a snapshot refers to, with the chunks that store its contents.
@@ -161,6 +178,9 @@ pub(crate) struct LogHeader {
     /// Revision of the state after the last entry. `None` in the same case as `digest`.
     #[prost(uint64, optional, tag = "3")]
     pub(crate) revision: Option<u64>,
+    /// Cluster time of the entry from which `date_ms` comes, or of the upload.
+    #[prost(uint64, tag = "4")]
+    pub(crate) time_ms: u64,
 }
 
 impl Manifest {
@@ -187,11 +207,13 @@ impl Manifest {
 impl ChunkRef {
     /// Creates a reference to a chunk, which must be smaller than 4 GiB.
     pub(crate) fn new(id: ChunkId, bytes: usize) -> Self {
-        Self { checkpoint: id.checkpoint.0, hash: id.hash.into(), bytes: bytes as u32 }
+        let ChunkId { checkpoint, hash, writer } = id;
+        Self { checkpoint: checkpoint.0, hash: hash.into(), bytes: bytes as u32, writer }
     }
 
     pub(crate) fn id(&self) -> ChunkId {
-        ChunkId { checkpoint: CheckpointNumber(self.checkpoint), hash: self.hash.into() }
+        let checkpoint = CheckpointNumber(self.checkpoint);
+        ChunkId { checkpoint, hash: self.hash.into(), writer: self.writer }
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -1,65 +1,84 @@
-//! The audit: periodically checks that the backup target contains every object needed to restore
-//! the newest state, and decides when to upload a checkpoint.
+//! The audit: periodically checks that the newest state can be restored from each of the two newest
+//! checkpoints, and decides when to upload a checkpoint.
 //!
-//! Each audit starts from a fresh listing instead of remembering what was uploaded. If the newest
-//! checkpoint is incomplete or the log after it has a gap, the audit uploads a new checkpoint. This
-//! also repairs a backup from which someone else has deleted objects.
-
-use std::collections::BTreeSet;
-use std::convert::Infallible;
+//! If an object that one of them needs is missing or corrupt, the audit uploads checkpoints until
+//! two are intact again. This one mechanism repairs a flipped bit, a gap in the log and an emptied
+//! bucket.
 
 use raftwright_core::Index;
 
-use super::{Leader, Upload};
-use crate::names::{CheckpointNumber, ChunkId, end_of_chain};
+use super::inventory::{Foreign, Inventory, LogStatus};
+use super::{Member, Upload};
+use crate::Error;
+use crate::folder::Folder;
+use crate::names::{end_of_chain, folder_name};
 use crate::objects::Manifest;
-use crate::{Error, Target, or_unusable};
 
-/// A checkpoint is due once the log since the last checkpoint reaches 1/4 of that checkpoint's
+/// A checkpoint is due once the log since the last checkpoint reaches 1/2 of that checkpoint's
 /// size, and at least `Settings::checkpoint_bytes`.
-const LOG_SHARE: u64 = 4;
+const LOG_SHARE: u64 = 2;
 
-/// Maximum backoff after a failed audit, as a multiple of the upload interval. Retries are spaced
-/// out because each one may make the member take a snapshot.
-const RETRY_INTERVALS_MAX: u64 = 30;
+/// Maximum backoff after a failed audit, in retry pauses. Retries are spaced out because each one
+/// may make the member take a snapshot.
+const RETRY_PAUSES_MAX: u64 = 30;
 
-/// The checkpoints and chunks that a listing has found in the backup target.
-pub(super) struct Inventory {
-    pub(super) checkpoints: Vec<CheckpointNumber>,
-    /// The manifest of the newest checkpoint, or an error if that manifest is unusable. `None` if
-    /// there is no checkpoint.
-    pub(super) newest: Option<Result<Manifest, Error>>,
-    pub(super) chunks: BTreeSet<ChunkId>,
+/// Maximum pause between two repairs, in audit intervals.
+const REPAIR_AUDITS_MAX: u64 = 10;
+
+/// When the parts of the audit are due. Times are on the clock of [`Member::now_ms`].
+#[derive(Default)]
+struct Schedule {
+    expire_at_ms: u64,
+    scrub_at_ms: u64,
+    scrub_position: usize,
+    /// The value of [`Progress::bad_objects`](super::Progress::bad_objects) at the last repair.
+    repaired_objects: u64,
+    repair_at_ms: u64,
+    repair_pause_ms: u64,
 }
 
-impl Inventory {
-    pub(super) fn newest_manifest(&self) -> Option<&Manifest> {
-        self.newest.as_ref()?.as_ref().ok()
-    }
+/// What an audit remembers about the two newest checkpoints.
+struct Checkpoints {
+    older_index: Index,
+    newer_index: Index,
+    newer_bytes: u64,
 }
 
-impl<L: Leader, T: Target> Upload<'_, L, T> {
-    /// Runs audits forever, with exponential backoff after failures.
-    pub(super) async fn audit_regularly(&self) -> Infallible {
-        let settings = self.settings;
-        let mut expire_at_ms = 0;
-        let mut retry_intervals = 1;
+impl<M: Member> Upload<'_, M> {
+    /// Runs audits, with exponential backoff after failures, until one finds a foreign object.
+    pub(super) async fn audit_regularly(&self) -> Foreign {
+        let settings = &self.settings;
+        let mut schedule = Schedule {
+            scrub_at_ms: self.member.now_ms() + settings.audit_ms,
+            // Frequent elections must not keep the scrub at the same objects.
+            scrub_position: self.member.random() as u32 as usize,
+            ..Schedule::default()
+        };
+        let mut retry_pauses = 1;
         loop {
-            let result = self.audit(&mut expire_at_ms).await;
-            self.report(|progress| progress.audit_error = result.clone().err());
-            let Ok(newest) = result else {
-                self.leader.sleep(retry_intervals * settings.interval_ms).await;
-                retry_intervals = RETRY_INTERVALS_MAX.min(2 * retry_intervals);
-                continue;
+            let result = self.audit(&mut schedule).await;
+            self.report(|progress| progress.audit_error = result.as_ref().err().cloned());
+            let checkpoints = match result {
+                Ok(Ok(checkpoints)) => checkpoints,
+                Ok(Err(foreign)) => return foreign,
+                Err(_) => {
+                    self.member.sleep(retry_pauses * settings.retry_ms()).await;
+                    retry_pauses = RETRY_PAUSES_MAX.min(2 * retry_pauses);
+                    continue;
+                }
             };
-            retry_intervals = 1;
+            retry_pauses = 1;
             // Wait for the next regular audit, unless an audit is needed sooner.
-            let next_ms = self.leader.now_ms() + settings.audit_ms;
-            while self.leader.now_ms() < next_ms
-                && !self.is_checkpoint_urgent(newest)
-                && !self.has_target_come_back()
-            {
-                self.leader.sleep(settings.poll_ms()).await;
+            let next_ms = self.member.now_ms() + settings.audit_ms;
+            loop {
+                self.member.sleep(settings.poll_ms()).await;
+                if next_ms <= self.member.now_ms()
+                    || self.needs_audit.get()
+                    || self.is_checkpoint_urgent(&checkpoints)
+                    || self.has_target_come_back()
+                {
+                    break;
+                }
             }
         }
     }
@@ -70,113 +89,187 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
         !progress.is_audited && progress.entries_error.is_none()
     }
 
-    /// Ensures that the newest state can be restored, uploading checkpoints as needed. Also deletes
-    /// expired objects if `expire_at_ms` has passed.
-    ///
-    /// Returns the log index and the size in bytes of the newest checkpoint.
-    async fn audit(&self, expire_at_ms: &mut u64) -> Result<(Index, u64), Error> {
+    /// Uploads checkpoints until the newest state can be restored from two of them, and none is
+    /// due. Also scrubs and deletes expired objects, if that is due.
+    async fn audit(&self, schedule: &mut Schedule) -> Result<Result<Checkpoints, Foreign>, Error> {
         loop {
-            let uploaded = self.uploaded.get();
-            let inventory = self.take_inventory().await?;
-            let restorable = self.check_restorable(&inventory, uploaded).await?;
-            self.report_audit(&inventory, uploaded, restorable.as_ref().err());
+            self.needs_audit.set(false);
+            let inventory = match self.take_inventory().await? {
+                Ok(inventory) => inventory,
+                Err(foreign) => return Ok(Err(foreign)),
+            };
+            self.verify_checkpoints(&inventory).await?;
+            if schedule.scrub_at_ms <= self.member.now_ms() {
+                self.scrub(&inventory, &mut schedule.scrub_position).await?;
+                schedule.scrub_at_ms = self.member.now_ms() + self.settings.audit_ms;
+            }
+            let warning = self.describe_foreign_objects(&inventory).await?;
+            let intact = self.report_audit(&inventory, warning);
 
             // Delete first, because a full target needs the space for the checkpoint. Report a
-            // failed deletion only afterward, so that a target that forbids deletions still gets
-            // its checkpoints.
+            // failed deletion only afterward, so that the backup still gets its checkpoints.
             let mut removal = Ok(());
-            if *expire_at_ms <= self.leader.now_ms() {
-                removal = self.remove_expired(&inventory).await;
+            if schedule.expire_at_ms <= self.member.now_ms() {
+                removal = self.expire(&inventory).await;
                 if removal.is_ok() {
-                    *expire_at_ms = self.leader.now_ms() + self.settings.checkpoint_ms;
+                    schedule.expire_at_ms = self.member.now_ms() + self.settings.checkpoint_ms;
                 }
             }
-            match restorable {
-                Ok(newest) if !self.is_checkpoint_due(newest) => {
-                    return removal.map(|()| (newest.last_index(), newest.bytes()));
+            if let [newer, older] = intact[..] {
+                let checkpoints = Checkpoints {
+                    older_index: older.last_index(),
+                    newer_index: newer.last_index(),
+                    newer_bytes: newer.bytes(),
+                };
+                let is_due = self.is_old(newer)
+                    || self.needs_fresh_chunks(newer)
+                    || self.needs_fresh_chunks(older)
+                    || self.is_checkpoint_urgent(&checkpoints);
+                if !is_due {
+                    return removal.map(|()| Ok(checkpoints));
                 }
-                _ => self.upload_checkpoint(&inventory).await?,
+            }
+            if !self.pause_between_repairs(schedule).await {
+                self.upload_checkpoint(&inventory).await?;
             }
         }
     }
 
-    /// Publishes the result of an audit. `fault` is the reason why a restore cannot reach the index
-    /// `uploaded`, if there is one.
-    fn report_audit(&self, inventory: &Inventory, uploaded: Index, fault: Option<&String>) {
-        self.report(|progress| {
-            progress.is_audited = true;
-            progress.awaits_checkpoint = fault.cloned();
-            let Some(newest) = inventory.newest_manifest() else { return };
-            progress.checkpoint_date_ms = newest.date_ms;
-            if fault.is_none() {
-                progress.index = progress.index.max(uploaded).max(newest.last_index());
-            } else if progress.index == Index(0) {
-                // The backup was already behind when this member became the leader, so estimate the
-                // recovery point from the date of the newest checkpoint.
-                let age_ms = self.view().date_ms.saturating_sub(newest.date_ms);
-                progress.complete_at_ms = i128::from(self.leader.now_ms()) - i128::from(age_ms);
-            }
-        });
+    /// Spaces out the repairs if objects keep going bad, so that a broken target does not cause
+    /// endless uploads. Returns `true` if it has waited, after which a new listing is needed.
+    async fn pause_between_repairs(&self, schedule: &mut Schedule) -> bool {
+        let (bad_objects, now_ms) = (self.progress.borrow().bad_objects, self.member.now_ms());
+        if bad_objects == schedule.repaired_objects {
+            return false;
+        }
+        if now_ms < schedule.repair_at_ms {
+            self.member.sleep(schedule.repair_at_ms - now_ms).await;
+            return true;
+        }
+        let longest_ms = REPAIR_AUDITS_MAX * self.settings.audit_ms;
+        if schedule.repair_at_ms + longest_ms <= now_ms {
+            schedule.repair_pause_ms = 0;
+        }
+        schedule.repair_pause_ms =
+            (2 * schedule.repair_pause_ms).max(self.settings.retry_ms()).min(longest_ms);
+        schedule.repair_at_ms = now_ms + schedule.repair_pause_ms;
+        schedule.repaired_objects = bad_objects;
+        false
     }
 
-    async fn take_inventory(&self) -> Result<Inventory, Error> {
-        let checkpoints = self.folder.checkpoints().await?;
-        let newest = match checkpoints.last() {
-            Some(number) => Some(or_unusable(self.folder.manifest(*number).await)?),
-            None => None,
-        };
-        Ok(Inventory { checkpoints, newest, chunks: self.folder.chunks().await? })
-    }
-
-    /// Checks that a restore can get from the newest checkpoint to the index `uploaded`. The inner
-    /// result is that checkpoint's manifest, or the reason why the restore would fail.
-    async fn check_restorable<'i>(
+    /// Publishes the result of an audit. Returns the checkpoints from which a restore can reach the
+    /// last uploaded entry, newest first.
+    fn report_audit<'i>(
         &self,
         inventory: &'i Inventory,
-        uploaded: Index,
-    ) -> Result<Result<&'i Manifest, String>, Error> {
-        let newest = match &inventory.newest {
-            None => return Ok(Err("the backup target has no checkpoint".into())),
-            Some(Err(error)) => return Ok(Err(error.to_string())),
-            Some(Ok(newest)) => newest,
-        };
-        if let Err(error) = self.folder.check_complete(newest, &inventory.chunks) {
-            return Ok(Err(error.to_string()));
+        warning: Option<String>,
+    ) -> Vec<&'i Manifest> {
+        let (mut intact, mut fault) = (Vec::new(), None);
+        for (_, manifest) in &inventory.newest {
+            match manifest.as_ref().map_err(Error::clone).and_then(|it| self.check_restorable(it)) {
+                Ok(manifest) => intact.push(manifest),
+                Err(error) => fault = fault.or(Some(error.to_string())),
+            }
         }
-        let log = self.folder.log_after(newest.last_index()).await?;
-        let end = end_of_chain(newest.last_index(), &log);
-        // Read `unusable_through` only now, because the task that uploads entries may have skipped
-        // some entries during the listings.
-        let unusable = self.unusable_through.get();
-        let required = uploaded.max(unusable);
-        if end < required {
-            return Ok(Err(self.folder.gap(end, &log, required).to_string()));
-        }
-        if newest.last_index() < unusable {
-            let why = format!("entries up to {unusable} cannot be read from the backup target");
-            return Ok(Err(why));
-        }
-        Ok(Ok(newest))
+        self.report(|progress| {
+            progress.is_audited = true;
+            progress.warning = warning;
+            if let Some((_, newest)) = inventory.manifests().next() {
+                progress.checkpoint_date_ms = newest.date_ms;
+            }
+            if let Some(newest) = intact.first() {
+                progress.index = progress.index.max(self.uploaded.get()).max(newest.last_index());
+                (progress.awaits_checkpoint, progress.repairing) = (None, fault);
+            } else {
+                let why = fault.unwrap_or_else(|| "the backup target has no checkpoint".into());
+                (progress.awaits_checkpoint, progress.repairing) = (Some(why), None);
+            }
+        });
+        intact
     }
 
-    /// Returns `true` if the newest checkpoint is old and the state has changed since, or if a
-    /// checkpoint is urgent.
-    fn is_checkpoint_due(&self, newest: &Manifest) -> bool {
+    /// Checks that a restore can get from a checkpoint to the last uploaded entry, as far as the
+    /// catalog knows.
+    fn check_restorable<'m>(&self, manifest: &'m Manifest) -> Result<&'m Manifest, Error> {
+        if let Some(error) = self.find_bad_chunk(manifest) {
+            return Err(error);
+        }
+        let (catalog, uploaded) = (self.catalog.borrow(), self.uploaded.get());
+        let log = catalog.log_with(LogStatus::is_stored);
+        let end = end_of_chain(manifest.last_index(), &log);
+        if end >= uploaded {
+            return Ok(manifest);
+        }
+        for (range, object) in &catalog.log {
+            if let LogStatus::Bad(error) = &object.status
+                && (range.first..=range.last).contains(&end.next())
+            {
+                return Err(error.clone());
+            }
+        }
+        Err(self.folder.gap(end, &log, uploaded))
+    }
+
+    /// Returns a warning if the backup contains a stray object, or if the cluster has had to leave
+    /// its previous backup and that still matters.
+    async fn describe_foreign_objects(
+        &self,
+        inventory: &Inventory,
+    ) -> Result<Option<String>, Error> {
         let view = self.view();
-        let has_changed = view.last_change > newest.last_index();
-        let is_old = view.time_ms.saturating_sub(newest.time_ms) >= self.settings.checkpoint_ms;
-        (has_changed && is_old) || self.is_checkpoint_urgent((newest.last_index(), newest.bytes()))
+        if let Some(left) = view.state.current.as_ref().and_then(|it| it.abandoned.as_ref())
+            && (left.is_from_copy
+                || view.time_ms < left.time_ms.saturating_add(self.settings.retention_ms))
+        {
+            let (object, name) = (&left.object, &folder_name(left.id));
+            let folder = Folder { target: self.folder.target, id: name };
+            if !folder.checkpoints().await?.is_empty() {
+                return Ok(Some(if left.is_from_copy {
+                    format!(
+                        "the object {object} was written by a copy of this cluster, or before this \
+                         cluster was reset to an earlier state, so uploads have moved to the folder \
+                         {}; give any copy its own backup target, then move or delete the folder \
+                         {name}, because until then a restore must be told which of the two to use",
+                        self.folder.id
+                    )
+                } else {
+                    format!(
+                        "this cluster did not write the object {object}, so uploads have moved to \
+                         the folder {}; find out who else writes to the backup target, and delete \
+                         the folder {name} once you no longer need its restore points",
+                        self.folder.id
+                    )
+                }));
+            }
+        }
+        Ok(inventory.stray.as_ref().map(|object| {
+            format!(
+                "this cluster did not write the object {}, and ignores it; find out who else \
+                 writes to the backup target, and delete the object",
+                object.escape_debug()
+            )
+        }))
     }
 
-    /// Returns `true` if a new checkpoint should not wait for the regular interval. The argument is
-    /// the log index and the size of the newest checkpoint.
-    ///
-    /// That is the case if the newest checkpoint may be wrong, or if the log after it is unusable
-    /// or too long.
-    fn is_checkpoint_urgent(&self, (index, bytes): (Index, u64)) -> bool {
-        let is_long = self.log_bytes.get() >= self.settings.checkpoint_bytes.max(bytes / LOG_SHARE);
-        self.is_in_doubt(index)
-            || self.unusable_through.get() > index
-            || (is_long && self.view().last_change > index)
+    /// Returns `true` if the checkpoint interval has passed, and the state has changed since.
+    fn is_old(&self, newest: &Manifest) -> bool {
+        let view = self.view();
+        view.last_change > newest.last_index()
+            && view.time_ms.saturating_sub(newest.time_ms) >= self.settings.checkpoint_ms
+    }
+
+    /// Returns `true` if a new checkpoint should not wait for the regular interval, because one of
+    /// the two newest may be wrong, or because the log after them is too long.
+    fn is_checkpoint_urgent(&self, checkpoints: &Checkpoints) -> bool {
+        let view = self.view();
+        let limit = self.settings.checkpoint_bytes.max(checkpoints.newer_bytes / LOG_SHARE);
+        checkpoints.older_index < view.outvoted_at
+            || (self.log_bytes.get() >= limit && view.last_change > checkpoints.newer_index)
+    }
+
+    /// Returns `true` if a checkpoint may contain a wrong state, because the members' state hashes
+    /// have differed since. A new checkpoint must not reuse its files.
+    pub(super) fn is_in_doubt(&self, checkpoint: &Manifest) -> bool {
+        checkpoint.last_index() < self.view().outvoted_at
     }
 }

@@ -1,13 +1,13 @@
 //! Uploads a snapshot as a checkpoint. The snapshot is split into chunks, and only the chunks that
 //! the backup lacks are uploaded. The manifest, which lists the chunks, is written last.
 //!
-//! A deposed leader may still be deleting old chunks, and its requests may arrive hours late. Those
-//! deletions must never hit a chunk that a newer checkpoint uses.
+//! **Invariant:** checkpoint n uses only chunks of checkpoint n - 2, and chunks that were uploaded
+//! under the number n. Only one leader can create the manifest with that number. This has two
+//! consequences:
 //!
-//! **Invariant:** checkpoint n + 1 uses only chunks of checkpoint n, and chunks that were uploaded
-//! under the number n + 1. Only one leader can create the manifest with that number. Once a
-//! checkpoint has stopped using a chunk, no later checkpoint needs it, so any leader may delete it
-//! at any time after the older checkpoints have expired.
+//! - Consecutive checkpoints never share a chunk, so one bad object cannot make both unusable.
+//! - Once a checkpoint has stopped using a chunk, no later checkpoint needs it. A deposed leader's
+//!   deletions therefore do no harm, even if they arrive hours late.
 //!
 //! # Example
 //!
@@ -16,11 +16,13 @@
 //! ```text
 //! checkpoint   data   chunks       uploaded
 //! 1            a b    1-a  1-b     1-a  1-b
-//! 2            a c    1-a  2-c     2-c
-//! 3            a b    1-a  3-b     3-b
+//! 2            a b    2-a  2-b     2-a  2-b
+//! 3            a c    1-a  3-c     3-c
+//! 4            a c    2-a  4-c     4-c
+//! 5            a b    1-a  5-b     5-b
 //! ```
 //!
-//! Checkpoint 3 uploads `b` again, although `1-b` may still exist. Checkpoint 2 does not use `1-b`,
+//! Checkpoint 5 uploads `b` again, although `1-b` may still exist. Checkpoint 3 does not use `1-b`,
 //! so a request to delete that chunk may already be in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,12 +36,12 @@ use raftwright_core::Index;
 use raftwright_log::{ChosenFile, ListedFile, SnapshotReader};
 use raftwright_server::replica::{BackupView, decode_configuration};
 
-use super::audit::Inventory;
+use super::inventory::Inventory;
 use super::reuse::choose_reused;
-use super::{Leader, Upload};
+use super::{Member, Upload};
+use crate::Error;
 use crate::names::{CheckpointNumber, ChunkId};
 use crate::objects::{ChunkRef, FileRef, Manifest, StateHash};
-use crate::{Error, Target};
 
 /// Maximum number of concurrent chunk uploads.
 const UPLOADS: usize = 4;
@@ -51,25 +53,27 @@ struct NewCheckpoint<'a> {
     index: Index,
     /// The chunks that exist in the backup target and may be used without an upload, by hash.
     usable: BTreeMap<u128, ChunkId>,
-    /// The chunks that the previous checkpoint uses.
+    /// The chunks of the checkpoint that this one builds on.
     inherited: BTreeSet<ChunkId>,
-    /// The files of the previous checkpoint whose chunks all exist in the backup target.
+    /// The files of that checkpoint whose chunks are all usable.
     earlier_files: Vec<&'a FileRef>,
 }
 
 impl<'a> NewCheckpoint<'a> {
-    /// Prepares the checkpoint that follows the newest one in `inventory`.
-    fn after(inventory: &'a Inventory, index: Index) -> Self {
-        let number = inventory.checkpoints.last().map_or(1, |last| last.0.saturating_add(1));
-        let number = CheckpointNumber(number);
-        let earlier = inventory.newest_manifest();
+    /// Prepares the checkpoint `number`, which builds on `earlier`. `chunks` are the chunks that
+    /// exist in the backup target and are not known to be corrupt.
+    fn new(
+        number: CheckpointNumber,
+        index: Index,
+        earlier: Option<&'a Manifest>,
+        chunks: &BTreeSet<ChunkId>,
+    ) -> Self {
         let inherited: BTreeSet<ChunkId> =
             earlier.iter().flat_map(|it| it.chunks()).map(ChunkRef::id).collect();
         // Chunks that already have the new number were left by an interrupted attempt.
         let is_usable = |id: &&ChunkId| id.checkpoint == number || inherited.contains(id);
-        let usable = inventory.chunks.iter().filter(is_usable).map(|id| (id.hash, *id)).collect();
-        let is_whole =
-            |file: &&FileRef| file.chunks.iter().all(|it| inventory.chunks.contains(&it.id()));
+        let usable = chunks.iter().filter(is_usable).map(|id| (id.hash, *id)).collect();
+        let is_whole = |file: &&FileRef| file.chunks.iter().all(|it| chunks.contains(&it.id()));
         let earlier_files = earlier.iter().flat_map(|it| &it.files).filter(is_whole).collect();
         Self { number, index, usable, inherited, earlier_files }
     }
@@ -80,14 +84,11 @@ impl<'a> NewCheckpoint<'a> {
     }
 }
 
-impl<L: Leader, T: Target> Upload<'_, L, T> {
+impl<M: Member> Upload<'_, M> {
     /// Uploads a checkpoint of the current state. If another leader creates the checkpoint with the
     /// same number first, that leader's checkpoint is kept.
     pub(super) async fn upload_checkpoint(&self, inventory: &Inventory) -> Result<(), Error> {
         let from = self.view().applied;
-        if inventory.newest_manifest().is_some_and(|newest| newest.last_index() > from) {
-            return Err(Error::Local("another leader is writing this backup".into()));
-        }
         // If the target currently fails to accept entries, do not waste a snapshot and a hash on
         // it.
         if let Some(error) = &self.progress.borrow().entries_error {
@@ -109,8 +110,12 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
     /// Uploads a snapshot that includes the index `from`, followed by its manifest.
     async fn upload_snapshot(&self, inventory: &Inventory, from: Index) -> Result<(), Error> {
         let (view, reader) = self.open_snapshot(from).await?;
-        let mut new = NewCheckpoint::after(inventory, view.snapshot.index);
-        if inventory.newest_manifest().is_some_and(|it| self.is_in_doubt(it.last_index())) {
+        let number = inventory.next_number()?;
+        let earlier = inventory.manifest(number.0.saturating_sub(2));
+        let earlier = earlier.filter(|earlier| !self.needs_fresh_chunks(earlier));
+        let chunks = self.without_bad_chunks(&inventory.chunks);
+        let mut new = NewCheckpoint::new(number, view.snapshot.index, earlier, &chunks);
+        if earlier.is_some_and(|earlier| self.is_in_doubt(earlier)) {
             new.earlier_files.clear();
         }
         self.report(|progress| progress.uploading = Some((0, reader.info().bytes)));
@@ -122,9 +127,7 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
                 self.wait_for(|view| view.hashed.filter(|(index, _)| *index >= new.index)).await;
             // A restore can verify the hash only if the backup contains the entries up to the
             // hashed index.
-            if index > new.index {
-                self.must_reach.set(index);
-            }
+            self.must_reach.update(|known| known.max(index));
             hash.map(|hash| StateHash { index: index.0, hash })
         };
         let (manifest, hash) = join(self.upload_contents(&new, reader), hash).await;
@@ -134,26 +137,33 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             date_ms: view.date_ms,
             revision: view.revision,
             hash,
+            writer: self.writer.get(),
+            replaces: view.state.current.as_ref().and_then(|current| current.replaces),
+            base_time_ms: earlier.map_or(view.time_ms, |earlier| earlier.base_time_ms),
             ..manifest?
         };
         assert!(
             manifest.chunks().all(|chunk| new.may_use(chunk.id())),
-            "a checkpoint may use only its own chunks and those of the previous checkpoint"
+            "a checkpoint may use only its own chunks and those of the checkpoint before last"
         );
-        self.folder.create(&new.number, &[&manifest.encode_to_vec()]).await
+        self.catalog.borrow_mut().attempted = number;
+        self.folder.create(&number, &[&manifest.encode_to_vec()]).await?;
+        self.catalog.borrow_mut().highest = number;
+        Ok(())
     }
 
     /// Waits for a snapshot that includes the index `from`, and opens it. Also returns a view of
     /// the member from shortly after the snapshot was taken.
     async fn open_snapshot(&self, from: Index) -> Result<(BackupView, SnapshotReader), Error> {
         loop {
-            let view = self.wait_for(|view| (view.snapshot.index >= from).then_some(view)).await;
-            let error = match self.leader.snapshots().open(view.snapshot) {
+            let view =
+                self.wait_for(|view| (view.snapshot.index >= from).then(|| view.clone())).await;
+            let error = match self.member.snapshots().open(view.snapshot) {
                 Ok(reader) => return Ok((view, reader)),
                 Err(error) => error,
             };
             // A newer snapshot may just have replaced this one. If so, try again.
-            self.leader.sleep(self.settings.poll_ms()).await;
+            self.member.sleep(self.settings.poll_ms()).await;
             if self.view().snapshot == view.snapshot {
                 return Err(Error::cannot("open the snapshot")(error));
             }
@@ -269,11 +279,11 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             Some(id) => {
                 // Yield, so that a long run of reused chunks does not delay the upload of log
                 // entries.
-                self.leader.sleep(0).await;
+                self.member.sleep(0).await;
                 id
             }
             None => {
-                let id = ChunkId { checkpoint: new.number, hash };
+                let id = ChunkId { checkpoint: new.number, hash, writer: self.writer.get() };
                 self.folder.create(&id, &[&chunk]).await?;
                 id
             }

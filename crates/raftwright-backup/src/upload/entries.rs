@@ -3,47 +3,55 @@
 //! Objects are uploaded one at a time and in order, so a leader that crashes at any moment leaves
 //! no gap in the uploaded log.
 
-use prost::Message;
-use raftwright_core::{Index, LogId};
-use raftwright_log::{Chunk, Entry, ReadError};
-use raftwright_protocol::payload::time_of;
-use raftwright_server::replica::BackupView;
+use std::pin::pin;
 
-use super::{Leader, Upload};
+use futures_util::future::select;
+use prost::Message;
+use raftwright_core::Index;
+use raftwright_log::{Chunk, ReadError};
+use raftwright_protocol::payload::time_of;
+use raftwright_server::replica::{BackupNeeds, BackupView};
+
+use super::inventory::{Inventory, LogObject, LogStatus};
+use super::{Member, Upload};
+use crate::Error;
 use crate::names::EntryRange;
 use crate::objects::LogHeader;
-use crate::{Error, Target, or_unusable};
 
 /// Maximum size of a log object, as a multiple of the chunk size. Unlike chunks, log objects are
 /// not uploaded concurrently.
 const CHUNKS_PER_OBJECT: u64 = 4;
 
-/// The result of comparing the log in the backup with this member's log.
-pub(super) enum History {
-    Same,
-    /// The logs differ, because the whole cluster was reset to an earlier state or has discarded
-    /// committed entries.
-    Diverged,
-    /// The member's log no longer contains the entry that is needed for the comparison.
-    Unknown,
-}
+/// Entries that change nothing, such as lease keep-alives, are uploaded once there are this many.
+/// Otherwise the log would outgrow what the member retains, and the next change would follow a gap.
+const IDLE_ENTRIES_MAX: u64 = 50_000;
 
-fn date_of(entry: &Entry) -> Option<u64> {
-    time_of(entry.kind, &entry.payload).map(|time| time.date_ms)
-}
+/// How long a former leader tries to upload the last entries of its term, in retry pauses.
+const LAST_UPLOAD_PAUSES: u64 = 2;
 
-impl<L: Leader, T: Target> Upload<'_, L, T> {
+impl<M: Member> Upload<'_, M> {
+    /// Continues the uploaded log where the earlier leaders have left it.
+    pub(super) fn resume(&self, inventory: &Inventory) {
+        let catalog = &mut *self.catalog.borrow_mut();
+        catalog.is_resumed = true;
+        let end = match inventory.manifests().map(|(_, it)| it.last_index()).min() {
+            Some(start) => catalog.log.last_key_value().map_or(start, |(range, _)| range.last),
+            // The audit will upload a checkpoint, which makes earlier entries unnecessary.
+            None => self.view().applied,
+        };
+        self.advance(end);
+    }
+
     /// Uploads new entries once per interval. Returns only if the member has stopped.
     pub(super) async fn upload_entries(&self) {
-        self.change_needs(|needs| needs.log_after = Some(self.uploaded.get()));
         loop {
-            let is_last = self.leader.has_stopped();
-            let began_ms = self.leader.now_ms();
+            let is_last = self.member.has_stopped();
+            let began_ms = self.member.now_ms();
             let view = self.view();
-            // Entries that do not change the state, such as a new leader's first entry, are
-            // uploaded only with the next real change. An idle cluster therefore uploads nothing.
-            let has_work = self.uploaded.get() < view.last_change.max(self.must_reach.get());
-            let result = if has_work { self.upload_through(view).await } else { Ok(()) };
+            let mut result = Ok(());
+            if self.has_entries_to_upload(&view) {
+                result = self.upload_or_skip(&view).await;
+            }
             self.report(|progress| {
                 // If the previous attempt failed, the target may have lost objects and needs a new
                 // audit.
@@ -58,45 +66,98 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
                 return;
             }
             let next_ms = began_ms + self.settings.interval_ms;
-            if !self.leader.has_stopped() {
-                self.leader.sleep(next_ms.saturating_sub(self.leader.now_ms())).await;
+            if !self.member.has_stopped() {
+                self.member.sleep(next_ms.saturating_sub(self.member.now_ms())).await;
             }
         }
     }
 
-    /// Uploads all remaining entries up to `view.applied`.
-    async fn upload_through(&self, view: BackupView) -> Result<(), Error> {
-        self.await_durable(view.applied).await;
-        while self.uploaded.get() < view.applied {
+    /// Uploads what this member has applied in a term that has just ended.
+    ///
+    /// The next leader would upload the same entries, but there may be none: if all members are
+    /// stopped together, the leader hands over to a member that is stopping too.
+    pub(super) async fn upload_rest_of_term(&self) {
+        let view = self.view();
+        let is_same_backup = self.member.state().is_some_and(|state| state.id() == self.id);
+        if !is_same_backup || !self.catalog.borrow().is_resumed {
+            return;
+        }
+        if self.uploaded.get() >= view.last_change {
+            return;
+        }
+        let end_ms = self.member.now_ms() + LAST_UPLOAD_PAUSES * self.settings.retry_ms();
+        let give_up = async {
+            while self.member.now_ms() < end_ms {
+                self.member.sleep(self.settings.poll_ms()).await;
+            }
+        };
+        // The result does not matter, because the next leader uploads whatever is missing.
+        select(pin!(self.upload_through(&view, view.applied.min(view.durable))), pin!(give_up))
+            .await;
+        self.member.set_needs(BackupNeeds::default());
+    }
+
+    /// Entries that do not change the state, such as a new leader's first entry, are uploaded only
+    /// with the next real change. An idle cluster therefore uploads nothing.
+    fn has_entries_to_upload(&self, view: &BackupView) -> bool {
+        let uploaded = self.uploaded.get();
+        uploaded < view.last_change.max(self.must_reach.get())
+            || uploaded.0 + IDLE_ENTRIES_MAX <= view.applied.0
+    }
+
+    /// Uploads all remaining entries up to `view.applied`, and skips those that the log has lost.
+    async fn upload_or_skip(&self, view: &BackupView) -> Result<(), Error> {
+        // Until the entries are durable, the log on disk may contain others at their indexes.
+        self.wait_for(|now| (now.durable >= view.applied).then_some(())).await;
+        while !self.upload_through(view, view.applied).await? {
+            self.needs_audit.set(true);
+            let first = self.uploaded.get().next();
+            let checkpoint = self.catalog.borrow().newest_index.min(view.applied);
+            if first <= checkpoint {
+                // Only the older checkpoint needs these entries, and the audit replaces it.
+                self.advance(checkpoint);
+            } else {
+                self.skip(first, view.applied);
+            }
+        }
+        Ok(())
+    }
+
+    /// Uploads the entries up to `end`. Returns `false` if the log no longer has the next entry.
+    async fn upload_through(&self, view: &BackupView, end: Index) -> Result<bool, Error> {
+        while self.uploaded.get() < end {
             let first = self.uploaded.get().next();
             let bytes_max = CHUNKS_PER_OBJECT * self.settings.chunk_bytes;
-            let Some(chunk) = self.read_log(first, view.applied, bytes_max)? else {
-                self.skip(first, view.applied);
-                break;
-            };
+            let Some(chunk) = self.read_log(first, end, bytes_max)? else { return Ok(false) };
             let last = Index(first.0 + chunk.entries.len() as u64 - 1);
             let is_whole = last == view.applied;
+            let time = chunk.entries.iter().rev().find_map(|it| time_of(it.kind, &it.payload));
             let header = LogHeader {
-                date_ms: chunk.entries.iter().rev().find_map(date_of).unwrap_or(view.date_ms),
+                date_ms: time.map_or(view.date_ms, |time| time.date_ms),
+                time_ms: time.map_or(view.time_ms, |time| time.cluster_ms),
                 digest: is_whole.then_some(view.digest),
                 revision: is_whole.then_some(view.revision),
             };
             let header_bytes = header.encode_length_delimited_to_vec();
             let entries = chunk.bytes.iter().map(|bytes| &bytes[..]);
             let body: Vec<&[u8]> = [&header_bytes[..]].into_iter().chain(entries).collect();
-            // If the object already exists, it contains the same entries, because they are
-            // committed.
-            self.folder.create(&EntryRange { first, last }, &body).await?;
+
+            // If an earlier attempt has created the object, it contains the same entries.
+            let range = EntryRange { first, last, writer: self.writer.get() };
+            let object = |status| LogObject { digest: header.digest, status };
+            self.catalog.borrow_mut().log.entry(range).or_insert(object(LogStatus::Attempted));
+            self.folder.create(&range, &body).await?;
+            self.catalog.borrow_mut().log.insert(range, object(LogStatus::Unread));
             self.log_bytes.update(|sum| sum + body.iter().map(|it| it.len() as u64).sum::<u64>());
             self.advance(last);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Reads entries from the member's log. Returns `None` if the first entry is no longer in the
     /// log, or if the log is corrupt there.
     fn read_log(&self, first: Index, last: Index, bytes_max: u64) -> Result<Option<Chunk>, Error> {
-        match self.leader.log().read(first, last, bytes_max) {
+        match self.member.log().read(first, last, bytes_max) {
             Ok(chunk) => Ok(Some(chunk)),
             Err(ReadError::Missing { .. } | ReadError::Corrupt { .. }) => Ok(None),
             Err(error) => Err(Error::cannot("read the log")(error)),
@@ -114,7 +175,6 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
     /// restores work again from the next checkpoint onward.
     fn skip(&self, first: Index, last: Index) {
         self.advance(last);
-        self.unusable_through.set(last);
         self.report(|progress| {
             progress.gap = Some((first, last));
             let why = format!(
@@ -122,38 +182,5 @@ impl<L: Leader, T: Target> Upload<'_, L, T> {
             );
             progress.awaits_checkpoint = Some(why);
         });
-    }
-
-    /// Compares the end of the backup with the member's log.
-    ///
-    /// The comparison uses an entry of `last`, which is the last log object after the newest
-    /// checkpoint. If there is no such object or it is unusable, the comparison uses the term of
-    /// the checkpoint's last entry.
-    pub(super) async fn compare_end(
-        &self,
-        checkpoint: LogId,
-        last: Option<EntryRange>,
-    ) -> Result<History, Error> {
-        let mut backed_up = Vec::new();
-        if let Some(range) = last {
-            match or_unusable(self.folder.entries(range).await)? {
-                Ok((_, entries)) => backed_up = entries,
-                Err(_) => self.unusable_through.set(range.last),
-            }
-        }
-
-        // Prefer an entry with a date. Two diverged clusters can reach the same term, but are very
-        // unlikely to write the same command with the same date.
-        let theirs = backed_up.iter().rfind(|entry| date_of(entry).is_some()).or(backed_up.last());
-        let index = theirs.map_or(checkpoint.index, |entry| entry.index);
-        self.await_durable(index).await;
-        let own = self.read_log(index, index, 1)?.and_then(|mut chunk| chunk.entries.pop());
-        let is_same = match (own, theirs) {
-            (Some(own), Some(theirs)) => own == *theirs,
-            (Some(own), None) => own.term == checkpoint.term,
-            (None, None) if self.view().snapshot == checkpoint => true,
-            (None, _) => return Ok(History::Unknown),
-        };
-        Ok(if is_same { History::Same } else { History::Diverged })
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses which state files of the previous checkpoint the next checkpoint can reuse.
+//! Chooses which state files of an earlier checkpoint a new checkpoint can reuse.
 //!
 //! Each member has different files, and value-log GC keeps rewriting them. Uploading every new file
 //! would therefore repeat most of the data after a leader change or a GC run. Instead, the backup
@@ -34,7 +34,7 @@ const FILE_COST_SHARE: u64 = 4;
 type Costed = (Option<Span>, u64);
 
 /// Chooses the files for a new checkpoint. `offered` are the leader's files, and `earlier` are the
-/// files of the previous checkpoint, which the result refers to as [`ChosenFile::Own`].
+/// files of the checkpoint that it builds on, which the result refers to as [`ChosenFile::Own`].
 pub(super) fn choose_reused(
     offered: &[ListedFile],
     earlier: &[&FileRef],
