@@ -133,6 +133,19 @@ pub struct Gathering {
     pub seen: u64,
     #[prost(message, repeated, tag = "3")]
     pub initial_members: ::prost::alloc::vec::Vec<InitialMember>,
+    #[prost(bool, tag = "4")]
+    pub is_undecided: bool,
+    #[prost(message, optional, tag = "5")]
+    pub restore: ::core::option::Option<RestorePoint>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestorePoint {
+    #[prost(fixed64, tag = "1")]
+    pub backup: u64,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    #[prost(fixed64, tag = "3")]
+    pub digest: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Formed {
@@ -975,4 +988,17 @@ pub struct DialBack {
 pub struct DialledBack {
     #[prost(uint64, tag = "1")]
     pub from: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupReport {
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub config: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(bool, tag = "2")]
+    pub is_plain_text_wanted: bool,
+    #[prost(bool, tag = "3")]
+    pub is_off: bool,
+    #[prost(uint64, optional, tag = "4")]
+    pub passed_ms: ::core::option::Option<u64>,
+    #[prost(bool, tag = "5")]
+    pub has_failed: bool,
 }

@@ -4,6 +4,7 @@
 //! - [`wire`] encodes all messages as frames.
 //! - [`hello`] implements the handshake, which decides whether a connection is allowed.
 //! - [`client_core`] contains the client's logic: sessions, retries and failover between servers.
+//! - [`backup`] is the replicated state of the continuous backup.
 //! - [`report`] defines the status and diagnostics that a server reports about itself.
 //! - [`health`] decides from those reports whether a cluster is healthy.
 //!
@@ -12,6 +13,7 @@
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
 pub mod address;
+pub mod backup;
 pub mod client_core;
 mod error_source;
 mod fill;

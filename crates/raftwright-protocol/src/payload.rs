@@ -32,13 +32,15 @@
 //!
 //! # Other entries
 //!
-//! A time entry contains only the cluster time and the wall-clock time. A backup nonce is a single
-//! u64. A verification result and [member metadata](crate::member_data) are JSON.
+//! A time entry contains only the cluster time and the wall-clock time. A backup entry is the
+//! cluster time (u64), followed by a [`BackupChange`] as protobuf. A verification result and
+//! [member metadata](crate::member_data) are JSON.
 
 use bytes::{Buf, Bytes};
 use raftwright_core::Membership;
 use raftwright_log::Kind;
 
+use crate::backup::BackupChange;
 use crate::format::FormatChange;
 use crate::member_data::{DataByMember, decode_member_data};
 use crate::users::{AdminCommand, UserId};
@@ -178,8 +180,13 @@ pub enum Payload {
     Verification(Box<Verification>),
     /// Replaces the recorded metadata of these members.
     MemberData(DataByMember),
-    /// Changes the ID of the cluster's continuous backup.
-    BackupNonce(u64),
+    /// Changes the replicated state of the continuous backup.
+    Backup {
+        /// The change.
+        change: Box<BackupChange>,
+        /// The cluster time in milliseconds.
+        time_ms: u64,
+    },
 }
 
 impl Payload {
@@ -220,9 +227,9 @@ impl Payload {
             Kind::MEMBER_DATA => decode_member_data(payload)
                 .map(Self::MemberData)
                 .ok_or_else(|| "member metadata with an unrecognized layout".into()),
-            Kind::BACKUP_NONCE => <[u8; 8]>::try_from(&payload[..])
-                .map(|bytes| Self::BackupNonce(u64::from_le_bytes(bytes)))
-                .map_err(|_| "a backup nonce with an unrecognized layout".into()),
+            Kind::BACKUP => BackupChange::decode(payload)
+                .map(|(change, time_ms)| Self::Backup { change: Box::new(change), time_ms })
+                .ok_or_else(|| "a backup entry with an unrecognized layout".into()),
             Kind(other) => Err(format!("an entry of kind {other}")),
         }
     }

@@ -717,4 +717,8 @@ impl Maintenance for Store {
     fn reclaim(&mut self) -> bool {
         self.map.free_slice(self.storage.held_after.0.load(Ordering::Relaxed))
     }
+
+    fn is_keep_alive(command: &Bytes) -> bool {
+        Command::is_renewal(command)
+    }
 }

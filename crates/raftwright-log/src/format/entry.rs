@@ -51,8 +51,8 @@ impl Kind {
     pub const VERIFICATION: Self = Self(10);
     /// Data that members have published, such as their names.
     pub const MEMBER_DATA: Self = Self(11);
-    /// Random number from which the ID of the cluster's backup is derived.
-    pub const BACKUP_NONCE: Self = Self(12);
+    /// Change of the continuous backup's replicated state.
+    pub const BACKUP: Self = Self(12);
     /// Command with an idempotency key.
     pub const KEYED_COMMAND: Self = Self(13);
     /// Idempotency key of a command that the leader rejected, with the reason.

@@ -164,8 +164,8 @@ pub enum TailKind {
     Verification,
     /// Metadata that members have published.
     MemberData,
-    /// A change of the continuous backup's ID.
-    BackupNonce,
+    /// A change of the continuous backup's replicated state.
+    Backup,
     /// A kind that was introduced by a newer version.
     #[serde(other)]
     Other,

@@ -91,6 +91,18 @@ pub enum ProblemKind {
     NotApplied,
     /// The leader cannot write the continuous backup, or the backup lags too far behind.
     Backup,
+    /// The member's backup settings differ from the cluster's configuration.
+    BackupSettings,
+    /// The member could not write the backup if it became the leader.
+    BackupTakeover,
+    /// The members' backup settings cannot become the cluster's configuration.
+    BackupRefused,
+    /// The backup has no point that is known to be restorable, or that point is too old.
+    BackupUnverified,
+    /// The leader is replacing objects of the backup that are missing or corrupt.
+    BackupRepair,
+    /// The backup works but needs attention, for example because of an object of another cluster.
+    BackupWarning,
     /// The state machine cannot produce a snapshot that it can also restore. For an in-memory state
     /// machine, this means that the log keeps growing.
     SnapshotFailed,
@@ -271,9 +283,7 @@ pub(super) fn find_problems(status: &NodeStatus, election_timeout: u64) -> Vec<M
     if let Some(error) = &stats.snapshot_error {
         add(ProblemKind::SnapshotFailed, "snapshot failed", error);
     }
-    if let Some((summary, details)) = stats.backup.as_ref().and_then(BackupStatus::problem) {
-        add(ProblemKind::Backup, &summary, &details);
-    }
+    problems.extend(stats.backup.iter().flat_map(BackupStatus::problems));
     problems.extend(find_certificate_problems(stats));
     problems.extend(find_lack_of_progress(status));
     problems.extend(stats.files.as_ref().and_then(FilesStatus::problem));

@@ -183,7 +183,8 @@ pub struct Stats {
     /// Why the certificate files will not work for new connections or after a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_error: Option<String>,
-    /// Status of the continuous backup, or `None` if this server has no backup target.
+    /// Status of the continuous backup, or `None` if neither the cluster nor this server has a
+    /// backup target.
     pub backup: Option<BackupStatus>,
     /// Why the last snapshot failed, if the state machine caused the failure.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -208,12 +209,14 @@ pub const DISK_FREE_LOW: u64 = 256 * 1024 * 1024;
 
 /// Adds the runtime's metrics to a server's status. If the server is a member, also fills in its
 /// list of problems. `election_timeout` is in milliseconds.
-pub fn complete_status(status: &mut NodeStatus, stats: Stats, election_timeout: u64) {
+pub fn complete_status(status: &mut NodeStatus, mut stats: Stats, election_timeout: u64) {
     // The replica has already set these fields, so keep them.
     let usage = std::mem::take(&mut status.stats.usage);
     let snapshot_error = status.stats.snapshot_error.take();
     let Stats { cluster_time_ms, files, .. } = *status.stats;
-    *status.stats = Stats { usage, files, cluster_time_ms, snapshot_error, ..stats };
+    let backup = status.stats.backup.take();
+    let backup = backup.map(|backup| backup.with_upload(stats.backup.take().unwrap_or_default()));
+    *status.stats = Stats { usage, files, cluster_time_ms, snapshot_error, backup, ..stats };
     if status.membership_state == MembershipState::Member {
         status.stats.problems = find_problems(status, election_timeout);
     }

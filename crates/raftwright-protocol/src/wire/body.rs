@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::frame::{EncodedFrame, Kind, REPORT_BYTES_MAX, RawFrame};
 use super::pb::{self};
-use super::{Frame, WireError, client, message, peer, refused, snapshot};
+use super::{Frame, WireError, backup, client, message, peer, refused, snapshot};
 use crate::address::Address;
 
 /// Maximum length of an address in bytes.
@@ -173,6 +173,7 @@ impl RawFrame {
             Kind::DialledBack => Frame::DialledBack {
                 from: fields.node_id(fields.decode::<pb::DialledBack>(body)?.from)?,
             },
+            Kind::BackupReport => Frame::BackupReport(backup::decode_report(fields, body)?.into()),
             Kind::Ping => Frame::Ping { nonce: fields.decode::<pb::Ping>(body)?.nonce },
             Kind::Pong => {
                 let pb::Ping { nonce, date_ms } = fields.decode(body)?;
@@ -223,6 +224,7 @@ impl Frame {
             Self::ForwardReply { .. } => Kind::ForwardReply,
             Self::DialBack => Kind::DialBack,
             Self::DialledBack { .. } => Kind::DialledBack,
+            Self::BackupReport(_) => Kind::BackupReport,
             Self::Ping { .. } => Kind::Ping,
             Self::Pong { .. } => Kind::Pong,
             Self::SnapshotOffer { .. } => Kind::SnapshotOffer,
@@ -258,6 +260,7 @@ impl Frame {
             }
             Self::DialBack => seal(kind, &pb::DialBack {}),
             Self::DialledBack { from } => seal(kind, &pb::DialledBack { from: from.0 }),
+            Self::BackupReport(report) => seal(kind, &pb::BackupReport::from(report.as_ref())),
             Self::Ping { nonce } => seal(kind, &pb::Ping { nonce: *nonce, date_ms: 0 }),
             Self::Pong { nonce, date_ms } => {
                 seal(kind, &pb::Ping { nonce: *nonce, date_ms: *date_ms })

@@ -80,6 +80,8 @@ pub enum Kind {
     DialBack = 17,
     /// The first frame on a connection that was opened in response to `DialBack`.
     DialledBack = 18,
+    /// A member's backup settings, and whether it could take over the backup.
+    BackupReport = 19,
 }
 
 /// A received frame whose checksum has been verified, but whose body has not been decoded yet. The

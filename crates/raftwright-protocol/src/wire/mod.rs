@@ -27,6 +27,7 @@
 //! allocated, checksums are verified before anything is decoded, and every field is validated
 //! before it is converted to one of this crate's types.
 
+mod backup;
 mod body;
 mod change;
 mod client;
@@ -50,6 +51,7 @@ use bytes::Bytes;
 use raftwright_core::{AppendEntries, EntryMeta, Index, LogId, Message, NodeId, Term};
 use raftwright_log::SnapshotInfo;
 
+use crate::backup::BackupReport;
 use crate::bootstrap::{InitialMember, Report};
 use crate::hello::{Hello, HelloRefused, Welcome};
 use crate::request::{Reply, Request};
@@ -183,6 +185,8 @@ pub enum Frame {
         /// The sender's node ID.
         from: NodeId,
     },
+    /// A member's backup settings, and whether it could take over the backup.
+    BackupReport(Box<BackupReport>),
     /// Checks that the other end is alive.
     Ping {
         /// A value that the pong repeats.

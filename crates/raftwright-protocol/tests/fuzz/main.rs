@@ -257,7 +257,7 @@ fn entry_payload() {
                 }
                 Payload::Verification(_) => "verification",
                 Payload::MemberData(_) => "data of members",
-                Payload::BackupNonce(_) => "nonce for the backup",
+                Payload::Backup { .. } => "change of the backup",
                 Payload::Format(change) => {
                     assert_eq!(payload, change.encode());
                     "format"

@@ -9,7 +9,10 @@ use raftwright_core::{
     RequestId, RequestVote, Term, VoteRefusal, VoteResponse,
 };
 use raftwright_log::SnapshotInfo;
-use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
+use raftwright_protocol::backup::{BackupConfig, BackupReport, CheckResult, LocalBackup};
+use raftwright_protocol::bootstrap::{
+    AddressUse, Formed, InitialMember, InitialState, Report, View,
+};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, StateAtRefusal,
 };
@@ -163,7 +166,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     }
     let list = BTreeMap::from([(":9991".into(), Some(1)), (":9992".into(), None)]);
     let views = [
-        View::Gathering { revision: 2, seen: 1, initial_members: list },
+        View::Gathering { revision: 2, seen: 1, initial_members: list, state: InitialState::Empty },
         View::Formed(
             Formed { cluster: 0xc1, initial_members: initial_members() },
             AddressUse { is_taken: true, at: Index(7) },
@@ -185,6 +188,16 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     frames.push(("admit", Frame::Admit(admit)));
     frames.push(("dial back", Frame::DialBack));
     frames.push(("dialled back", Frame::DialledBack { from: NodeId(2) }));
+    let (target, key) = ("s3://backups/shop".into(), "0b".into());
+    let config = BackupConfig { target, key, retention_ms: 60_000, interval_ms: 1000 };
+    let on = LocalBackup::On { config, is_plain_text_wanted: true };
+    for (name, local, check) in [
+        ("backup on", on, CheckResult::Passed { age_ms: 0 }),
+        ("backup off", LocalBackup::Off, CheckResult::Failed),
+        ("backup unset", LocalBackup::Unset, CheckResult::Pending),
+    ] {
+        frames.push((name, Frame::BackupReport(Box::new(BackupReport { local, check }))));
+    }
     frames
 }
 
@@ -435,6 +448,7 @@ fn status() -> NodeStatus {
         diverged_at: None,
         state_differs_at: None,
         awaits_init: false,
+        awaits_backup: None,
         claims: vec![fill!(AddressClaim {
             address: ":9990".into(),
             cluster: 0xc2,

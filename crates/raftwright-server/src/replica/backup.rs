@@ -8,40 +8,41 @@
 //! - keep the log entries that are not uploaded yet,
 //! - write a snapshot,
 //! - hash the state, or
-//! - commit a *nonce*, a number that identifies the backup together with the cluster ID.
+//! - commit a change of the replicated [`BackupState`], such as a new verified point.
 //!
 //! Clients take priority over the backup. For example, if the disk fills up, the leader compacts
 //! its log even though the uploader still needs the entries.
 
-use bytes::Bytes;
+use std::sync::Arc;
+
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::Answer;
+use raftwright_protocol::backup::{BackupChange, BackupState};
+use raftwright_protocol::payload::Payload;
 
 use super::proposals::{EntryHeader, QueuedRequest};
-use super::{Origin, Replica};
+use super::{Machine, Origin, Replica};
 use crate::state_machine::Persistence;
 
-/// Placeholder nonce of a restored or recovered cluster that has not committed a real nonce yet.
-///
-/// Two restores from the same file with the same token produce clusters with the same ID. Each
-/// needs its own nonce so that they do not write to the same backup. A newly bootstrapped cluster
-/// has a random ID, and uses the nonce 0.
-pub(super) const AWAITED_NONCE: u64 = u64::MAX;
+/// While a change has been missing from the verified point for this many milliseconds, the leader
+/// records the cluster time in the log at this interval.
+const TIME_ENTRY_MS: u64 = 5000;
 
 /// The leader's state as the backup uploader sees it.
 ///
-/// A view exists only after the leader has applied all entries from earlier terms.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A view exists only after the leader has applied all entries from earlier terms, and only if
+/// the cluster has a backup configuration that this leader may upload to.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupView {
     /// Term of this leader.
     pub term: Term,
-    /// Number that identifies the backup together with the cluster ID. `None` until a restored
-    /// cluster has committed a nonce.
-    pub nonce: Option<u64>,
+    /// The replicated state of the backup after the last applied entry.
+    pub state: Arc<BackupState>,
     /// Index of the last applied entry.
     pub applied: Index,
-    /// Index of the last entry that may have changed the state machine or the users.
+    /// Index of the last entry that may have changed the state machine or the users. Lease
+    /// keep-alives and backup entries do not count, except for the entry that turned the backup on.
     pub last_change: Index,
     /// Digest of the log up to the last applied entry.
     pub digest: u64,
@@ -66,7 +67,7 @@ pub struct BackupView {
 }
 
 /// What the backup uploader asks the leader to do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupNeeds {
     /// Term of the leader that the uploader works for. The needs are ignored in any other term.
     pub term: Term,
@@ -77,8 +78,8 @@ pub struct BackupNeeds {
     pub snapshot_from: Option<Index>,
     /// Hash the state at this index or later.
     pub hash_from: Option<Index>,
-    /// Commit this nonce. Its highest bit must not be set.
-    pub nonce: Option<u64>,
+    /// Commit this change, unless the state already [reflects](BackupState::reflects) it.
+    pub change: Option<BackupChange>,
 }
 
 /// Tracks what the replica is doing on behalf of the backup uploader.
@@ -93,6 +94,8 @@ pub(super) struct BackupService {
     hashing: Option<(u64, Index)>,
     /// Result of the last hash request, for [`BackupView::hashed`].
     hashed: Option<(Index, Option<u64>)>,
+    /// The earliest time of the next entry that records the cluster time.
+    next_time_entry_at: Time,
 }
 
 impl BackupService {
@@ -118,7 +121,7 @@ impl Replica {
         }
         Some(BackupView {
             term: self.raft.term(),
-            nonce: Some(self.machine.backup_nonce).filter(|nonce| *nonce != AWAITED_NONCE),
+            state: self.backup_state(),
             applied: self.machine.applied(),
             last_change: self.machine.changed_at,
             digest: self.machine.digest().value,
@@ -133,21 +136,32 @@ impl Replica {
         })
     }
 
+    /// Returns the replicated state of the backup after the last applied entry.
+    #[must_use]
+    pub fn backup_state(&self) -> Arc<BackupState> {
+        Arc::clone(&self.machine.backup)
+    }
+
     /// Sets the uploader's needs, replacing the previous ones.
     pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
         self.begin_call(now);
         self.backup.needs = needs;
     }
 
-    fn uploads_backup(&self) -> bool {
+    /// Returns `true` if this member is a leader that knows the current state of the backup.
+    pub(super) fn leads_backup(&self) -> bool {
         self.raft.is_leader() && self.is_current() && !self.has_stopped_applying()
     }
 
-    /// Returns the uploader's needs, or no needs if they are from another term or this member no
+    fn uploads_backup(&self) -> bool {
+        self.backup_duty.may_upload(self.raft.term()) && self.leads_backup()
+    }
+
+    /// Returns the uploader's needs, or `None` if they are from another term or this member no
     /// longer uploads.
-    fn backup_needs(&self) -> BackupNeeds {
+    fn backup_needs(&self) -> Option<&BackupNeeds> {
         let is_valid = self.backup.needs.term == self.raft.term() && self.uploads_backup();
-        if is_valid { self.backup.needs } else { BackupNeeds::default() }
+        is_valid.then_some(&self.backup.needs)
     }
 
     /// Returns `true` if free disk space is below twice the level at which this member rejects
@@ -164,7 +178,12 @@ impl Replica {
         let log_bytes = self.snapshots.log_bytes;
         let bytes_max =
             (self.limits.snapshots.log_bytes_max / 2).min(self.disk_budget().log_for_backup);
-        let log_after = self.backup_needs().log_after?;
+        let log_after = match self.backup_needs() {
+            Some(needs) => needs.log_after?,
+            // A leader that is not uploading yet may still start, or be elected again.
+            None if self.leads_backup() => Index(self.machine.backup.verified?.index),
+            None => return None,
+        };
         let is_affordable = log_bytes <= bytes_max && !self.lacks_space_for_backup();
         is_affordable.then_some(log_after)
     }
@@ -172,7 +191,7 @@ impl Replica {
     /// Starts the work that the uploader has asked for, and frees the log entries and snapshots
     /// that it no longer needs.
     pub(super) fn serve_backup(&mut self, now: Time) {
-        let needs = self.backup_needs();
+        let needs = self.backup_needs().cloned().unwrap_or_default();
         if let Some(index) = needs.snapshot_from
             && self.snapshot_to_send().index < index
         {
@@ -183,11 +202,10 @@ impl Replica {
         {
             self.hash_for_backup(now);
         }
-        if let Some(nonce) = needs.nonce
-            && nonce != self.machine.backup_nonce
-        {
-            self.propose_nonce(now, nonce);
+        if let Some(change) = &needs.change {
+            self.propose_backup_change(now, change);
         }
+        self.record_time_for_backup(now);
 
         // Catch up on a log compaction that was limited for the uploader's sake.
         let newest = self.snapshots.newest;
@@ -221,20 +239,83 @@ impl Replica {
         }
     }
 
-    fn propose_nonce(&mut self, now: Time, nonce: u64) {
+    /// Appends a time entry if the verified point is falling behind in an idle cluster. After a
+    /// restart of all members, the cluster time continues from the last entry, so the age of the
+    /// verified point would otherwise start again at zero.
+    fn record_time_for_backup(&mut self, now: Time) {
+        let is_due = self.machine.backup.unverified_since_ms.is_some()
+            && self.clock.cluster_time() >= self.machine.time.saturating_add(TIME_ENTRY_MS)
+            && now >= self.backup.next_time_entry_at;
+        if is_due && self.idle_machine().is_some() && self.accepts_entries() {
+            self.backup.next_time_entry_at = now + TIME_ENTRY_MS;
+            self.queue_time_entry();
+        }
+    }
+
+    /// Proposes `change`, unless the state already reflects it.
+    pub(super) fn propose_backup_change(&mut self, now: Time, change: &BackupChange) {
         // Wait for the leader's previous proposal to be applied, because it may already contain
-        // this nonce.
+        // this change.
         let is_ready = self.machine.applied() >= self.own_command_at;
-        if !is_ready || !self.accepts_entries() {
+        if !is_ready || self.machine.backup.reflects(change) || !self.accepts_entries() {
             return;
         }
+        // A later time than the settled one could expire a lease whose renewal is still queued.
+        let payload = change.encode(self.clock.settled_cluster_time());
         self.proposals.queue(QueuedRequest {
             origin: Origin::NOBODY,
-            kind: Kind::BACKUP_NONCE,
-            header: EntryHeader::new(None, &[nonce]),
-            command: Bytes::new(),
+            kind: Kind::BACKUP,
+            header: EntryHeader::new(None, &[]),
+            command: payload.into(),
         });
         self.propose_queued_requests(now);
         self.own_command_at = self.raft.last_log_id().index;
+    }
+}
+
+impl Machine {
+    /// Updates the state of the backup for the entry `at`, which is about to be applied.
+    pub(super) fn note_entry_for_backup(&mut self, at: LogId, payload: &Payload) {
+        if self.backup.config.is_none() {
+            return;
+        }
+        let change_ms = self.time_of_change(payload);
+        if change_ms.is_some() {
+            self.changed_at = at.index;
+        }
+        if self.backup.is_affected_by(at, change_ms.is_some()) {
+            let time_ms = self.time.max(change_ms.unwrap_or(0));
+            Arc::make_mut(&mut self.backup).note_entry(at, time_ms, change_ms.is_some());
+        }
+    }
+
+    /// Returns the cluster time of an entry if the entry may change the state machine or the users.
+    fn time_of_change(&self, payload: &Payload) -> Option<u64> {
+        match payload {
+            Payload::Command { time, bytes, .. } if !self.apply.is_keep_alive(bytes) => {
+                Some(time.cluster_ms)
+            }
+            Payload::Admin { time, .. } => Some(time.cluster_ms),
+            // These entries change the state if they wake the state machine, for example to expire
+            // another lease.
+            Payload::Command { time, .. } | Payload::Time(time) => {
+                let wake_ms = self.apply.next_wake()?;
+                (wake_ms <= self.time.max(time.cluster_ms)).then_some(time.cluster_ms)
+            }
+            _ => None,
+        }
+    }
+
+    /// Applies the backup entry `at`, which has the cluster time `time_ms`.
+    pub(super) fn apply_backup_change(&mut self, at: LogId, change: BackupChange, time_ms: u64) {
+        self.advance_time(time_ms);
+        let was_on = self.backup.config.is_some();
+        Arc::make_mut(&mut self.backup).apply(change, at, self.time, self.changed_at);
+        if self.backup.config.is_none() {
+            self.changed_at = Index(0);
+        } else if !was_on {
+            // Earlier changes were not tracked, so any earlier entry may have been one.
+            self.changed_at = at.index;
+        }
     }
 }

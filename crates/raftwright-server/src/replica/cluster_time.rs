@@ -269,7 +269,7 @@ impl Replica {
         self.machine.time
     }
 
-    fn queue_time_entry(&mut self) {
+    pub(super) fn queue_time_entry(&mut self) {
         let header = self.clock.wake();
         let command = Bytes::new();
         self.queue_request(QueuedRequest {

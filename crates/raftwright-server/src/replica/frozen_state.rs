@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::{Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_log::{ListedFile, StateFiles};
+use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::member_data::{DataByMember, encode_member_data};
 use raftwright_protocol::wire::{decode_membership, encode_membership, encode_users};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -42,7 +43,8 @@ pub struct FrozenState {
     pub(super) users: Arc<Users>,
     pub(super) member_data: Arc<DataByMember>,
     pub(super) awaits_bump: bool,
-    pub(super) backup_nonce: u64,
+    pub(super) backup: Arc<BackupState>,
+    pub(super) changed_at: Index,
     pub(super) outvoted_at: Index,
     /// Hash of the database commit record from which the cluster was recovered. Set only in the
     /// first snapshot of a recovered cluster.
@@ -82,10 +84,13 @@ pub(super) struct ReplicaStateBody {
     supersedes: Option<u64>,
     #[prost(bytes = "bytes", tag = "21")]
     pub(super) member_data: Bytes,
-    #[prost(fixed64, tag = "22")]
-    pub(super) backup_nonce: u64,
     #[prost(uint64, tag = "23")]
     pub(super) outvoted_at: u64,
+    /// Absent if the cluster has never had a backup.
+    #[prost(message, optional, tag = "24")]
+    pub(super) backup: Option<BackupState>,
+    #[prost(uint64, tag = "25")]
+    pub(super) changed_at: u64,
 }
 
 /// A view of [`ReplicaStateBody`] with only the name of the state machine, so that the name can be
@@ -124,15 +129,15 @@ impl FrozenState {
 
     /// Hashes the state, for comparison with other members. Takes as long as encoding a snapshot.
     ///
-    /// The hash covers everything in a snapshot except the format version and the backup nonce.
+    /// The hash covers everything in a snapshot except the format version.
     ///
     /// # Errors
     /// Returns any error from the state machine.
     pub fn hash(&self) -> io::Result<u64> {
         let mut hasher = Xxh3Default::new();
         // If different releases restore their members from the same backup, the members have the
-        // same state but different format versions and nonces.
-        let body = ReplicaStateBody { format: 0, backup_nonce: 0, ..self.body() };
+        // same state but different format versions.
+        let body = ReplicaStateBody { format: 0, ..self.body() };
         hasher.write_all(&body.encode_to_vec())?;
         self.state.hash(&mut hasher)?;
         Ok(hasher.digest())
@@ -160,7 +165,9 @@ impl FrozenState {
             awaits_bump: self.awaits_bump,
             member_data: encode_member_data(&self.member_data).into(),
             supersedes: self.supersedes,
-            backup_nonce: self.backup_nonce,
+            backup: Some(BackupState::clone(&self.backup))
+                .filter(|it| *it != BackupState::default()),
+            changed_at: self.changed_at.0,
             outvoted_at: self.outvoted_at.0,
         }
     }

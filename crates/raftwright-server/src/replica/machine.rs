@@ -20,16 +20,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftwright_core::{ChangeOutcome, Index, LogId, Membership, RequestId, Snapshot};
 use raftwright_log::{Entry, ListedFile, SnapshotReader, StateFiles};
+use raftwright_protocol::backup::BackupState;
 use raftwright_protocol::format::{FORMAT_NEWEST, FORMAT_OLDEST, FormatChange, commands_version};
 use raftwright_protocol::member_data::{DataByMember, decode_member_data};
-use raftwright_protocol::payload::{CommandKey, EntryTime, Payload, time_of};
+use raftwright_protocol::payload::{CommandKey, EntryTime, Payload};
 use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
 use raftwright_protocol::{Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId};
 
-use super::backup::AWAITED_NONCE;
 use super::commit_record::Database;
 use super::digest;
 use super::frozen_state::{FrozenState, decode_replica_state, invalid_data};
@@ -60,7 +60,8 @@ pub struct Machine {
     pub(super) apply: Box<dyn DynStateMachine>,
     pub(super) sessions: Sessions,
     applied: Index,
-    /// Index of the last entry that may have changed the state machine or the users.
+    /// Index of the last entry that the backup must contain, because it may have changed the state
+    /// machine or the users. Zero while the cluster has no backup.
     pub(super) changed_at: Index,
     /// Index up to which the output lines of entries have already been printed.
     pub(super) shown: Index,
@@ -101,8 +102,8 @@ pub struct Machine {
     /// writes. Reads are rejected until the first leader's entry has bumped the revision. See
     /// [`crate::storage::recovery`].
     pub(super) awaits_bump: bool,
-    /// Number that identifies the continuous backup together with the cluster ID.
-    pub(super) backup_nonce: u64,
+    /// The configuration, the writers and the verified point of the continuous backup.
+    pub(super) backup: Arc<BackupState>,
     /// Index of the last entry that reported a state hash mismatch between a member and the
     /// majority. Backup checkpoints from before this index may contain that member's wrong state.
     pub(super) outvoted_at: Index,
@@ -166,7 +167,7 @@ impl Machine {
             users: Arc::default(),
             member_data: Arc::default(),
             awaits_bump: false,
-            backup_nonce: 0,
+            backup: Arc::default(),
             outvoted_at: Index(0),
             version: 0,
             revision: 0,
@@ -437,7 +438,7 @@ impl Machine {
         self.was_full = other.was_full;
         self.last_usage = Arc::clone(&other.last_usage);
         self.awaits_bump = other.awaits_bump;
-        self.backup_nonce = other.backup_nonce;
+        self.backup = Arc::clone(&other.backup);
         self.outvoted_at = other.outvoted_at;
         self.revision = other.revision;
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
@@ -474,7 +475,8 @@ impl Machine {
             digest: self.digest,
             time: self.time,
             awaits_bump: self.awaits_bump,
-            backup_nonce: self.backup_nonce,
+            backup: Arc::clone(&self.backup),
+            changed_at: self.changed_at,
             outvoted_at: self.outvoted_at,
             users: Arc::clone(&self.users),
             member_data: Arc::clone(&self.member_data),
@@ -517,7 +519,8 @@ impl Machine {
             format: self.newest_format,
             digest: 0,
             awaits_bump: self.revisions_of_new_cluster(revisions) == Revisions::Bump,
-            backup_nonce: AWAITED_NONCE,
+            backup: Arc::new(self.backup.for_new_cluster()),
+            changed_at: Index(0),
             users,
             // The new cluster reuses the member IDs for different servers.
             member_data: Arc::default(),
@@ -588,7 +591,7 @@ impl Machine {
         self.sessions = self.sessions.decode_sessions(sessions).map_err(invalid_data)?;
 
         self.applied = at.index;
-        self.changed_at = at.index;
+        self.changed_at = Index(own.changed_at);
         // The entries that the snapshot covers are never applied here, so they print nothing.
         self.suppress_output_until(at.index);
         self.last_change = last_change;
@@ -598,7 +601,7 @@ impl Machine {
         self.time = own.time;
         self.users = Arc::new(Users::new(users));
         self.awaits_bump = own.awaits_bump;
-        self.backup_nonce = own.backup_nonce;
+        self.backup = Arc::new(own.backup.unwrap_or_default());
         self.outvoted_at = Index(own.outvoted_at);
         self.member_data = Arc::new(member_data);
         self.base = Some(Snapshot { at, membership_index, membership: Arc::new(membership) });
@@ -663,7 +666,9 @@ impl Machine {
     ) -> Result<Option<Answer>, Halt> {
         let at = LogId { term: entry.term, index: entry.index };
         let payload = Payload::decode(entry.kind, &entry.payload);
-        let answer = match payload.map_err(|what| Halt::for_unknown_entry(at, &what))? {
+        let payload = payload.map_err(|what| Halt::for_unknown_entry(at, &what))?;
+        self.note_entry_for_backup(at, &payload);
+        let answer = match payload {
             Payload::Noop => None,
             Payload::Command {
                 session,
@@ -749,8 +754,8 @@ impl Machine {
                 self.apply_member_data(members);
                 None
             }
-            Payload::BackupNonce(nonce) => {
-                self.backup_nonce = nonce;
+            Payload::Backup { change, time_ms } => {
+                self.apply_backup_change(at, *change, time_ms);
                 None
             }
             Payload::Verification(result) => Some(self.apply_verification(at.index, result)),
@@ -759,9 +764,6 @@ impl Machine {
 
         self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
-        if time_of(entry.kind, &entry.payload).is_some() {
-            self.changed_at = entry.index;
-        }
         Ok(answer)
     }
 

@@ -44,6 +44,7 @@ use raftwright_protocol::format::FormatChange;
 use raftwright_protocol::wire::{LogDigest, encode_membership};
 
 use backup::BackupService;
+use backup_duty::BackupDuty;
 use cluster_time::ClusterClock;
 use database_commits::DatabaseCommits;
 use disk_space::DiskSpace;
@@ -64,6 +65,8 @@ use verification::Verifier;
 use crate::state_machine::Persistence;
 
 mod backup;
+mod backup_adoption;
+mod backup_duty;
 mod clients;
 mod cluster_time;
 mod commit_record;
@@ -157,6 +160,8 @@ pub struct Replica {
     file_repair: FileRepair,
     /// Tracks the work done for the uploader of the continuous backup.
     backup: BackupService,
+    /// Decides on the configuration of the backup, and on the member that uploads it.
+    backup_duty: BackupDuty,
     /// Compares the hashes of the members' states.
     verifier: Verifier,
     /// Commit schedule of the state machine's database. `None` if it has no database.
@@ -165,7 +170,7 @@ pub struct Replica {
     /// Index of the first entry of this member's most recent term as leader.
     leads_from: Index,
     /// Index of the last entry that the leader proposed on its own initiative: the first entry of
-    /// its term, a command from the state machine, member data or a backup nonce. The next such
+    /// its term, a command from the state machine, member data or a backup change. The next such
     /// proposal waits until this entry is applied.
     own_command_at: Index,
     /// Whether the last command that the state machine wanted to propose could not be encoded.
@@ -246,6 +251,7 @@ impl Replica {
             file_scheduler,
             file_repair,
             backup: BackupService::default(),
+            backup_duty: BackupDuty::default(),
             verifier: Verifier::new(now),
             limits,
             leads_from: Index(0),
@@ -288,6 +294,7 @@ impl Replica {
         self.wake_state_machine();
         self.continue_verification(now);
         self.continue_repair(now);
+        self.continue_backup_duty(now);
         self.serve_backup(now);
         self.release_log_for_space();
         self.propose_queued_requests(now);
@@ -446,6 +453,7 @@ impl Replica {
     pub fn handle_link(&mut self, now: Time, peer: NodeId, direction: Direction, up: bool) {
         self.begin_call(now);
         self.step_core(now, Input::Link { peer, direction, up });
+        self.backup_duty.note_link(peer, direction, up);
         if direction == Direction::Outbound {
             self.signals.note_link(now, peer, up);
             if up {

@@ -76,6 +76,7 @@ impl Replica {
             stats: Box::new(fill!(Stats {
                 usage,
                 files: self.files_status(),
+                backup: self.backup_status(),
                 cluster_time_ms: self.clock.cluster_time(),
                 snapshot_error: self.snapshots.error.clone(),
             })),
@@ -92,6 +93,7 @@ impl Replica {
             state_differs_at: self.verifier.differs_at,
             lost_entries: self.lost_entries(),
             awaits_init: false,
+            awaits_backup: None,
             claims: Vec::new(),
         })
     }
@@ -244,7 +246,7 @@ fn tail_entry(entry: &Entry) -> TailEntry {
         Kind::TIME => (TailKind::Time, Bytes::new()),
         Kind::FORMAT => (TailKind::Format, Bytes::new()),
         Kind::VERIFICATION => (TailKind::Verification, Bytes::new()),
-        Kind::BACKUP_NONCE => (TailKind::BackupNonce, Bytes::new()),
+        Kind::BACKUP => (TailKind::Backup, backup_text(entry).into()),
         Kind::MEMBER_DATA => (TailKind::MemberData, entry.payload.clone()),
         _ => (TailKind::Session, session_text(entry).into()),
     };
@@ -283,6 +285,14 @@ fn membership_text(entry: &Entry) -> &'static str {
 fn admin_text(entry: &Entry) -> String {
     match Payload::decode(entry.kind, &entry.payload) {
         Ok(Payload::Admin { command, .. }) => command.to_string(),
+        _ => String::new(),
+    }
+}
+
+/// Describes the change in a backup entry.
+fn backup_text(entry: &Entry) -> String {
+    match Payload::decode(entry.kind, &entry.payload) {
+        Ok(Payload::Backup { change, .. }) => change.to_string(),
         _ => String::new(),
     }
 }

@@ -17,6 +17,7 @@
 //! ones.
 
 mod action;
+mod backup_gate;
 pub mod binding;
 pub mod bootstrap;
 mod claims;
@@ -27,6 +28,7 @@ mod member;
 
 use raftwright_core::{Index, Snapshot, Time};
 use raftwright_log::{MemberIdentity, NodeState, RecoveredLog};
+use raftwright_protocol::backup::LocalBackup;
 use raftwright_protocol::credential::{Credential, is_restored};
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Address, MemberData, Reason, Refusal, Reply, Request, UserId};
@@ -37,6 +39,7 @@ use crate::server::binding::ConnectionId;
 
 pub use crate::replica::LOCAL;
 pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
+pub use backup_gate::{BackupJob, BackupResult, Downloaded};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
 pub use member::{LEADER_PRIORITY, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
@@ -76,6 +79,8 @@ pub struct Settings {
     pub is_address_unconfirmed: bool,
     /// Data that this server publishes to the other members in its handshakes.
     pub member_data: MemberData,
+    /// The settings for the continuous backup that this server was started with.
+    pub backup: LocalBackup,
 }
 
 /// Tells a server with an empty data directory how to use its list of initial members.
@@ -98,7 +103,8 @@ pub enum ClusterState {
 pub enum End {
     /// The server was asked to stop. If it was the leader, it has tried to transfer leadership.
     Stopped,
-    /// The server became a member of a cluster.
+    /// The server became a member of a cluster. If it has not stored an identity, it has restored a
+    /// backup, and the runtime must put the [prepared](BackupJob::Prepare) files in place.
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),

@@ -209,6 +209,13 @@ pub trait Maintenance: StateMachine {
     fn reclaim(&mut self) -> bool {
         false
     }
+
+    /// Returns `true` if an encoded command only postpones an expiry, as a lease renewal does. Such
+    /// commands alone cause no uploads to the continuous backup. Must be fast and deterministic.
+    fn is_keep_alive(command: &Bytes) -> bool {
+        let _ = command;
+        false
+    }
 }
 
 /// The set of optional traits that a state machine uses. Start from [`Self::NONE`] and add each
@@ -234,6 +241,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) has_changes: fn(&M, &Bytes, u64) -> bool,
     pub(super) leader_proposal: fn(&M, u64) -> Option<M::Command>,
     pub(super) reclaim: fn(&mut M) -> bool,
+    pub(super) is_keep_alive: fn(&Bytes) -> bool,
     pub(super) use_files: fn(&mut M, StateFiles),
     /// `None` if the state machine has no [`FileStorage`]. Its state is then captured with
     /// [`StateMachine::snapshot`], which does not need the write lock.
@@ -272,6 +280,7 @@ impl<M: StateMachine> Extensions<M> {
         has_changes: |_, _, _| true,
         leader_proposal: |_, _| None,
         reclaim: |_| false,
+        is_keep_alive: |_| false,
         use_files: |_, _| {},
         checkpoint: None,
         restore: |state, from, files| {
@@ -357,7 +366,12 @@ impl<M: StateMachine> Extensions<M> {
     where
         M: Maintenance,
     {
-        Self { leader_proposal: M::leader_proposal, reclaim: M::reclaim, ..self }
+        Self {
+            leader_proposal: M::leader_proposal,
+            reclaim: M::reclaim,
+            is_keep_alive: M::is_keep_alive,
+            ..self
+        }
     }
 
     /// Enables [`FileStorage`].

@@ -82,6 +82,9 @@ pub trait DynStateMachine: Send {
     /// remains.
     fn reclaim(&mut self) -> bool;
 
+    /// Returns `true` if the command only postpones an expiry.
+    fn is_keep_alive(&self, command: &Bytes) -> bool;
+
     /// Returns the revision of the state.
     fn revision(&self) -> u64;
 
@@ -421,6 +424,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
         // readers. If the lock is taken, report that work remains so that the caller tries again.
         let Some(mut state) = self.state.try_write() else { return true };
         M::EXTENSIONS.reclaim(&mut state)
+    }
+
+    fn is_keep_alive(&self, command: &Bytes) -> bool {
+        (M::EXTENSIONS.is_keep_alive)(command)
     }
 
     fn revision(&self) -> u64 {

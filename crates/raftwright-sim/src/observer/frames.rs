@@ -37,7 +37,7 @@ impl Observer {
             Frame::Bootstrap(_) => self.probe(Probe::BootstrapReport),
             Frame::Admit(_) => self.probe(Probe::Admitted),
             Frame::DialledBack { .. } => self.probe(Probe::DialledBack),
-            Frame::Message(_) | Frame::DialBack => {}
+            Frame::Message(_) | Frame::DialBack | Frame::BackupReport(_) => {}
             Frame::Request { request, .. } => self.count_request(request),
             Frame::Reply { reply, .. } => self.count_answer(&reply.answer),
             Frame::Forward { .. } => self.probe(Probe::Forwarded),
@@ -224,6 +224,7 @@ fn describe_frame(frame: &Frame) -> FrameDescription {
         Frame::SnapshotChunk { offset, .. } => (format!("SnapshotChunk {offset}"), true),
         Frame::SnapshotAnswer(answer) => (format!("SnapshotAnswer {answer:?}"), false),
         Frame::DialBack | Frame::DialledBack { .. } => (frame.kind().to_string(), true),
+        Frame::BackupReport(report) => (format!("BackupReport {:?}", report.check), true),
         Frame::Ping { .. } => ("Ping".into(), true),
         Frame::Pong { .. } => ("Pong".into(), true),
     };

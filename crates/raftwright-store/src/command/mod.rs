@@ -132,6 +132,11 @@ impl Command {
         }
     }
 
+    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`]. Does not decode the whole command.
+    pub(crate) fn is_renewal(bytes: &[u8]) -> bool {
+        bytes.starts_with(&[LEASE_FORMAT, 1])
+    }
+
     /// Decodes a command that [`encode_numbers`] has encoded.
     fn decode_numbers(bytes: &Bytes) -> Result<Self, Refusal> {
         let mut reader = Reader::of_format(bytes, LEASE_FORMAT)?;

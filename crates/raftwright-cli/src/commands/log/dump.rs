@@ -277,7 +277,7 @@ fn block_object(block: &InspectedBlock) -> Value {
 fn describe_entry(entry: &InspectedEntry, is_store: bool) -> (&'static str, String, String) {
     let entry = &entry.entry;
     match Payload::decode(entry.kind, &entry.payload) {
-        Ok(Payload::BackupNonce(nonce)) => ("backup_nonce", "-".into(), format!("{nonce:016x}")),
+        Ok(Payload::Backup { change, .. }) => ("backup", "-".into(), change.to_string()),
         Ok(Payload::Noop) => ("noop", "-".into(), String::new()),
         Ok(Payload::Verification(result)) => ("verification", "-".into(), result.to_string()),
         Ok(Payload::MemberData(members)) => {
@@ -428,7 +428,7 @@ fn entry_object(entry: &InspectedEntry, is_store: bool) -> Value {
             put("members", text::format_members(&membership).into());
             output::insert_base64("payload", payload, &mut object);
         }
-        Ok(Payload::BackupNonce(nonce)) => put("backup_nonce", format!("{nonce:016x}").into()),
+        Ok(Payload::Backup { change, .. }) => put("backup", change.to_string().into()),
         Ok(Payload::Noop) => {}
         Ok(Payload::Verification(result)) => put("verification", serde_json::json!(result)),
         Ok(Payload::MemberData(members)) => put("member_data", json!(members)),

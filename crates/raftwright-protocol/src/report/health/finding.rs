@@ -226,6 +226,27 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "correct the certificate files, or add the issuer to the trusted CAs of every member"
         }
         Kind::Backup => "check the backup target, and the backup settings of all members",
+        Kind::BackupSettings => {
+            "restart the member with the cluster's backup settings, or finish the change by \
+             restarting all voters with the new settings"
+        }
+        Kind::BackupTakeover => {
+            "give the member the cluster's --backup and --backup-key, and check its credentials. A \
+             directory must be a volume that all members share"
+        }
+        Kind::BackupRefused => "restart all voters, one at a time, with the same backup settings",
+        Kind::BackupUnverified => {
+            "wait if an upload is making progress. Otherwise check that the leader can write to the \
+             backup target and read from it, and take a snapshot with etcdctl snapshot save"
+        }
+        Kind::BackupRepair => {
+            "keep the cluster running until the repair is done, and find out what deletes or \
+             changes objects in the backup target, such as a lifecycle rule or a failing disk"
+        }
+        Kind::BackupWarning => {
+            "find out what else writes to the backup target, such as a copy of this cluster, and \
+             check the backups with raft backup ls"
+        }
         Kind::Unknown | Kind::BeingReplaced => "check again in a moment",
         Kind::NoCluster | Kind::Removed | Kind::WrongServer => {
             "check the server's address and its data directory"

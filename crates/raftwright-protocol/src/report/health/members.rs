@@ -30,7 +30,6 @@ impl Diagnosis {
                 let problems = status.stats.problems.iter();
                 findings.extend(problems.map(|it| self.assess_problem(server, status, it)));
                 findings.extend(self.find_stale_leader(status));
-                findings.extend(self.find_missing_backup(server, status));
             }
         }
         findings.into_iter().map(|finding| finding.about(&server.address)).collect()
@@ -167,6 +166,10 @@ impl Diagnosis {
             return finding;
         }
 
+        if let Some(why) = &status.awaits_backup {
+            return Finding::new(ProblemKind::NoCluster, "waiting for the backup", why);
+        }
+
         // If an existing cluster claims one of the servers, do not suggest creating a second one.
         let may_init =
             status.awaits_init && !self.servers.iter().filter_map(Server::status).any(is_claimed);
@@ -216,18 +219,6 @@ impl Diagnosis {
             status.term, current.address, current.term
         );
         Some(Finding::new(ProblemKind::StaleLeader, "stale leader", cause))
-    }
-
-    /// Reports a leader that lacks the `--backup` setting that other members have. Only the leader
-    /// writes the backup, so electing such a member silently stops the backup.
-    fn find_missing_backup(&self, server: &Server, status: &NodeStatus) -> Option<Finding> {
-        if !self.is_leader(server) || status.stats.backup.is_some() {
-            return None;
-        }
-        let target = &self.servers.iter().find_map(|it| it.status()?.stats.backup.as_ref())?.target;
-        let cause =
-            format!("no backup: the leader lacks the --backup {target} that other members have");
-        Some(Finding::new(ProblemKind::Backup, "no backup", cause))
     }
 }
 

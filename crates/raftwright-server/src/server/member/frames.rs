@@ -132,6 +132,9 @@ impl Member {
             ) => {
                 self.handle_peer_message(now, from, message)?;
             }
+            (ConnectionKind::Inbound(from), Frame::BackupReport(report)) => {
+                self.replica.receive_backup_report(now, from, *report);
+            }
             (ConnectionKind::Outbound(from), Frame::ForwardReply { id: request, reply }) => {
                 self.replica.handle_forwarded_reply(now, from, request, reply);
             }

@@ -201,7 +201,8 @@ impl Member {
         let mut random = Random::new(seed);
         let formats = Protocols { min: machine.format(), max: settings.newest_format };
         let connections = Connections::new(limits.clients);
-        let replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
+        let mut replica = Replica::new(config, recovered, machine, limits, random.next_u64(), now);
+        replica.set_local_backup(settings.backup.clone());
         let starts = start.earlier_starts;
         let latest = starts[starts.len().saturating_sub(NAMED_MAX)..].to_vec();
         let mut member = Self {
@@ -338,6 +339,7 @@ impl Member {
         while let Some(idle) = self.connections.pop_idle(now) {
             self.drop_connection(now, idle);
         }
+        self.send_backup_reports(now);
         self.notify_removed_peers(now);
         self.handle_moves(now);
         self.connections.set_disk_backlog(self.replica.has_disk_backlog());
@@ -389,6 +391,11 @@ impl Member {
     /// Tells the replica what the uploader of the continuous backup still needs.
     pub fn set_backup_needs(&mut self, now: Time, needs: BackupNeeds) {
         self.replica.set_backup_needs(now, needs);
+    }
+
+    /// See [`Replica::set_backup_check`].
+    pub fn set_backup_check(&mut self, now: Time, result: Result<(), String>) {
+        self.replica.set_backup_check(now, result);
     }
 
     /// Advances the cluster time, for tests. See [`Replica::skip_time_to`].

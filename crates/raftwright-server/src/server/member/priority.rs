@@ -79,7 +79,8 @@ impl Member {
 
     /// Returns the voter with the highest priority, if that priority is higher than this leader's.
     /// A voter qualifies only if it has responded since the last check and has all entries that
-    /// were committed at that check.
+    /// were committed at that check. A voter that cannot write the backup would give leadership
+    /// back, so it does not qualify.
     fn preferred_voter(&self) -> Option<NodeId> {
         let priority = |id| -> u32 {
             self.published.get(id, LEADER_PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -90,6 +91,7 @@ impl Member {
             .filter(|peer| peer.answered >= Some(checked_at) && peer.match_index >= commit_index)
             .map(|peer| peer.id)
             .filter(|id| self.members().voters.contains(id) && priority(*id) > priority(self.me.id))
+            .filter(|id| !self.replica.would_stop_backup(*id))
             .max_by_key(|id| priority(*id))
     }
 }

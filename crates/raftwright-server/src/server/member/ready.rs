@@ -199,6 +199,15 @@ impl Member {
         }
     }
 
+    /// Sends this member's backup report to the peers that do not have the latest one.
+    pub(super) fn send_backup_reports(&mut self, now: Time) {
+        while let Some((peer, report)) = self.replica.take_backup_report(now) {
+            if let Some(id) = self.connections.outbound(peer) {
+                self.push(id, &Frame::BackupReport(Box::new(report)));
+            }
+        }
+    }
+
     /// Sends a reply to the client that made the request, or to the member that forwarded it.
     fn send_reply(&mut self, now: Time, origin: Origin, mut reply: Reply) {
         if (origin.connection, origin.request) == (LOCAL, INTERNAL_REQUEST) {

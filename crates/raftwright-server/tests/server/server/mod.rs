@@ -1,12 +1,14 @@
 //! Tests a server's decisions without sockets: connection attempts and backoff, joining a cluster,
 //! removal, and disk space.
 
+mod backup;
 mod clusters;
 mod dial_back;
 mod init;
 mod invitations;
 mod member_data;
 mod net;
+mod restore;
 mod turns;
 mod verification;
 

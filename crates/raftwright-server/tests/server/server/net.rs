@@ -46,6 +46,7 @@ pub fn settings(address: &str, cluster: &[&str]) -> Settings {
         newest_format: FORMAT_NEWEST,
         is_address_unconfirmed: false,
         member_data: Default::default(),
+        backup: Default::default(),
     }
 }
 

@@ -137,7 +137,7 @@ impl Cluster {
     }
 }
 
-fn open(directory: &TempDir, me: MemberIdentity) -> DataDir {
+pub(super) fn open(directory: &TempDir, me: MemberIdentity) -> DataDir {
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let holder = LockHolder { pid: 1, address: me.address.clone() };
     let new = NewIdentity { incarnation: me.incarnation, private_key: None, state_machine: None };

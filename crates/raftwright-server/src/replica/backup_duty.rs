@@ -1,0 +1,344 @@
+//! Keeps the continuous backup with a member that can write it.
+//!
+//! Each member regularly runs a *takeover check*, which tests its access to the cluster's backup.
+//! It reports the result and its own backup settings to all other members, so that a new leader
+//! already has all reports. From the reports, the leader decides:
+//!
+//! - whether to commit another configuration (see `backup_adoption.rs`),
+//! - whether it may upload. If its check fails where another voter's passes, it probably sees the
+//!   wrong bucket or an unshared directory, and must not start a second copy there.
+//! - whether to transfer leadership to a voter that can upload.
+//!
+//! # Example
+//!
+//! ```text
+//!  0 s  n2's check passes.
+//! 10 s  The check of the leader n1 begins to fail.
+//! 15 s  n1 stays the leader, because the target may have been down for everybody since 0 s.
+//! 60 s  n2's check passes again. The fault is therefore n1's, and n1 transfers leadership to n2.
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftwright_core::{Direction, Index, Input, NodeId, Term, Time};
+use raftwright_protocol::backup::{
+    BackupChange, BackupConfig, BackupReport, CheckResult, LocalBackup,
+};
+use raftwright_protocol::fill;
+use raftwright_protocol::report::backup::BackupStatus;
+
+use super::Replica;
+use super::backup_adoption::{Adoption, Voter, decide};
+
+/// Interval in milliseconds at which the leader revises its decisions if no report arrives.
+const ROUND_MS: u64 = 100;
+
+/// How long a leader waits for missing reports, and for its own check to pass, in milliseconds.
+const PATIENCE_MS: u64 = 5000;
+
+/// Maximum interval between two attempts to transfer leadership, in milliseconds. The interval
+/// doubles after each attempt, because a transfer that fails delays clients.
+const RETRY_MS_MAX: u64 = 600_000;
+
+/// The backup settings and takeover checks of all members, and the leader's conclusions from them.
+#[derive(Debug, Default)]
+pub(super) struct BackupDuty {
+    own: Candidate,
+    /// Why this member's latest check failed.
+    error: String,
+    /// The cluster's configuration, to which `own.check` refers.
+    config: Option<BackupConfig>,
+    /// The latest report of each peer that is connected to this member.
+    peers: BTreeMap<NodeId, Candidate>,
+    /// The connected peers that have yet to be sent this member's latest report.
+    uninformed: BTreeSet<NodeId>,
+    /// `None` unless this member is the leader.
+    leading: Option<Leading>,
+    next_round_at: Time,
+}
+
+/// One member's ability to write the backup.
+#[derive(Debug, Default)]
+struct Candidate {
+    local: LocalBackup,
+    check: Check,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Check {
+    #[default]
+    Pending,
+    /// The latest check passed at this time.
+    Passed(Time),
+    /// The checks have been failing since this time.
+    Failing(Time),
+}
+
+/// The leader's state for one term and one backup target.
+#[derive(Debug, Default)]
+struct Leading {
+    term: Term,
+    since: Time,
+    /// Whether this member's check was passing at any time after `since`.
+    has_passed: bool,
+    may_upload: bool,
+    /// Since when and why the members' settings are not being adopted.
+    refusal: Option<(Time, String)>,
+    /// The time and the commit index of the previous round.
+    last_round: (Time, Index),
+    /// The time of the last attempt to transfer leadership, and the pause after it in milliseconds.
+    attempt: Option<(Time, u64)>,
+}
+
+impl Candidate {
+    /// Returns the time of the member's latest check, if the member can upload to `config`.
+    fn passed_at(&self, config: &BackupConfig) -> Option<Time> {
+        let Check::Passed(at) = self.check else { return None };
+        self.local.obstacle(config).is_none().then_some(at)
+    }
+
+    fn awaits_check(&self, config: &BackupConfig) -> bool {
+        self.check == Check::Pending && self.local.obstacle(config).is_none()
+    }
+}
+
+impl BackupDuty {
+    /// Records that a connection to or from `peer` was established or closed. A report is valid only
+    /// for the connection that it was sent on, because the peer may restart with other settings.
+    pub(super) fn note_link(&mut self, peer: NodeId, direction: Direction, up: bool) {
+        if direction == Direction::Inbound {
+            self.peers.remove(&peer);
+        } else if up {
+            self.uninformed.insert(peer);
+        } else {
+            self.uninformed.remove(&peer);
+        }
+    }
+
+    /// Returns `true` if this member has decided, as the leader of `term`, that it may upload.
+    pub(super) fn may_upload(&self, term: Term) -> bool {
+        self.leading.as_ref().is_some_and(|leading| leading.term == term && leading.may_upload)
+    }
+
+    /// Returns `true` if any member is known to have backup settings. Otherwise no reports are sent.
+    fn is_wanted(&self) -> bool {
+        self.own.local != LocalBackup::Unset || !self.peers.is_empty()
+    }
+}
+
+impl Replica {
+    /// Sets the backup settings that this member was started with.
+    pub fn set_local_backup(&mut self, local: LocalBackup) {
+        self.backup_duty.own.local = local;
+    }
+
+    /// Records the result of a takeover check of the cluster's current backup target.
+    pub fn set_backup_check(&mut self, now: Time, result: Result<(), String>) {
+        self.begin_call(now);
+        self.follow_backup_config();
+        let duty = &mut self.backup_duty;
+        duty.own.check = match (&result, duty.own.check) {
+            (Ok(()), _) => Check::Passed(now),
+            (Err(_), Check::Failing(since)) => Check::Failing(since),
+            (Err(_), _) => Check::Failing(now),
+        };
+        duty.error = result.err().unwrap_or_default();
+        duty.uninformed.clone_from(&self.peers.linked);
+        duty.next_round_at = now;
+    }
+
+    /// Handles a report that the member `from` has sent.
+    pub fn receive_backup_report(&mut self, now: Time, from: NodeId, report: BackupReport) {
+        self.begin_call(now);
+        let check = match report.check {
+            CheckResult::Pending => Check::Pending,
+            CheckResult::Passed { age_ms } => Check::Passed(Time(now.0.saturating_sub(age_ms))),
+            CheckResult::Failed => Check::Failing(now),
+        };
+        self.backup_duty.peers.insert(from, Candidate { local: report.local, check });
+        self.backup_duty.next_round_at = now;
+    }
+
+    /// Returns a peer and the report to send to it. Call this after each step until it returns
+    /// `None`.
+    pub fn take_backup_report(&mut self, now: Time) -> Option<(NodeId, BackupReport)> {
+        let duty = &mut self.backup_duty;
+        if !duty.is_wanted() {
+            return None;
+        }
+        let peer = duty.uninformed.pop_first()?;
+        let check = match duty.own.check {
+            Check::Pending => CheckResult::Pending,
+            Check::Passed(at) => CheckResult::Passed { age_ms: now - at },
+            Check::Failing(_) => CheckResult::Failed,
+        };
+        Some((peer, BackupReport { local: duty.own.local.clone(), check }))
+    }
+
+    /// Returns `true` if the backup would stop if `peer` replaced this member as the leader.
+    pub(crate) fn would_stop_backup(&self, peer: NodeId) -> bool {
+        let duty = &self.backup_duty;
+        let Some(config) = &duty.config else { return false };
+        let passes = |candidate: &Candidate| candidate.passed_at(config).is_some();
+        !duty.peers.get(&peer).is_some_and(passes)
+            && (passes(&duty.own) || duty.peers.values().any(passes))
+    }
+
+    /// Returns the part of the backup's status that does not come from the uploader.
+    pub(super) fn backup_status(&self) -> Option<BackupStatus> {
+        let (state, duty) = (&self.machine.backup, &self.backup_duty);
+        let leading = duty.leading.as_ref().filter(|_| self.leads_backup());
+        // A rolling restart passes through settings that cannot be adopted, but only briefly.
+        let refusal = leading.and_then(|leading| {
+            let (since, why) = leading.refusal.as_ref()?;
+            (leading.last_round.0 - *since >= PATIENCE_MS).then(|| why.clone())
+        });
+        if state.config.is_none() && duty.own.local.config().is_none() && refusal.is_none() {
+            return None;
+        }
+        let obstacle = state.config.as_ref().map(|config| match duty.own.local.obstacle(config) {
+            Some(obstacle) => obstacle.to_owned(),
+            None => duty.error.clone(),
+        });
+        Some(fill!(BackupStatus {
+            is_leader: leading.is_some(),
+            takeover_error: obstacle.unwrap_or_default(),
+            refusal: refusal.unwrap_or_default(),
+            ..BackupStatus::new(state, &duty.own.local, self.clock.cluster_time())
+        }))
+    }
+
+    /// Revises the leader's decisions about the backup, if that is due.
+    pub(super) fn continue_backup_duty(&mut self, now: Time) {
+        self.follow_backup_config();
+        let term = self.raft.term();
+        let is_leading = self.leads_backup() && self.backup_duty.is_wanted();
+        let duty = &mut self.backup_duty;
+        duty.leading.take_if(|leading| !is_leading || leading.term != term);
+        if !is_leading || (duty.leading.is_some() && now < duty.next_round_at) {
+            return;
+        }
+        duty.next_round_at = now + ROUND_MS;
+        let new =
+            || Leading { term, since: now, last_round: (now, Index(0)), ..Leading::default() };
+        let mut leading = duty.leading.take().unwrap_or_else(new);
+
+        let is_early = now - leading.since < PATIENCE_MS;
+        let voters = self.backup_voters();
+        let adoption = decide(&self.machine.backup, self.membership(), &voters, is_early);
+        let refused_since = leading.refusal.take().map_or(now, |(since, _)| since);
+        leading.may_upload = false;
+        match adoption {
+            Adoption::Adopt(config) => {
+                self.propose_backup_change(now, &BackupChange::Configure(config));
+            }
+            Adoption::Keep => self.assign_upload(now, &mut leading),
+            Adoption::Refuse(why) => {
+                leading.refusal = Some((refused_since, why));
+                self.assign_upload(now, &mut leading);
+            }
+        }
+        leading.last_round = (now, self.raft.commit_index());
+        self.backup_duty.leading = Some(leading);
+    }
+
+    /// Forgets the result of this member's check if the cluster now has another target or key.
+    fn follow_backup_config(&mut self) {
+        let (duty, config) = (&mut self.backup_duty, &self.machine.backup.config);
+        if duty.config == *config {
+            return;
+        }
+        let both = duty.config.as_ref().zip(config.as_ref());
+        if !both.is_some_and(|(old, new)| old.has_same_place(new)) {
+            duty.own.check = Check::Pending;
+            duty.error.clear();
+            duty.leading = None;
+            duty.uninformed.clone_from(&self.peers.linked);
+        }
+        duty.config.clone_from(config);
+    }
+
+    fn backup_candidate(&self, id: NodeId) -> Option<&Candidate> {
+        let duty = &self.backup_duty;
+        if id == self.raft.id() { Some(&duty.own) } else { duty.peers.get(&id) }
+    }
+
+    /// Returns the voters, including the old voters of a joint configuration.
+    fn backup_voters(&self) -> Vec<Voter<'_>> {
+        let membership = self.membership();
+        let votes = |id: &NodeId| {
+            membership.voters.contains(id)
+                || membership.old_voters.as_ref().is_some_and(|old| old.contains(id))
+        };
+        let voter = |id: NodeId| Voter {
+            id,
+            is_connected: self.peers.is_linked(id),
+            local: self.backup_candidate(id).map(|candidate| &candidate.local),
+        };
+        membership.members.keys().copied().filter(votes).map(voter).collect()
+    }
+
+    /// Decides whether this leader may upload, and transfers leadership if another voter should.
+    fn assign_upload(&mut self, now: Time, leading: &mut Leading) {
+        let own = &self.backup_duty.own;
+        let Some(config) = &self.backup_duty.config else { return };
+        let voters = || self.membership().voters.iter().map(|id| self.backup_candidate(*id));
+        let is_early = now - leading.since < PATIENCE_MS;
+        leading.has_passed |= own.passed_at(config).is_some();
+
+        // If no voter's check passes, the fault is with the target, which only an upload can repair.
+        let is_anybody_better = voters().flatten().any(|voter| voter.passed_at(config).is_some());
+        let awaits_checks = is_early
+            && self.machine.backup.current.is_some()
+            && voters().any(|voter| voter.is_none_or(|voter| voter.awaits_check(config)));
+        // All voters may have been restarted with this leader's target. They may even be a copy of
+        // the cluster, which must not write to the target of the original.
+        let awaits_settings = is_early
+            && own.local.config().is_some_and(|local| !local.has_same_place(config))
+            && voters().any(|voter| voter.is_none());
+        leading.may_upload = own.local.obstacle(config).is_none()
+            && !awaits_settings
+            && (leading.has_passed || !(is_anybody_better || awaits_checks));
+
+        let Some(successor) = self.backup_successor(now, leading, config) else { return };
+        let pause_ms = leading.attempt.map_or(PATIENCE_MS, |(_, pause_ms)| pause_ms);
+        leading.attempt = Some((now, RETRY_MS_MAX.min(2 * pause_ms)));
+        self.ready.warning = Some(format!(
+            "this leader cannot write the backup, so it transfers leadership to {}",
+            self.address_of(successor).unwrap_or_default()
+        ));
+        self.step_core(now, Input::TransferLeadership { to: Some(successor) });
+    }
+
+    /// Returns the voter to which leadership should be transferred now for the sake of the backup.
+    fn backup_successor(
+        &self,
+        now: Time,
+        leading: &Leading,
+        config: &BackupConfig,
+    ) -> Option<NodeId> {
+        let failed_at = match self.backup_duty.own.check {
+            _ if !leading.has_passed => None,
+            Check::Failing(since) => Some(since),
+            Check::Passed(_) | Check::Pending => return None,
+        };
+        let is_due = now - failed_at.unwrap_or(leading.since) >= PATIENCE_MS
+            && leading.attempt.is_none_or(|(at, pause_ms)| now - at >= pause_ms);
+        if !is_due || self.raft.handing_over().is_some() {
+            return None;
+        }
+
+        let (round_at, commit_index) = leading.last_round;
+        let peers = self.raft.status().peers.into_iter();
+        let keeping_up = peers
+            .filter(|peer| peer.answered >= Some(round_at) && peer.match_index >= commit_index);
+        // A voter without disk space would give leadership back.
+        let suitable = keeping_up.map(|peer| peer.id).filter(|id| {
+            self.membership().voters.contains(id)
+                && !self.space.lacks(*id, self.log_bytes_to_admit(0), &self.raft)
+        });
+        let passed_at = |id| Some((self.backup_candidate(id)?.passed_at(config)?, id));
+        let (at, successor) = suitable.filter_map(passed_at).max()?;
+        (Some(at) > failed_at).then_some(successor)
+    }
+}

@@ -1,0 +1,370 @@
+//! Tests how members agree on the backup's configuration, and on the member that uploads. The tests
+//! play the uploader.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use raftwright_core::NodeId;
+use raftwright_log::MemberIdentity;
+use raftwright_protocol::backup::{
+    BackupChange, BackupConfig, BackupStart, LocalBackup, VerifiedPoint,
+};
+use raftwright_protocol::report::backup::BackupStatus;
+use raftwright_protocol::verification::Verdict;
+use raftwright_protocol::{Answer, MemberData, Request};
+use raftwright_server::replica::{BackupNeeds, BackupView, Limits};
+use raftwright_server::server::{LEADER_PRIORITY, Member, Settings};
+use raftwright_server::{Entry, Extensions, Hosted, Maintenance, Snapshot, StateMachine};
+use tempfile::TempDir;
+
+use super::init::ask;
+use super::net::{Net, T, settings};
+use super::verification::open;
+use super::{LIST, identity};
+
+/// A state machine without data, for which the command `renew` is a keep-alive.
+struct Leases;
+
+impl StateMachine for Leases {
+    const NAME: &str = "echo";
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.with_maintenance();
+    type Command = Bytes;
+    type Response = ();
+
+    fn apply(&mut self, _: Entry<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn snapshot(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(Bytes::new()))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Maintenance for Leases {
+    fn is_keep_alive(command: &Bytes) -> bool {
+        command == "renew"
+    }
+}
+
+/// Parses settings: `-`, `off`, `TARGET`, `TARGET/KEY` or `TARGET/none`.
+fn local(text: &str) -> LocalBackup {
+    let (target, key) = text.split_once('/').unwrap_or((text, ""));
+    let is_plain_text_wanted = key == "none";
+    let key = if is_plain_text_wanted { "" } else { key }.into();
+    let config = BackupConfig { target: target.into(), key, retention_ms: 9, interval_ms: 1000 };
+    match text {
+        "-" => LocalBackup::Unset,
+        "off" => LocalBackup::Off,
+        _ => LocalBackup::On { config, is_plain_text_wanted },
+    }
+}
+
+/// Three members, which the tests name by their position.
+struct Cluster {
+    net: Net,
+    directories: [TempDir; 3],
+    /// The data that the next restarted member publishes.
+    member_data: MemberData,
+}
+
+impl Cluster {
+    fn start(locals: [&str; 3]) -> Self {
+        let directories = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
+        let mut cluster = Self { net: Net::default(), directories, member_data: MemberData::new() };
+        cluster.restart_all(locals);
+        cluster
+    }
+
+    /// Starts three members whose checks pass, with a verified backup that the first one writes.
+    fn with_backup() -> Self {
+        let mut cluster = Self::start(["a/k"; 3]);
+        cluster.lead(0);
+        (0..3).for_each(|at| cluster.check(at, true));
+        cluster.commit(BackupChange::Start(BackupStart { id: 7, ..BackupStart::default() }));
+        cluster.commit(BackupChange::AddWriter { id: 7, tag: 1 });
+        cluster.verify();
+        cluster
+    }
+
+    fn launch(&mut self, at: usize, text: &str) {
+        let (address, id) = (LIST[at], at as u64 + 1);
+        self.net.kill(address);
+        let me = MemberIdentity {
+            incarnation: id.into(),
+            id: NodeId(id),
+            address: address.into(),
+            ..identity(&LIST)
+        };
+        let (backup, member_data) = (local(text), std::mem::take(&mut self.member_data));
+        let settings = Settings { backup, member_data, ..settings(address, &LIST) };
+        let machine = Box::new(Hosted::new(|| Leases));
+        self.net.start_from(
+            open(&self.directories[at], me),
+            settings,
+            (machine, Limits::default()),
+        );
+    }
+
+    fn restart(&mut self, at: usize, text: &str) {
+        self.launch(at, text);
+        self.net.run(4 * T);
+    }
+
+    fn restart_all(&mut self, locals: [&str; 3]) {
+        locals.into_iter().enumerate().for_each(|(at, text)| self.launch(at, text));
+        self.net.run(10 * T);
+    }
+
+    fn member(&mut self, at: usize) -> &mut Member {
+        self.net.servers.get_mut(LIST[at]).and_then(|it| it.member_mut()).expect("a member")
+    }
+
+    fn leader(&self) -> usize {
+        let id = LIST.into_iter().find_map(|address| self.net.leader(address)).expect("a leader");
+        id.0 as usize - 1
+    }
+
+    fn lead(&mut self, at: usize) {
+        let answer = ask(&mut self.net, LIST[at], Request::Transfer { to: Some(LIST[at].into()) });
+        assert!(matches!(answer, Answer::Transferred { .. }), "{answer:?}");
+        self.net.run(T);
+    }
+
+    fn check(&mut self, at: usize, passes: bool) {
+        let now = self.net.now;
+        self.member(at).set_backup_check(now, if passes { Ok(()) } else { Err("denied".into()) });
+        self.net.run(T / 5);
+    }
+
+    fn view(&mut self) -> Option<BackupView> {
+        self.member(self.leader()).replica().backup_view()
+    }
+
+    fn commit(&mut self, change: BackupChange) {
+        let (now, term) = (self.net.now, self.view().expect("a view").term);
+        let needs = BackupNeeds { term, change: Some(change), ..BackupNeeds::default() };
+        self.member(self.leader()).set_backup_needs(now, needs);
+        self.net.run(T);
+    }
+
+    /// Commits a verified point that has all entries.
+    fn verify(&mut self) {
+        let BackupView { applied, time_ms, .. } = self.view().expect("a view");
+        let point = VerifiedPoint { index: applied.0, time_ms, ..VerifiedPoint::default() };
+        self.commit(BackupChange::Verify { id: 7, point: Some(point) });
+    }
+
+    fn write(&mut self, command: &'static str) {
+        let leader = LIST[self.leader()];
+        let Answer::Registered { session } =
+            ask(&mut self.net, leader, Request::Register { one_shot: false })
+        else {
+            panic!("no session")
+        };
+        let write = Request::Write {
+            session,
+            sequence: 1,
+            lowest_unacknowledged: 1,
+            key: None,
+            command: command.into(),
+        };
+        assert!(matches!(ask(&mut self.net, leader, write), Answer::Written { .. }));
+    }
+
+    fn status(&mut self, at: usize) -> BackupStatus {
+        self.member(at).replica().status().stats.backup.unwrap_or_default()
+    }
+
+    /// Returns the cluster's configuration as `TARGET/KEY`, and why the leader refuses another.
+    fn outcome(&mut self) -> (String, String) {
+        self.net.run(6 * T);
+        let BackupStatus { config, refusal, .. } = self.status(self.leader());
+        (config.map(|it| format!("{}/{}", it.target, it.key)).unwrap_or_default(), refusal)
+    }
+}
+
+#[test]
+fn the_first_configuration_needs_a_majority_and_no_forgotten_key() {
+    for (locals, config, refusal) in [
+        (["a", "a", "b"], "a/", ""),
+        (["-", "a/k", "a/k"], "a/k", ""),
+        (["a/k", "a", "a/k"], "a/k", ""),
+        (["-", "-", "off"], "", ""),
+        (["a", "-", "-"], "", "--backup is set on :1"),
+        (["a", "b", "c"], "", "no majority"),
+        (["a/none", "a/none", "a/k"], "", "there is one on :3"),
+    ] {
+        let found = Cluster::start(locals).outcome();
+        let is_expected = found.1.contains(refusal) && found.1.is_empty() == refusal.is_empty();
+        assert!(found.0 == config && is_expected, "{locals:?}: {found:?}");
+    }
+}
+
+#[test]
+fn members_without_settings_send_no_reports() {
+    assert!(!Cluster::start(["-"; 3]).net.said.contains(&"BackupReport".to_owned()));
+}
+
+#[test]
+fn a_change_needs_all_voters() {
+    let mut cluster = Cluster::start(["a/k"; 3]);
+    for (new, before, after) in [("b/k", "a/k", "b/k"), ("b/l", "b/k", "b/l"), ("off", "b/l", "")] {
+        cluster.restart(0, new);
+        cluster.net.kill(":1");
+        cluster.restart(1, new);
+        cluster.restart(2, new);
+        assert_eq!(cluster.outcome().0, before, "the first member may come back with others");
+        cluster.restart(0, "-");
+        assert_eq!(cluster.outcome().0, before);
+        cluster.restart(0, new);
+        assert_eq!(cluster.outcome().0, after);
+    }
+}
+
+#[test]
+fn missing_settings_turn_off_neither_the_backup_nor_its_encryption() {
+    let mut cluster = Cluster::with_backup();
+    for (locals, config, refusal) in [
+        (["-", "-", "-"], "a/k", ""),
+        (["a/none", "a", "a/none"], "a/k", "the key is missing on :2;"),
+        (["off", "off", "off"], "", ""),
+        (["a", "a", "a"], "", "the key is missing on :1, :2 and :3;"),
+        (["a/none", "a/none", "a/none"], "a/", ""),
+    ] {
+        cluster.restart_all(locals);
+        let found = cluster.outcome();
+        assert!(found.0 == config && found.1.contains(refusal), "{locals:?}: {found:?}");
+        assert_eq!(cluster.view().is_some(), config == "a/", "{locals:?}");
+    }
+}
+
+#[test]
+fn a_copy_with_its_own_target_never_sees_the_target_of_the_original() {
+    let mut cluster = Cluster::with_backup();
+    cluster.net.kill(":3");
+    (0..2).for_each(|at| cluster.launch(at, "staging/k"));
+    let mut targets = Vec::new();
+    for step in 0..1000 {
+        // The last member starts after the others have elected a leader.
+        if step == 400 {
+            cluster.launch(2, "staging/k");
+        }
+        let now = cluster.net.now;
+        for at in 0..cluster.net.servers.len() {
+            if step % 100 == 0 {
+                cluster.member(at).set_backup_check(now, Ok(()));
+            }
+            let view = cluster.member(at).replica().backup_view();
+            targets.extend(view.and_then(|view| Some(view.state.config.clone()?.target)));
+        }
+        cluster.net.run(10);
+    }
+    targets.dedup();
+    assert_eq!(targets, ["staging"]);
+}
+
+#[test]
+fn a_new_leader_that_cannot_upload_gets_no_view_and_hands_over() {
+    for text in ["a/k", "-", "off", "a", "a/other"] {
+        let mut cluster = Cluster::with_backup();
+        cluster.restart(2, text);
+        if text == "a/k" {
+            cluster.check(2, false);
+        }
+        cluster.lead(2);
+        cluster.net.run(3 * T);
+        assert_eq!((cluster.leader(), cluster.view()), (2, None), "{text}");
+        assert!(cluster.status(2).failure().is_some() && cluster.status(1).failure().is_none());
+        cluster.net.run(2 * T);
+        assert!(cluster.leader() != 2 && cluster.view().is_some(), "{text}");
+    }
+}
+
+#[test]
+fn a_leader_hands_over_only_to_a_voter_that_passed_after_its_own_failure() {
+    let mut cluster = Cluster::with_backup();
+    cluster.check(0, false);
+    // A reconnection repeats the old result.
+    cluster.net.part(":1", ":2");
+    cluster.net.run(30 * T);
+    assert!(cluster.leader() == 0 && cluster.view().is_some());
+    cluster.check(0, false);
+    cluster.check(2, true);
+    cluster.net.run(T);
+    assert_eq!(cluster.leader(), 2);
+}
+
+#[test]
+fn an_outage_for_all_members_causes_no_transfers() {
+    let mut cluster = Cluster::with_backup();
+    (0..3).for_each(|at| cluster.check(at, false));
+    cluster.lead(1);
+    let term = cluster.view().expect("only an upload can repair an emptied target").term;
+    for _ in 0..10 {
+        (0..3).for_each(|at| cluster.check(at, false));
+        cluster.net.run(3 * T);
+    }
+    assert_eq!(cluster.view().map(|view| view.term), Some(term));
+}
+
+#[test]
+fn a_preferred_leader_must_be_able_to_upload() {
+    let mut cluster = Cluster::with_backup();
+    let term = cluster.view().expect("a view").term;
+    cluster.member_data = [(LEADER_PRIORITY.into(), "9".into())].into();
+    cluster.restart(2, "a/k");
+    cluster.check(2, false);
+    cluster.net.run(30 * T);
+    assert_eq!(cluster.view().map(|view| view.term), Some(term));
+    cluster.check(2, true);
+    cluster.net.run(10 * T);
+    assert_eq!(cluster.leader(), 2);
+}
+
+#[test]
+fn keep_alives_and_the_entries_of_the_leader_are_no_changes() {
+    let mut cluster = Cluster::with_backup();
+    let before = cluster.view().expect("a view").last_change;
+    cluster.write("renew");
+    ask(&mut cluster.net, ":1", Request::Verify);
+    let now = cluster.net.now;
+    cluster.member(0).skip_time_to(now, 100 * T);
+    cluster.net.run(T);
+    cluster.restart(0, "a/k");
+    (0..3).for_each(|at| cluster.check(at, true));
+    assert_eq!(
+        (cluster.view().expect("a view").last_change, cluster.status(2).age_ms),
+        (before, 0)
+    );
+    cluster.write("put");
+    assert!(cluster.view().expect("a view").last_change > before);
+}
+
+#[test]
+fn the_age_grows_on_all_members_and_survives_restarts() {
+    let mut cluster = Cluster::with_backup();
+    let verified = cluster.status(0).verified;
+    cluster.write("put");
+    cluster.net.run(60 * T);
+    assert!((0..3).all(|at| cluster.status(at).age_ms.abs_diff(60 * T) < T));
+
+    // One member restarts from a snapshot, and the others from their logs.
+    ask(&mut cluster.net, ":2", Request::Snapshot);
+    cluster.restart_all(["a/k"; 3]);
+    for at in 0..3 {
+        let status = cluster.status(at);
+        assert!((60 * T..70 * T).contains(&status.age_ms), "{status:?}");
+        assert_eq!(status.verified, verified);
+    }
+
+    cluster.verify();
+    assert!((0..3).all(|at| cluster.status(at).age_ms == 0));
+    let Answer::Verified(result) = ask(&mut cluster.net, ":1", Request::Verify) else {
+        panic!("no comparison")
+    };
+    assert!(result.members.iter().all(|member| member.verdict == Verdict::Agrees), "{result:?}");
+}
