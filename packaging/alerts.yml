@@ -35,7 +35,13 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "No server is writing the backup: there is no leader, or the leader was started without --backup"
+          summary: "No server is writing the backup: there is no leader, or the leader cannot upload; run raft why"
+      - alert: RaftBackupNotVerified
+        expr: max by (job) (raft_backup_verified_age_seconds) > max by (job) (raft_backup_verified_age_limit_seconds)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The changes of the last {{ $value | humanizeDuration }} are not known to be restorable; run raft why"
 
       # These report past events. The cluster may be healthy again.
       - alert: RaftMemberRepaired

@@ -128,15 +128,31 @@ fn add_damage_metrics(status: &NodeStatus, page: &mut MetricsPage) {
 
 fn add_backup_metrics(status: &NodeStatus, page: &mut MetricsPage) {
     let backup = status.stats.backup.as_ref();
-    let help = "Whether a continuous backup target is configured on this server: 1 or 0.";
+    let help = "Whether the cluster or this server has a continuous backup target: 1 or 0.";
     page.gauge("backup_configured", help, u8::from(backup.is_some()));
     let Some(backup) = backup else { return };
     if let Some(lag_ms) = backup.lag_ms {
         let help = "The backup contains all changes older than this. Reported only by the leader.";
         page.gauge("backup_lag_seconds", help, micros_to_seconds(lag_ms * 1000));
     }
-    let help = "Whether the last attempt to write the backup failed: 1 or 0.";
-    page.gauge("backup_failing", help, u8::from(!backup.error.is_empty()));
+    let help = "Whether this server is the leader and cannot write the backup: 1 or 0.";
+    page.gauge("backup_failing", help, u8::from(backup.failure().is_some()));
+    let seconds = |ms: u64| micros_to_seconds(ms.saturating_mul(1000));
+    if backup.config.is_some() {
+        let help = "How long the oldest change that the verified point lacks has been waiting.";
+        page.gauge("backup_verified_age_seconds", help, seconds(backup.age_ms));
+        let help = "The age of the verified point above which a finding is reported.";
+        page.gauge("backup_verified_age_limit_seconds", help, seconds(backup.age_limit_ms()));
+        let point = backup.verified.unwrap_or_default();
+        let help = "Log index of the newest point that is known to be restorable, or 0.";
+        page.gauge("backup_verified_index", help, point.index);
+        page.gauge("backup_verified_revision", "Revision of the verified point.", point.revision);
+        let help = "Date of the verified point, in seconds since the Unix epoch.";
+        page.gauge("backup_verified_timestamp_seconds", help, point.date_ms / 1000);
+    }
+    let help =
+        "Missing or corrupt backup objects that this server has found as the current leader.";
+    page.gauge("backup_bad_objects", help, backup.bad_objects);
     let help = "Number of times that entries were removed from the log before they were uploaded.";
     page.counter("backup_gaps_total", help, backup.gaps);
     let help = "Bytes that were uploaded to the backup, after compression.";

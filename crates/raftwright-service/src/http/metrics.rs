@@ -76,7 +76,8 @@ mod tests {
         status.stats.probes.insert(1, Default::default());
         status.stats.certificate_seconds = Some(1);
         status.stats.files = Some(Default::default());
-        status.stats.backup.get_or_insert_default().lag_ms = Some(1);
+        let backup = status.stats.backup.get_or_insert_default();
+        (backup.lag_ms, backup.config) = (Some(1), Some(Default::default()));
         let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false };
         status.stats.usage = vec![usage("text log"), usage("map")];
         let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))

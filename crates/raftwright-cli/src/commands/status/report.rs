@@ -68,13 +68,16 @@ impl StatusReport {
         Self { store, ..self }
     }
 
-    /// Describes the continuous backup in one line, if the leader writes a backup.
+    /// Describes the continuous backup in one line, if the cluster has one.
     pub(in crate::commands) fn describe_backup(&self) -> Option<String> {
-        let (backup, lag_ms) = self.backup()?;
-        let BackupStatus { target, id, index, .. } = backup;
-        let encrypted = if backup.is_encrypted { ", encrypted" } else { "" };
+        let backup = self.backup()?;
+        let BackupStatus { id, index, .. } = backup;
+        let config = backup.config.as_ref()?;
+        let name = if id.is_empty() { "backup".into() } else { format!("backup {id}") };
+        let encrypted = if config.key.is_empty() { "" } else { ", encrypted" };
+        let append_only = if backup.is_append_only { ", without deletions" } else { "" };
         let state = match &*backup.awaits_checkpoint {
-            _ if !backup.error.is_empty() => "failing".into(),
+            _ if backup.failure().is_some() => "failing".into(),
             "" if *index == 0 => "not checked yet".into(),
             "" => format!(
                 "up to entry {index}, newest checkpoint {}",
@@ -82,16 +85,37 @@ impl StatusReport {
             ),
             why => format!("needs a checkpoint: {why}"),
         };
-        Some(format!(
-            "backup {id} in {target}{encrypted}: {} behind, {state}",
-            format_seconds(lag_ms)
-        ))
+        let upload = match backup.lag_ms {
+            Some(lag_ms) => format!("{} behind, {state}", format_seconds(lag_ms)),
+            None => "no member is uploading".into(),
+        };
+        let verified = match backup.verified {
+            Some(point) => format!(
+                "verified up to entry {} (revision {}, {}), age {}",
+                point.index,
+                point.revision,
+                format_date(point.date_ms),
+                format_seconds(backup.age_ms)
+            ),
+            None => "no verified point".into(),
+        };
+        Some(format!("{name} in {}{encrypted}{append_only}: {upload}; {verified}", config.target))
     }
 
-    /// Returns the status of the leader's continuous backup, and its lag in milliseconds.
-    pub(in crate::commands) fn backup(&self) -> Option<(&BackupStatus, u64)> {
-        let backup = self.diagnosis.leading_server()?.status()?.stats.backup.as_ref()?;
-        Some((backup, backup.lag_ms?))
+    /// Returns the status of the continuous backup according to the leader. If the leader does not
+    /// respond, returns that of the member with the highest applied index.
+    pub(in crate::commands) fn backup(&self) -> Option<&BackupStatus> {
+        let members =
+            self.diagnosis.servers.iter().filter(|it| it.is_member(self.diagnosis.cluster));
+        let newest =
+            || members.filter_map(Server::status).max_by_key(|status| status.applied_index);
+        self.diagnosis
+            .leading_server()
+            .and_then(Server::status)
+            .or_else(newest)?
+            .stats
+            .backup
+            .as_ref()
     }
 
     /// Returns the format version of the cluster, as reported by the member with the highest

@@ -135,7 +135,7 @@ pub(super) fn report_json_line(report: &StatusReport) -> String {
     if let Some(standby) = report.store.object() {
         object["standby"] = standby;
     }
-    if let Some((backup, _)) = report.backup() {
+    if let Some(backup) = report.backup() {
         object["backup"] = json!(backup);
     }
     json_line(object)

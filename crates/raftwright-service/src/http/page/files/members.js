@@ -32,13 +32,16 @@ export function showMembers(state) {
   setText(job, state.job ? `A membership change is in progress: ${state.job}` : "");
 }
 
-/** Only the leader writes the backup. Backup problems appear in the leader's row. */
+/** Problems of the backup appear in the members' rows. */
 function showBackup(backup) {
-  const isWritten = typeof backup?.lag_ms === "number";
-  byId("backup").hidden = !isWritten;
-  if (!isWritten) return;
-  const lag = `${(backup.lag_ms / 1000).toFixed(1)} s behind`;
-  setText(byId("backup"), `The backup in ${backup.target} ${backup.awaits_checkpoint ? `needs a checkpoint, and is ${lag}` : `is ${lag}`}.`);
+  byId("backup").hidden = !backup?.config;
+  if (!backup?.config) return;
+  const seconds = (ms) => `${(ms / 1000).toFixed(1)} s`;
+  let upload = "is not being written";
+  if (typeof backup.lag_ms === "number") upload = `${backup.awaits_checkpoint ? "needs a checkpoint, and " : ""}is ${seconds(backup.lag_ms)} behind`;
+  const lacks = backup.age_ms ? `lacks the changes of the last ${seconds(backup.age_ms)}` : "has every change";
+  const verified = backup.verified ? `Its verified point, revision ${backup.verified.revision}, ${lacks}.` : "It has no verified point.";
+  setText(byId("backup"), `The backup in ${backup.config.target} ${upload}. ${verified}`);
 }
 
 function newRow(address) {
