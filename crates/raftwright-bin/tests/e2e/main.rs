@@ -9,6 +9,8 @@
 
 mod advice;
 mod backup;
+mod backup_settings;
+mod backup_target;
 mod bench;
 mod budget;
 mod changes;
@@ -30,6 +32,8 @@ mod etcd_leases;
 mod etcd_logins;
 mod etcd_members;
 mod etcd_watches;
+mod fake_s3;
+mod first_start;
 mod force_new_cluster;
 mod grpc;
 mod health;
