@@ -15,7 +15,8 @@ use raftwright::client::{Client, ClientOptions};
 use raftwright_testkit::e2e::damage::Block;
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
-    Ca, Cluster, Pidfd, Server, Signal, Tracer, Wire, free_ports, isolate_thread, raft, run, shell,
+    Ca, Cluster, Pidfd, Server, Signal, Tracer, Wire, backup, free_ports, isolate_thread, raft,
+    run, shell,
 };
 
 use super::surfaces;
@@ -39,6 +40,8 @@ pub(super) struct Lab {
     /// The port of the first member's console.
     pub(super) console: u16,
     has_clock_library: bool,
+    /// Environment variables for the servers.
+    backup_settings: Vec<(&'static str, String)>,
     delay_ms: Arc<AtomicU64>,
     markers: u32,
     tracer: Option<Tracer>,
@@ -70,6 +73,7 @@ impl Lab {
             health,
             console,
             has_clock_library: false,
+            backup_settings: Vec::new(),
             delay_ms: Arc::default(),
             markers: 0,
             tracer: None,
@@ -85,6 +89,11 @@ impl Lab {
         let Cluster { servers, test_dir, .. } = &mut self.cluster;
         let mut command = servers[at].command();
         command.gid(FIRST_GROUP + at as u32);
+        if !self.backup_settings.is_empty() {
+            command
+                .envs(self.backup_settings.clone())
+                .current_dir(test_dir.join(&format!("disk-{at}")));
+        }
         if at == VICTIM && self.has_clock_library {
             command.env("LD_PRELOAD", test_dir.join("clock.so"));
             command.env("CLOCK_IS_WRONG", test_dir.join("clock-is-wrong"));
@@ -326,10 +335,32 @@ impl Lab {
         self.start_again(&[VICTIM]);
     }
 
+    /// Gives all members an encrypted backup. The target is the same path for all, but it leads
+    /// through each member's working directory to its own mount of the shared directory, as it would
+    /// on separate machines.
     pub(super) fn add_backup(&mut self) {
-        self.shell("mkdir backup");
-        let target = self.cluster.test_dir.join("backup").display().to_string();
-        self.cluster.servers.iter_mut().for_each(|it| it.add_arguments(&["--backup", &target]));
+        self.shell("mkdir backup && $RAFT backup keygen backup.key");
+        self.shell("for d in disk-*; do mkdir $d/backup && mount --bind backup $d/backup; done");
+        // The short retention makes the members check their access every second.
+        let key = self.cluster.test_dir.join("backup.key").display().to_string();
+        self.backup_settings = vec![
+            ("RAFT_BACKUP", "/proc/self/cwd/backup".into()),
+            ("RAFT_BACKUP_KEY", key),
+            ("RAFT_BACKUP_RETENTION", "4s".into()),
+        ];
+    }
+
+    /// Restarts the victim without the backup settings whose names start with `setting`.
+    pub(super) fn restart_without(&mut self, setting: &str) {
+        let all = self.backup_settings.clone();
+        self.backup_settings.retain(|(name, _)| !name.starts_with(setting));
+        self.restart();
+        self.backup_settings = all;
+    }
+
+    /// Waits until the backup has a verified point.
+    pub(super) fn wait_for_backup(&self) {
+        wait_until("a point is verified", || backup::status(&self.cluster)["verified"].is_object());
     }
 
     pub(super) fn add_certificate(&mut self) {

@@ -170,16 +170,65 @@ const FAULTS: &[Fault] = &[
         ..OUTAGE
     },
     Fault {
-        name: "failing backup",
-        kinds: &["backup"],
+        name: "read-only backup volume",
+        // A leader reports the first kind, until it has transferred leadership.
+        kinds: &["backup", "backup_takeover"],
         prepare: Lab::add_backup,
-        // Only the leader writes the backup.
         inject: |lab| {
-            lab.move_leader(VICTIM);
-            lab.shell("mount --bind -o ro backup backup");
-            lab.write_until_reported("backup");
+            lab.wait_for_backup();
+            lab.shell("mount --bind -o ro backup $DIR/../backup");
         },
-        repair: |lab| lab.shell("umount --lazy backup"),
+        repair: |lab| lab.shell("umount --lazy $DIR/../backup"),
+        ..WARNING
+    },
+    Fault {
+        name: "unshared backup directory",
+        kinds: &["backup_takeover"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            lab.wait_for_backup();
+            lab.kill();
+            lab.shell("umount --lazy $DIR/../backup");
+            lab.restart();
+        },
+        repair: |lab| {
+            lab.kill();
+            lab.shell("mount --bind backup $DIR/../backup");
+            lab.restart();
+        },
+        ..WARNING
+    },
+    Fault {
+        name: "missing backup settings",
+        kinds: &["backup_takeover"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            lab.wait_for_backup();
+            lab.restart_without("RAFT_BACKUP");
+        },
+        repair: Lab::restart,
+        ..WARNING
+    },
+    Fault {
+        name: "missing backup key",
+        kinds: &["backup_takeover"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            lab.wait_for_backup();
+            lab.restart_without("RAFT_BACKUP_KEY");
+        },
+        repair: Lab::restart,
+        ..WARNING
+    },
+    Fault {
+        name: "other backup retention",
+        kinds: &["backup_settings"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            lab.wait_for_backup();
+            lab.restart_without("RAFT_BACKUP_RETENTION");
+        },
+        repair: Lab::restart,
         ..WARNING
     },
     Fault {
