@@ -5,7 +5,7 @@
 //! replays the log entries that follow it. `docs/internals/backup.md` describes the design.
 //!
 //! This crate contains only the logic, and has no async runtime, clock or socket of its own. It
-//! works through two traits: a [`Target`] stores objects, and a [`Leader`] provides the data to
+//! works through two traits: a [`Target`] stores objects, and a [`Member`] provides the data to
 //! back up. The simulator implements both traits, so it can inject a delay, an error or a crash at
 //! every call.
 //!
@@ -16,21 +16,31 @@
 
 #![warn(clippy::disallowed_types, clippy::disallowed_methods)]
 
+mod choose;
+mod dates;
 mod folder;
 mod list;
 mod names;
+mod new_cluster;
 mod objects;
 mod restore;
+mod survey;
+#[cfg(test)]
+mod tests;
 mod upload;
 
 use bytes::Bytes;
 
+pub use choose::{ChoiceError, Standing, choose_backup, list_all};
 pub use list::{BackupSummary, backup_ids, list};
+pub use objects::is_intact;
+pub use new_cluster::{FirstStart, IfBackupExists, plan_first_start};
 pub use restore::{
-    HashComparison, Point, RestoreError, RestoreReport, RestoreRequest, RestoreStep, Restored,
-    Until, restore,
+    HashComparison, LostEntries, Point, RestoreError, RestoreReport, RestoreRequest, RestoreStep,
+    Restored, Until, restore, salvage,
 };
-pub use upload::{Leader, Progress, Settings, upload};
+pub use survey::Fork;
+pub use upload::{Member, Progress, Settings, upload};
 
 /// The backup target: an object store, such as an S3 bucket or a directory, with names of the form
 /// `a/b/c`.
@@ -64,6 +74,13 @@ pub enum Error {
     /// The backup target did not respond or rejected the request. A retry may succeed.
     #[error("{0}")]
     Target(String),
+    /// The backup target does not permit deletions. Nothing was deleted, or only some objects.
+    #[error("{0}")]
+    Forbidden(String),
+    /// The backup target has no room for the object. It may still have room for a checkpoint, which
+    /// lets the retention delete older objects.
+    #[error("{0}")]
+    Full(String),
     /// The object with this name does not exist.
     #[error("the object {0} is missing")]
     Missing(String),

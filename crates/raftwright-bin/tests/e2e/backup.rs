@@ -1,8 +1,7 @@
 //! Tests of the continuous backup to a directory. The tests with S3 are in `system/backup.rs`.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -30,12 +29,20 @@ impl Backed {
         Self { cluster, http }
     }
 
-    /// Starts a member, and waits for its first checkpoint.
+    /// Starts a member, and waits for its first checkpoints.
     fn running() -> Self {
         let mut backed = Self::new(&[]);
         backed.start();
         backed.back_up("first");
+        backed.wait_for_spare();
         backed
+    }
+
+    /// Waits until the backup has two checkpoints, after which it adds only log objects.
+    fn wait_for_spare(&self) {
+        wait_until("both checkpoints are verified", || {
+            status(&self.cluster)["verified"]["has_spare"] == true
+        });
     }
 
     fn start(&mut self) {
@@ -92,6 +99,29 @@ impl Backed {
         messages.take_while(|message| message != "so-far").collect()
     }
 
+    /// Returns the ID of each backup and its state, as `raft backup ls` lists them.
+    fn states(&self) -> Vec<[String; 2]> {
+        let listed = self.json("backup ls target");
+        let backups = listed["backups"].as_array().expect("a list").iter();
+        backups
+            .map(|it| ["id", "state"].map(|key| it[key].as_str().expect("text").into()))
+            .collect()
+    }
+
+    /// Copies a directory within the test directory, without replacing existing files.
+    fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) {
+        let [from, to] =
+            [from.as_ref(), to.as_ref()].map(|it| self.cluster.test_dir.path().join(it));
+        if from.is_dir() {
+            fs::create_dir_all(&to).expect("created");
+            for entry in fs::read_dir(from).expect("listed").flatten() {
+                self.copy(entry.path(), to.join(entry.file_name()));
+            }
+        } else if !to.exists() {
+            fs::copy(from, to).expect("copied");
+        }
+    }
+
     /// Returns the sorted paths of a backup's objects of one kind.
     fn objects(&self, id: &str, kind: &str) -> Vec<PathBuf> {
         let folder = self.cluster.test_dir.join(format!("target/{id}/{kind}"));
@@ -106,6 +136,17 @@ impl Backed {
         let objects = ["checkpoints", "chunks", "log"].map(|kind| self.objects(id, kind)).concat();
         objects.into_iter().map(|path| (path.clone(), fs::read(path).expect("read"))).collect()
     }
+}
+
+fn flip_a_bit(object: &Path) {
+    let mut bytes = fs::read(object).expect("read");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(object, bytes).expect("written");
+}
+
+fn name_of(object: &Path) -> &str {
+    object.file_name().and_then(|name| name.to_str()).expect("a name")
 }
 
 #[test]
@@ -150,8 +191,15 @@ fn a_restore_goes_back_to_a_time_or_a_revision() {
     assert_eq!(backed.get(""), "cold");
     assert!(backed.put("new") > 1_000_000_000, "revisions jump");
 
+    // The new backup supersedes the old one, which still provides the earlier points.
+    let new = backed.back_up("restored");
     backed.destroy();
-    backed.messages_after_restore(&format!("--backup-id {id} --to-revision {warm}"));
+    assert_eq!(backed.states(), [[&*id, "superseded"], [&*new, "current"]]);
+    backed.run("backup verify target").exits(0).says([&new]);
+    backed.run(&format!("backup verify target --backup-id {id}")).exits(0).says(["superseded"]);
+    backed.run(&format!("backup verify target --to-time {time}")).exits(0).says([&id]);
+    backed.restore("--to-index 1").exits(1).says([format!("--backup-id {id}")]);
+    backed.messages_after_restore(&format!("--to-revision {warm}"));
     assert_eq!(backed.get(""), "warm");
 }
 
@@ -161,14 +209,14 @@ fn a_missing_damaged_or_swapped_object_is_named() {
     let [.., id] = ["good", "lost", "later"].map(|message| backed.back_up(message));
     backed.destroy();
     let [.., other, object, _] = &backed.objects(&id, "log")[..] else { panic!("too few") };
-    let name = object.file_name().and_then(|name| name.to_str()).expect("a name");
+    let name = name_of(object);
 
     let mut damaged = fs::read(object).expect("read");
     damaged[20] ^= 1;
     for bytes in [damaged, Vec::new(), fs::read(other).expect("read")] {
         fs::write(object, bytes).expect("written");
         backed.run("backup verify target").exits(7).says([name]);
-        backed.restore("").exits(7).says([name, "--to-index"]);
+        backed.restore("").exits(7).says([name, "--to-index", "--salvage"]);
     }
     fs::remove_file(object).expect("removed");
     backed.run("backup ls target").exits(7).says(["has no object with the entries"]);
@@ -195,6 +243,8 @@ fn no_other_cluster_touches_a_backup() {
         ids.push(backed.back_up("restored"));
         backed.destroy();
     }
+    let setting = format!("start-empty:{},{}", ids[1], ids[2]);
+    backed.cluster.servers[0].add_arguments(&["--if-backup-exists", &setting]);
     backed.start();
     ids.push(backed.back_up("empty"));
     backed.cluster.kill_all();
@@ -208,10 +258,12 @@ fn no_other_cluster_touches_a_backup() {
     assert_eq!(backed.json("backup ls target")["backups"].as_array().map(Vec::len), Some(5));
     let refusal = backed.restore("").exits(2).says(&ids).says(["--backup-id"]);
     assert!(!refusal.err.contains("[1m"), "{refusal:?}");
-    backed.run("backup verify target").exits(0).says(ids.last());
-    // If the newest backup is unusable, verification must not fall back to an older one.
-    backed.objects(&ids[4], "chunks").iter().for_each(|it| fs::remove_file(it).expect("removed"));
-    backed.run("backup verify target").exits(2).says(["no checkpoint", "--backup-id"]);
+    backed.run("backup verify target").exits(2).says(["3 current backups", "--backup-id"]);
+    for id in &ids[1..3] {
+        fs::remove_dir_all(backed.cluster.test_dir.join(format!("target/{id}"))).expect("removed");
+    }
+    // The cluster that started empty has not taken the place of the first one.
+    backed.run("backup verify target").exits(2).says(["2 current backups"]);
     assert_eq!(backed.messages_after_restore(&format!("--backup-id {first}")), ["first"]);
 }
 
@@ -220,19 +272,145 @@ fn no_other_cluster_touches_a_backup() {
 fn a_cluster_that_was_put_back_begins_another_backup() {
     let mut backed = Backed::running();
     backed.cluster.kill_all();
-    let (dir, copy) =
-        (backed.cluster.servers[0].dir().to_owned(), backed.cluster.test_dir.join("copy"));
-    assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().expect("runs").success());
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    backed.copy(&dir, "copy");
     backed.start();
     let original = backed.back_up("original");
     backed.destroy();
-    fs::rename(copy, dir).expect("renamed");
+    fs::rename(backed.cluster.test_dir.join("copy"), dir).expect("renamed");
 
     backed.start();
     assert_ne!(backed.back_up("other"), original);
     backed.destroy();
+    backed.restore("").exits(2).says([&original]);
     let messages = backed.messages_after_restore(&format!("--backup-id {original}"));
     assert_eq!(messages, ["first", "original"]);
+}
+
+/// Each copy writes without seeing the other's objects, as when both upload at the same moment.
+#[test]
+fn a_restore_does_not_choose_between_two_copies_of_a_cluster() {
+    let mut backed = Backed::running();
+    backed.cluster.kill_all();
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    backed.copy(&dir, "copy");
+    backed.copy("target", "common");
+    backed.start();
+    let id = backed.back_up("production");
+    backed.destroy();
+
+    let path = |name| backed.cluster.test_dir.join(name);
+    for (from, to) in [("target", path("production")), ("common", path("target")), ("copy", dir)] {
+        fs::rename(path(from), to).expect("renamed");
+    }
+    backed.start();
+    assert_eq!(backed.back_up("staging"), id);
+    backed.destroy();
+    backed.copy("production", "target");
+
+    for command in ["ls", "verify"] {
+        backed.run(&format!("backup {command} target")).exits(7).says(["two copies"]);
+    }
+    backed.restore("--salvage").exits(7).says(["two copies"]);
+    let refusal = backed.restore("").exits(7).says(["two copies"]).err;
+    let offered = refusal.trim_end().rsplit_once("to use it: ").expect("an offer").1;
+    assert_eq!(backed.messages_after_restore(offered), ["first"]);
+}
+
+#[test]
+fn a_restore_needs_neither_garbage_nor_the_newest_checkpoint() {
+    let mut backed = Backed::running();
+    let id = backed.back_up("last");
+    backed.destroy();
+    let folder = backed.cluster.test_dir.join(format!("target/{id}"));
+    let log = backed.objects(&id, "log").pop().expect("an object");
+    let (without_tag, _) = name_of(&log).split_once('.').expect("a writer");
+    for name in ["checkpoints/4000000000", &format!("log/{without_tag}.00000000")] {
+        fs::write(folder.join(name), "garbage").expect("written");
+    }
+    let chunks = backed.objects(&id, "chunks");
+    for chunk in chunks.iter().filter(|chunk| name_of(chunk).starts_with("0000000002-")) {
+        flip_a_bit(chunk);
+    }
+    backed.run("backup verify target").exits(7).says(["can still be restored", "0000000002-"]);
+
+    flip_a_bit(&folder.join("checkpoints/0000000002"));
+    backed.restore("--keep-revisions").exits(2).says(["newest checkpoint is unreadable"]);
+    assert_eq!(backed.messages_after_restore(""), ["first", "last"]);
+}
+
+#[test]
+fn a_salvage_skips_lost_entries_and_names_them() {
+    let mut backed = Backed::running();
+    // The connections of etcd's API share a session, which is registered in the lost object.
+    ask(backed.http, "kv/put", r#"{"key":"lost"}"#);
+    let revision = backed.put("lost");
+    let id = backed.back_up("lost");
+    let lost_objects = backed.objects(&id, "log");
+    ask(backed.http, "kv/put", r#"{"key":"kept"}"#);
+    backed.back_up("kept");
+    backed.destroy();
+    for object in lost_objects {
+        flip_a_bit(&object);
+    }
+
+    let salvage = backed.restore("--salvage").exits(12);
+    let lost = format!("(revisions 2 to about {revision})");
+    assert!(salvage.out.starts_with("any-key") && salvage.out.contains(&lost), "{salvage:?}");
+    backed.start();
+    assert_eq!(ask(backed.http, "kv/range", r#"{"key":"kept"}"#)["count"], "1");
+    backed.run("get beer").exits(3);
+    assert!(backed.put("new") > 1_000_000_000, "revisions jump");
+}
+
+#[test]
+fn a_salvage_names_the_keys_of_a_chunk_that_every_checkpoint_lacks() {
+    // Write the value before the backup starts, so that only the checkpoints contain it.
+    let mut cluster = Cluster::new(1);
+    let http = cluster.add_http_addresses()[0];
+    let mut backed = Backed { cluster, http };
+    backed.start();
+    let hash = |number: u64| format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    backed.put(&String::from_iter((0..4000).map(hash)));
+    backed.cluster.kill_all();
+    let target = backed.cluster.test_dir.join("target");
+    backed.cluster.servers[0].add_arguments(&["--backup", target.to_str().expect("text")]);
+    backed.start();
+    backed.wait_for_spare();
+    backed.run("put wine red").exits(0);
+    let id = backed.back_up("last");
+    backed.destroy();
+
+    let mut chunks = backed.objects(&id, "chunks");
+    chunks.sort_by_key(|chunk| chunk.metadata().expect("a file").len());
+    let [.., one, other] = &chunks[..] else { panic!("too few") };
+    fs::remove_file(one).expect("removed");
+    flip_a_bit(other);
+    backed.restore("").exits(7).says([name_of(one), name_of(other), "--salvage"]);
+    let salvage = backed.restore("--salvage -o plain").exits(12);
+    assert!(salvage.out.starts_with("lost\tbeer\nsalvaged"), "{salvage:?}");
+    backed.start();
+    backed.run("get beer").exits(3);
+    assert_eq!(backed.run("get wine").exits(0).out, "red\n");
+}
+
+#[test]
+fn verification_fails_for_an_empty_or_outdated_backup() {
+    let mut backed = Backed::new(&[]);
+    backed.start();
+    backed.wait_for_spare();
+    backed.run("backup verify target").exits(3).says(["no keys", "--allow-empty"]);
+    backed.run("backup verify target --allow-empty").exits(0);
+
+    backed.back_up("first");
+    backed.copy("target", "stale");
+    backed.back_up("second");
+    wait_until("all is verified", || status(&backed.cluster)["age_ms"] == 0);
+    backed.run("backup verify target --max-age 1h").exits(0);
+    backed.run("backup verify target --max-age 1ms").exits(3).says(["idle", "--endpoints"]);
+    let compare = format!("--max-age 1ms --endpoints {}", backed.cluster.list);
+    backed.run(&format!("backup verify target {compare}")).exits(0);
+    backed.run(&format!("backup verify stale {compare}")).exits(7).says(["has verified entry"]);
 }
 
 #[test]
@@ -296,8 +474,12 @@ fn retention_removes_old_points_and_keeps_the_newest() {
     let id = backed.back_up("first");
     let first = backed.objects(&id, "checkpoints").remove(0);
     backed.put("cold");
-    wait_until("only a newer checkpoint is left", || {
-        !first.exists() && backed.objects(&id, "log").is_empty()
+    backed.back_up("second");
+    let log = backed.objects(&id, "log");
+    // The two newest checkpoints always remain, and only a change leads to another one.
+    wait_until("the old objects have expired", || {
+        backed.back_up("more");
+        !first.exists() && log.iter().all(|object| !object.exists())
     });
     assert_eq!(status(&backed.cluster)["error"], "");
     backed.destroy();

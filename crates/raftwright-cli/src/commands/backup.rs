@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use raftwright::FailureClass;
-use raftwright::backup::BackupKey;
+use raftwright::backup::{BackupKey, BackupSummary, Standing};
 use raftwright::budget::raise_open_files_limit;
 use raftwright_log::is_data_dir;
 use serde_json::{Value, json};
@@ -27,9 +27,7 @@ use crate::client::ClientArgs;
 use crate::context::Context;
 use crate::errors::{Problem, TOO_OLD_HINT};
 use crate::exit::Exit;
-use crate::offline::backup::{
-    KeyArgs, backup_table, find_backups, open_target, summarize, summary_object,
-};
+use crate::offline::backup::{AccessArgs, backup_table, summarize, summary_object};
 use crate::output::Printer;
 use crate::output::text::format_count;
 
@@ -56,15 +54,15 @@ pub(crate) enum BackupCommand {
     Export(export::ExportArgs),
     /// List the continuous backups in a backup target, or the snapshots in a data directory
     ///
-    /// For each continuous backup, shows the times and revisions that can be restored. Exits with
-    /// code 7 if objects of a backup are missing.
+    /// For each continuous backup, shows whether it is current, and the times and revisions that
+    /// can be restored. Exits with code 7 if objects of a current backup are missing.
     Ls {
         /// Backup target, as in the servers' --backup (a directory or s3://BUCKET/PREFIX), or a
         /// data directory; it is not modified
         #[arg(value_name = "TARGET", env = "RAFT_BACKUP")]
         target: String,
         #[command(flatten)]
-        key: KeyArgs,
+        access: AccessArgs,
     },
     /// Check a snapshot or a data directory, and show its contents and restorable revisions
     Inspect {
@@ -75,9 +73,10 @@ pub(crate) enum BackupCommand {
     },
     /// Test a continuous backup by restoring it into temporary files; exit code 7 if it is corrupt
     ///
-    /// Compares the hash of the restored state with the hash that the leader recorded. If the
-    /// target contains several backups, the one that ends last is tested by default.
-    Verify(verify::VerifyArgs),
+    /// Compares the hash of the restored state with the hash that the leader recorded. Tests the
+    /// current backup in the target, or with --endpoints the backup of that cluster. Exits with code
+    /// 3 if the backup is too old or empty.
+    Verify(Box<verify::VerifyArgs>),
     /// Create the data directory of a new cluster from a continuous backup, a saved snapshot or an
     /// etcd snapshot
     Restore(Box<restore::RestoreArgs>),
@@ -108,9 +107,9 @@ impl BackupCommand {
             Self::Ls { target, .. } if is_data_dir(Path::new(&target)) => {
                 snapshot::list(Path::new(&target), output)
             }
-            Self::Ls { target, key } => list(&target, key.backup_key.as_deref(), output),
+            Self::Ls { target, access } => list(&target, &access, output),
             Self::Inspect { path } => inspect::run(&path, output),
-            Self::Verify(args) => verify::run(args, output),
+            Self::Verify(args) => verify::run(*args, context),
             Self::Restore(args) => restore::run(&args, output),
             Self::Recover(args) => args.run(context),
             Self::Salvage(args) => args.run(output),
@@ -121,12 +120,17 @@ impl BackupCommand {
 
 /// Lists the continuous backups in the backup target at `location`. Fails if none is readable, or
 /// if a readable backup has faults.
-fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Problem> {
-    let mut summaries = summarize(&find_backups(&open_target(location, key)?)?)?;
+fn list(location: &str, access: &AccessArgs, output: &Printer) -> Result<(), Problem> {
+    let mut summaries = summarize(&access.open(location, output)?)?;
     let objects = summaries.iter().map(summary_object).collect();
     output.write_table(&backup_table(&summaries), "backups", objects, Value::Null)?;
     for fault in summaries.iter().flat_map(|summary| &summary.faults) {
         output.write_note(fault);
+    }
+    for BackupSummary { id, .. } in summaries.iter().filter(|summary| summary.has_wrong_dates) {
+        output.write_note(&format!(
+            "warning: the dates of backup {id} are out of order, because a leader's clock was wrong"
+        ));
     }
 
     summaries.retain(|summary| !summary.is_too_old);
@@ -144,6 +148,8 @@ fn list(location: &str, key: Option<&Path>, output: &Printer) -> Result<(), Prob
             .hint("pass the same --backup-key as the servers used, or omit it if they used none"));
     }
 
+    // No cluster repairs a superseded backup, and its objects may be expiring.
+    summaries.retain(|summary| !matches!(summary.standing, Standing::SupersededBy(_)));
     let faults: usize = summaries.iter().map(|summary| summary.faults.len()).sum();
     if faults > 0 {
         let what = format!("{} found", format_count(faults, "fault"));

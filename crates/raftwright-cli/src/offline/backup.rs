@@ -6,14 +6,15 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anstream::adapter::strip_str;
 use clap::Args;
 use raftwright::backup::{
-    Backup, BackupKey, BackupSummary, BackupTarget, Point, Progress, Restore, RestoreReport,
-    Source, Until,
+    Backup, BackupKey, BackupSummary, BackupTarget, ChoiceError, LostEntries, Point, Progress,
+    Restore, RestoreError, RestoreReport, Source, Standing, Until, choose_backup,
 };
-use raftwright::{Builder, Failure, FailureClass};
+use raftwright::{Builder, Failure, FailureClass, StateMachine};
 use raftwright_log::is_data_dir;
 use serde_json::{Value, json};
 
@@ -23,7 +24,7 @@ use crate::offline::storage::offline_store;
 use crate::output::progress_line::ProgressLine;
 use crate::output::text::{format_count, format_date, format_size_or_dash};
 use crate::output::{Printer, Table};
-use crate::values::parse_time;
+use crate::values::{backup_key_file, duration, parse_time};
 
 /// The hint for a backup encryption key that cannot be read.
 pub(crate) const BACKUP_KEY_HINT: &str = "use the key that the backup was encrypted with. \
@@ -39,18 +40,38 @@ pub(crate) struct PointArgs {
     /// For a continuous backup: use the state after the log entry with this index
     #[arg(long, value_name = "INDEX", conflicts_with_all = ["to_time", "to_revision"])]
     to_index: Option<u64>,
-    /// ID of the backup to use if the target holds several; `raft backup ls` lists the IDs
+    /// ID of the backup to use; `raft backup ls` lists the IDs [default: the only current backup]
     #[arg(long, value_name = "ID")]
-    backup_id: Option<String>,
+    pub(crate) backup_id: Option<String>,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(crate) access: AccessArgs,
 }
 
+/// The options for reading a backup target.
 #[derive(Debug, PartialEq, Args)]
-pub(crate) struct KeyArgs {
+pub(crate) struct AccessArgs {
     /// File that contains the key of an encrypted backup
     #[arg(long, value_name = "FILE", env = "RAFT_BACKUP_KEY")]
-    pub(crate) backup_key: Option<PathBuf>,
+    backup_key: Option<PathBuf>,
+    /// How long to retry a request while the backup target is unavailable [default: 10m, or 30s if
+    /// the target accepts no connection]
+    #[arg(long, value_name = "TIME", value_parser = wait_time)]
+    wait: Option<Duration>,
+}
+
+/// A backup that has been chosen, and the point to restore.
+pub(crate) struct Selection {
+    target: BackupTarget,
+    pub(crate) backup: Backup,
+    until: Until,
+    /// ID of the backup that the chosen backup has superseded, if it is known.
+    predecessor: Option<String>,
+    /// ID of an unfinished backup that may have taken the place of the chosen backup.
+    pub(crate) possible_successor: Option<String>,
+}
+
+fn wait_time(text: &str) -> Result<Duration, String> {
+    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { duration(text) }
 }
 
 /// Returns `source` as a string if it refers to a backup target: a URL, or a directory that is not
@@ -59,39 +80,66 @@ pub(crate) fn as_backup_target(source: &Path) -> Option<&str> {
     source.to_str().filter(|text| text.contains("://") || source.is_dir() && !is_data_dir(source))
 }
 
-/// Opens the backup target at `location`, with the encryption key in the file `key`.
-pub(crate) fn open_target(location: &str, key: Option<&Path>) -> Result<BackupTarget, Problem> {
-    let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
-    let Some(key_file) = key else { return Ok(target) };
-    let key = BackupKey::read(key_file).map_err(|failure| match failure.class {
-        FailureClass::TooOld => Problem::from(failure),
-        _ => Problem::usage(failure.what).hint(BACKUP_KEY_HINT),
-    })?;
-    Ok(target.key(key))
-}
-
-/// Lists the backups in a target. Fails if there are none.
-pub(crate) fn find_backups(target: &BackupTarget) -> Result<Vec<Backup>, Problem> {
-    let backups = target.backups().map_err(target_problem)?;
-    if backups.is_empty() {
-        return Err(Problem::new(Exit::NotFound, format!("{target}: no backup found")).hint(
-            "use the exact value of the servers' --backup flag, not a parent or subdirectory",
-        ));
+impl AccessArgs {
+    /// Opens the backup target at `location`.
+    pub(crate) fn open(&self, location: &str, output: &Printer) -> Result<BackupTarget, Problem> {
+        let target = BackupTarget::new(location).map_err(|failure| Problem::usage(failure.what))?;
+        let output = *output;
+        let mut target = target.on_retry(move |text| output.write_note(text));
+        if let Some(wait) = self.wait {
+            target = target.wait(wait);
+        }
+        let Some(key_file) = backup_key_file(self.backup_key.as_deref()) else { return Ok(target) };
+        let key = BackupKey::read(key_file).map_err(|failure| match failure.class {
+            FailureClass::TooOld => Problem::from(failure),
+            _ => Problem::usage(failure.what).hint(BACKUP_KEY_HINT),
+        })?;
+        Ok(target.key(key))
     }
-    Ok(backups)
 }
 
-/// Returns a summary of each backup, sorted by the time of its last restore point, oldest first.
-pub(crate) fn summarize(backups: &[Backup]) -> Result<Vec<BackupSummary>, Problem> {
-    let summaries: Result<Vec<_>, _> = backups.iter().map(Backup::summary).collect();
-    let mut summaries = summaries.map_err(target_problem)?;
-    summaries.sort_by_key(|summary| summary.ranges.last().map(|range| range.end().date_ms));
+fn no_backup(target: &BackupTarget) -> Problem {
+    Problem::new(Exit::NotFound, format!("{target}: no backup found"))
+        .hint("use the exact value of the servers' --backup flag, not a parent or subdirectory")
+}
+
+/// Returns a summary of each backup in a target, with the current backups last. Fails if there are
+/// none.
+pub(crate) fn summarize(target: &BackupTarget) -> Result<Vec<BackupSummary>, Problem> {
+    let mut summaries = target.summaries().map_err(target_problem)?;
+    if summaries.is_empty() {
+        return Err(no_backup(target));
+    }
+    // The dates only order the rows. Nothing is chosen by them.
+    summaries.sort_by_key(|summary| {
+        let is_current = summary.standing == Standing::Current && !summary.is_too_old;
+        (is_current, summary.ranges.first().map(|range| range.start().date_ms))
+    });
     Ok(summaries)
+}
+
+/// Prints the backups from which the user has to choose, and adds the hint to `problem`.
+fn ask_for_choice(problem: Problem, summaries: &[BackupSummary], output: &Printer) -> Problem {
+    let table = backup_table(summaries).format_aligned();
+    for line in strip_str(&table).to_string().lines() {
+        output.write_note(line);
+    }
+    problem.hint(
+        "choose one of these with --backup-id ID, or delete the subdirectories of the backups that \
+         you no longer need; nothing was changed",
+    )
 }
 
 fn target_problem(failure: Failure) -> Problem {
     let is_s3 = failure.what.starts_with("s3://");
+    let has_waited = failure.what.contains("; gave up after ");
     let problem = Problem::new(Exit::of_server(failure.class), failure.what);
+    if has_waited {
+        return problem.hint(
+            "check that the target is up, and for S3 check AWS_ENDPOINT_URL. Then run the command \
+             again; to wait longer, add --wait TIME",
+        );
+    }
     if !is_s3 {
         return problem;
     }
@@ -102,18 +150,14 @@ fn target_problem(failure: Failure) -> Problem {
 }
 
 impl PointArgs {
-    /// Rebuilds the state at the selected point from the backup target at `location`, for the
-    /// member that `builder` describes. `revision` is the value of `--to-revision`.
-    pub(crate) fn read(
+    /// Chooses the backup that `--backup-id` names, or else the current backup in `target`.
+    /// `revision` is the value of `--to-revision`.
+    pub(crate) fn select(
         &self,
-        builder: &Builder,
-        location: &str,
+        target: BackupTarget,
         revision: Option<u64>,
-        token: &str,
         output: &Printer,
-    ) -> Result<(Restore, RestoreReport), Problem> {
-        let target = open_target(location, self.key.backup_key.as_deref())?;
-        let backup = self.choose(&target, output)?;
+    ) -> Result<Selection, Problem> {
         let wanted = [
             self.to_time.map(Until::Date),
             self.to_index.map(Until::Index),
@@ -121,79 +165,52 @@ impl PointArgs {
         ];
         let until = wanted.into_iter().flatten().next().unwrap_or_default();
 
-        let meters =
-            RefCell::new([ProgressLine::new("downloading"), ProgressLine::new("applying")]);
-        let progress = |step| match step {
-            Progress::Reading(bytes) => meters.borrow_mut()[0].show(bytes),
-            Progress::Applying(entries) => {
-                let all = format!("{} entries", entries.total);
-                meters.borrow_mut()[1].show_count(entries.done, entries.total, &all);
+        // Summaries take long for a large backup, so they are fetched only if there is a choice.
+        let backups = target.backups().map_err(target_problem)?;
+        let known = match (&self.backup_id, &backups[..]) {
+            (None, [only]) => Some(only),
+            (None, _) => None,
+            (Some(id), _) => backups.iter().find(|backup| backup.id() == id),
+        };
+        if let Some(backup) = known.cloned() {
+            let (predecessor, possible_successor) = (None, None);
+            return Ok(Selection { target, backup, until, predecessor, possible_successor });
+        }
+
+        let all = summarize(&target)?;
+        if let Some(id) = &self.backup_id {
+            let problem = Problem::new(Exit::NotFound, format!("{target} has no backup {id}"));
+            return Err(ask_for_choice(problem, &all, output));
+        }
+        let chosen = choose_backup(&all, until).map_err(|error| match error {
+            ChoiceError::NoBackup => Problem::new(Exit::NotFound, format!("{target}: {error}"))
+                .hint("wait until the leader has uploaded its first checkpoint"),
+            ChoiceError::Ambiguous(candidates) => {
+                let count = format_count(candidates.len(), "current backup");
+                let what = format!("{target} has {count}, and any of them could be the right one");
+                ask_for_choice(Problem::usage(what), &all, output)
             }
-        };
-        let source = Source::backup(&backup, until).token(token).progress(&progress);
-        let read = builder.restore(source, offline_store);
-        for mut meter in meters.into_inner() {
-            meter.clear();
-        }
+        })?;
 
-        let mut restore = read.map_err(|failure| restore_problem(failure, &target))?;
-        let report = restore.report.take().expect("a continuous backup has a report");
-        if report.is_newest && self.to_time.is_some_and(|ms| ms > report.point.date_ms) {
-            output.write_note(
-                "warning: this backup ends before the requested time. Later changes may be in \
-                 another backup: see raft backup ls",
-            );
-        }
-        Ok((restore, report))
-    }
-
-    /// Selects the backup with the most recent restore point, unless `--backup-id` is given.
-    ///
-    /// If any backup has no readable restore point, nothing is selected, because that backup could
-    /// be the newest one and be corrupt.
-    pub(crate) fn default_to_newest(
-        &mut self,
-        location: &str,
-        output: &Printer,
-    ) -> Result<(), Problem> {
-        let backups = find_backups(&open_target(location, self.key.backup_key.as_deref())?)?;
-        if self.backup_id.is_some() || backups.len() == 1 {
-            return Ok(());
-        }
-        let mut summaries = summarize(&backups)?;
-        // A backup in an older format is never the newest.
-        summaries.retain(|summary| !summary.is_too_old);
-        let are_dated = summaries.iter().all(|summary| !summary.ranges.is_empty());
-        if are_dated && let Some(BackupSummary { id, .. }) = summaries.last() {
+        let BackupSummary { id, standing, possible_successor, .. } = chosen;
+        output.write_note(&match standing {
+            Standing::Current => format!("using the current backup, {id}"),
+            _ => format!("using the superseded backup {id}, because the current one starts later"),
+        });
+        if let Some(newer) = possible_successor {
             output.write_note(&format!(
-                "using {id}, the newest of {} backups; to choose another: --backup-id ID",
-                backups.len()
+                "warning: backup {newer} has later changes than backup {id}, but cannot be \
+                 restored, because its first checkpoint is incomplete"
             ));
-            self.backup_id = Some(id.clone());
         }
-        Ok(())
-    }
-
-    /// Returns the backup that `--backup-id` names, or the only backup in the target. Otherwise
-    /// prints the available backups and fails.
-    fn choose(&self, target: &BackupTarget, output: &Printer) -> Result<Backup, Problem> {
-        let backups = find_backups(target)?;
-        let problem = match (&self.backup_id, &backups[..]) {
-            (None, [only]) => return Ok(only.clone()),
-            (None, _) => Problem::usage(format!(
-                "{target} has {}: each new, restored or recovered cluster writes its own",
-                format_count(backups.len(), "backup")
-            )),
-            (Some(id), _) => match backups.iter().find(|backup| backup.id() == id) {
-                Some(backup) => return Ok(backup.clone()),
-                None => Problem::new(Exit::NotFound, format!("{target} has no backup {id}")),
-            },
-        };
-        let table = backup_table(&summarize(&backups)?).format_aligned();
-        for line in strip_str(&table).to_string().lines() {
-            output.write_note(line);
-        }
-        Err(problem.hint("choose one of these with --backup-id ID; nothing was changed"))
+        let superseded = Standing::SupersededBy(id.clone());
+        Ok(Selection {
+            backup: target.backup(chosen),
+            target,
+            until,
+            predecessor: all.iter().find(|it| it.standing == superseded).map(|it| it.id.clone()),
+            possible_successor: possible_successor.clone(),
+        })
     }
 
     /// Returns an error if an option that only applies to continuous backups is given for a
@@ -211,33 +228,111 @@ impl PointArgs {
     }
 }
 
-fn restore_problem(failure: Failure, target: &BackupTarget) -> Problem {
-    let list = format!("raft backup ls {target} shows what can be restored");
-    let hint = match (failure.class, failure.last_good_point()) {
-        (_, Some(point)) => format!(
-            "nothing was changed. The last good point is {}; to use it: --to-index {}",
-            describe_point(&point),
-            point.at.index
-        ),
-        (FailureClass::OtherSecret, _) => {
-            "pass the same --backup-key that the servers used, or none if they used none".into()
+impl Selection {
+    /// Rebuilds the state at the selected point, for the member that `builder` describes.
+    pub(crate) fn read(
+        &self,
+        builder: &Builder,
+        token: &str,
+        output: &Printer,
+    ) -> Result<(Restore, RestoreReport), Problem> {
+        let source = Source::backup(&self.backup, self.until).token(token);
+        let read = self.download(builder, source, offline_store, output);
+        read.map_err(|failure| self.explain(failure, true))
+    }
+
+    /// Like [`Self::read`], but skips what is missing or corrupt.
+    pub(crate) fn salvage<M: StateMachine>(
+        &self,
+        builder: &Builder,
+        create: impl Fn() -> M + Send + Sync + 'static,
+        output: &Printer,
+    ) -> Result<(Restore, RestoreReport), Problem> {
+        let source = Source::salvage_backup(&self.backup, self.until);
+        self.download(builder, source, create, output).map_err(|it| self.explain(it, false))
+    }
+
+    fn download<M: StateMachine>(
+        &self,
+        builder: &Builder,
+        source: Source<'_>,
+        create: impl Fn() -> M + Send + Sync + 'static,
+        output: &Printer,
+    ) -> Result<(Restore, RestoreReport), Failure> {
+        let meters =
+            RefCell::new([ProgressLine::new("downloading"), ProgressLine::new("applying")]);
+        let progress = |step| match step {
+            Progress::Reading(bytes) => meters.borrow_mut()[0].show(bytes),
+            Progress::Applying(entries) => {
+                let all = format!("{} entries", entries.total);
+                meters.borrow_mut()[1].show_count(entries.done, entries.total, &all);
+            }
+        };
+        let read = builder.restore(source.progress(&progress), create);
+        for mut meter in meters.into_inner() {
+            meter.clear();
         }
-        (FailureClass::Refused | FailureClass::Damaged, _) => {
-            format!("nothing was changed; {list}")
+
+        let mut restore = read?;
+        let report = restore.report.take().expect("a continuous backup has a report");
+        if report.is_newest && matches!(self.until, Until::Date(ms) if ms > report.point.date_ms) {
+            output.write_note(
+                "warning: this backup ends before the requested time. Later changes may be in \
+                 another backup: see raft backup ls",
+            );
         }
-        _ if failure.what.starts_with("s3://") => return target_problem(failure),
-        _ => return failure.into(),
-    };
-    let exit = if failure.class == FailureClass::OtherSecret {
-        Exit::Denied
-    } else {
-        Exit::of_server(failure.class)
-    };
-    Problem::new(exit, failure.what).hint(hint)
+        for warning in &report.warnings {
+            output.write_note(&format!("warning: {warning}"));
+        }
+        Ok((restore, report))
+    }
+
+    /// Adds a hint to the failure of a restore.
+    fn explain(&self, failure: Failure, may_salvage: bool) -> Problem {
+        let list = format!("raft backup ls {} shows what can be restored", self.target);
+        let offer = |point: &Point| {
+            format!("{}; to use it: --to-index {}", describe_point(point), point.at.index)
+        };
+        let last_good = match failure.last_good_point() {
+            Some(point) => format!("The last good point is {}", offer(&point)),
+            None => list.clone(),
+        };
+        let advice = match failure.restore_error() {
+            _ if failure.class == FailureClass::OtherSecret => {
+                return Problem::new(Exit::Denied, failure.what).hint(
+                    "pass the same --backup-key that the servers used, or none if they used none",
+                );
+            }
+            Some(RestoreError::Incomplete { .. }) if may_salvage => format!(
+                "raft backup restore --salvage skips what is missing, and lists the losses. \
+                 {last_good}"
+            ),
+            Some(RestoreError::Forked { .. }) => format!(
+                "To restore one of the histories, copy the backup without the objects that only \
+                 the other history has. {last_good}"
+            ),
+            Some(RestoreError::UncertainDate { candidates, .. }) => {
+                let candidates = Vec::from_iter(candidates.iter().map(offer)).join(". Or ");
+                format!("Depending on which clock was right, the point is {candidates}")
+            }
+            Some(RestoreError::TooEarly) => match &self.predecessor {
+                Some(older) => format!("This backup continues --backup-id {older}; {list}"),
+                None => list,
+            },
+            _ if matches!(failure.class, FailureClass::Refused | FailureClass::Damaged) => {
+                last_good
+            }
+            _ if failure.what.starts_with("s3://") => return target_problem(failure),
+            _ => return failure.into(),
+        };
+        Problem::new(Exit::of_server(failure.class), failure.what)
+            .hint(format!("nothing was changed. {advice}"))
+    }
 }
 
 pub(crate) fn describe_point(Point { at, date_ms, revision, .. }: &Point) -> String {
-    format!("entry {}, revision {revision}, at {}", at.index, format_date(*date_ms))
+    let revision = if *revision == 0 { String::new() } else { format!(" revision {revision},") };
+    format!("entry {},{revision} at {}", at.index, format_date(*date_ms))
 }
 
 /// Returns the lines that tell the operator which point was restored, followed by any warnings.
@@ -246,7 +341,7 @@ pub(crate) fn describe_report(report: &RestoreReport) -> Vec<String> {
     let mut lines =
         vec![format!("this is {which} state in the backup: {}", describe_point(&report.point))];
     for fault in &report.faults {
-        lines.push(format!("warning: {fault}; other objects in the backup were used instead"));
+        lines.push(format!("warning: {fault}; the restore has succeeded without this object"));
     }
     if let Some(hash) = report.hash
         && hash.recorded != hash.restored
@@ -260,30 +355,74 @@ pub(crate) fn describe_report(report: &RestoreReport) -> Vec<String> {
     lines
 }
 
+/// Describes which writes a salvage has skipped.
+pub(crate) fn describe_lost_entries(lost: &LostEntries) -> String {
+    let LostEntries { after, last, next_date_ms, last_revision, .. } = *lost;
+    let revisions = match last_revision {
+        Some(last) if last <= after.revision => "probably no revision".into(),
+        Some(last) => format!("revisions {} to about {last}", after.revision + 1),
+        None => format!("revisions from {}", after.revision + 1),
+    };
+    let before = next_date_ms.map(|it| format!(" and before {}", format_date(it)));
+    format!(
+        "entries {} to {last} are lost ({revisions}), written after {}{}",
+        after.at.index.next(),
+        format_date(after.date_ms),
+        before.unwrap_or_default()
+    )
+}
+
 fn point_object(point: &Point) -> Value {
     let revision = Some(point.revision).filter(|revision| *revision > 0);
     json!({ "index": point.at.index.0, "revision": revision, "time": format_date(point.date_ms) })
 }
 
-pub(crate) fn report_object(report: &RestoreReport) -> Value {
+pub(crate) fn report_object(id: &str, report: &RestoreReport) -> Value {
     let hash = report.hash.map(|hash| {
         let [recorded, restored] = [hash.recorded, hash.restored].map(|it| format!("{it:016x}"));
         json!({ "index": hash.index.0, "recorded": recorded, "restored": restored })
     });
+    let lost_entries = report.lost_entries.iter().map(|lost| {
+        json!({
+            "after": point_object(&lost.after),
+            "last_index": lost.last.0,
+            "last_revision": lost.last_revision,
+            "next_time": lost.next_date_ms.map(format_date),
+        })
+    });
     json!({
+        "id": id,
         "point": point_object(&report.point),
         "is_newest": report.is_newest,
         "hash": hash,
         "faults": report.faults,
+        "warnings": report.warnings,
+        "lost_entries": lost_entries.collect::<Vec<_>>(),
+        "lost_bytes": report.lost_bytes,
     })
+}
+
+const fn describe_standing(summary: &BackupSummary) -> &'static str {
+    match summary.standing {
+        _ if summary.is_too_old => "too old",
+        Standing::Current => "current",
+        Standing::SupersededBy(_) => "superseded",
+        Standing::Unfinished => "unfinished",
+    }
 }
 
 pub(crate) fn summary_object(summary: &BackupSummary) -> Value {
     let ranges = summary.ranges.iter();
     let ranges =
         ranges.map(|it| json!({ "from": point_object(it.start()), "to": point_object(it.end()) }));
+    let successor = match &summary.standing {
+        Standing::SupersededBy(id) => Some(id),
+        Standing::Current | Standing::Unfinished => None,
+    };
     json!({
         "id": summary.id,
+        "state": describe_standing(summary),
+        "superseded_by": successor,
         "cluster": (summary.cluster != 0).then(|| format!("{:032x}", summary.cluster)),
         "members": summary.members,
         "bytes": summary.bytes,
@@ -294,16 +433,22 @@ pub(crate) fn summary_object(summary: &BackupSummary) -> Value {
 
 /// Returns a table with one row for each range of points that can be restored.
 pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
-    let mut table = Table::new(&["id", "from", "to", "revisions", "size", "members"]);
+    let mut table =
+        Table::new(&["id", "state", "from", "to", "revisions", "size", "cluster", "members"]);
     for summary in summaries {
+        // The first digits of the ID are enough to tell clusters apart.
+        let digits = format!("{:08x}", summary.cluster >> 96);
+        let cluster = if summary.cluster == 0 { "-".into() } else { digits };
         let mut add = |from, to, revisions| {
             let members = summary.members.join(",").escape_debug().to_string();
             table.add_row(vec![
                 summary.id.clone(),
+                describe_standing(summary).into(),
                 from,
                 to,
                 revisions,
                 format_size_or_dash(summary.bytes),
+                cluster.clone(),
                 members,
             ]);
         };

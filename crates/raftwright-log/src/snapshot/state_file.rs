@@ -230,6 +230,16 @@ impl StateFileWriter {
         self.stream.append(bytes)
     }
 
+    /// Appends zeros in place of bytes that are lost. The file's checksum then does not match, so
+    /// the file never passes for an intact one.
+    ///
+    /// # Errors
+    /// The same as for [`Self::append`].
+    pub fn append_hole(&mut self, bytes: usize) -> io::Result<()> {
+        self.file.id.checksum = self.file.id.checksum.wrapping_add(1);
+        self.append(&vec![0; bytes])
+    }
+
     /// Syncs the file and reopens it for reading. The file is removed when its last handle is
     /// dropped, unless a snapshot lists it by then.
     ///

@@ -1,16 +1,19 @@
 //! Rebuilds a state offline from a snapshot and the log entries after it, for example from a
 //! backup. Needs neither a server nor a data directory.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use raftwright_core::{LogId, Snapshot};
+use raftwright_core::{Index, LogId, Snapshot};
 use raftwright_log::{Entry, Kind, ListedFile, OtherStateMachine};
+use raftwright_protocol::payload::Payload;
 use raftwright_protocol::wire::decode_membership;
 
 use super::commit_record::Database;
 use super::frozen_state::{decode_state_machine_name, invalid_data};
-use super::{Halt, Machine};
+use super::{Halt, Machine, digest};
 use crate::state_machine::{Output, Persistence};
 
 /// Applies a cluster's committed entries to a [`Machine`] without being a member of that cluster.
@@ -19,6 +22,10 @@ pub struct Replay {
     machine: Machine,
     /// The last applied entry, and the configuration at that entry.
     position: Snapshot,
+    /// The ranges of entries that were [skipped](Self::skip_through).
+    skipped: Vec<RangeInclusive<u64>>,
+    /// The sessions that were registered by skipped entries, and have been used since.
+    reopened: BTreeSet<u64>,
 }
 
 impl Replay {
@@ -48,7 +55,7 @@ impl Replay {
             machine.database = Some(Database { cluster, at, record_bytes: 0 });
             machine.commit_as_recovered(at)?;
         }
-        Ok(Self { machine, position })
+        Ok(Self { machine, position, skipped: Vec::new(), reopened: BTreeSet::new() })
     }
 
     /// Returns the last applied entry.
@@ -57,10 +64,30 @@ impl Replay {
         self.position.at
     }
 
-    /// Returns the digest of the log up to the last applied entry.
+    /// Returns the digest that the log will have after `entries` have been applied.
     #[must_use]
-    pub const fn digest(&self) -> u64 {
-        self.machine.digest().value
+    pub fn digest_after(&self, entries: &[Entry]) -> u64 {
+        entries.iter().fold(self.machine.digest().value, digest::extend)
+    }
+
+    /// Gives up the entries through `last` because they are lost. The entry after them must be
+    /// applied next. From then on, the state and the digest differ from the cluster's.
+    pub fn skip_through(&mut self, last: Index) {
+        self.skipped.push(self.at().index.next().0..=last.0);
+        self.position.at.index = last;
+    }
+
+    /// Registers the session of `entry` if a skipped entry has registered it. Otherwise all later
+    /// writes of that client would be rejected. The ID of a session is the index of that entry.
+    fn reopen_session(&mut self, entry: &Entry) {
+        if !self.skipped.is_empty()
+            && let Ok(Payload::Command { session, .. } | Payload::Admin { session, .. }) =
+                Payload::decode(entry.kind, &entry.payload)
+            && self.skipped.iter().any(|skipped| skipped.contains(&session))
+            && self.reopened.insert(session)
+        {
+            self.machine.sessions.register(Index(session), false);
+        }
     }
 
     /// Returns the revision of the state.
@@ -79,6 +106,7 @@ impl Replay {
     /// Panics if `entry` does not directly follow the last applied entry.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), Halt> {
         assert_eq!(entry.index, self.at().index.next(), "entries must be applied without a gap");
+        self.reopen_session(entry);
         self.machine.apply_entry(entry, &mut Output::default())?;
         self.position.at = LogId { term: entry.term, index: entry.index };
         if entry.kind == Kind::MEMBERSHIP

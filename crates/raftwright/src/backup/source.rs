@@ -13,6 +13,9 @@ use super::{Backup, Until};
 pub struct Source<'a> {
     pub(super) kind: SourceKind<'a>,
     pub(super) token: &'a str,
+    /// Whether the missing parts of a continuous backup are skipped.
+    #[cfg(feature = "backup")]
+    pub(super) skips_losses: bool,
     #[debug(skip)]
     pub(super) progress: &'a dyn Fn(Progress),
 }
@@ -55,6 +58,8 @@ impl<'a> Source<'a> {
     /// entries that follow it. It never falls back to an earlier state than the one that you
     /// requested.
     ///
+    /// [`choose_backup`](super::choose_backup) finds the right backup in a target.
+    ///
     /// Members that restore different points reject each other. If the old cluster is still running
     /// and extending the backup, specify an exact point.
     ///
@@ -66,6 +71,18 @@ impl<'a> Source<'a> {
     #[cfg(feature = "backup")]
     pub fn backup(backup: &'a Backup, until: Until) -> Self {
         Self::new(SourceKind::Backup(backup, until))
+    }
+
+    /// Like [`Self::backup`], but continues where objects are missing or corrupt. The new cluster
+    /// must have a single member, and its revisions always jump.
+    ///
+    /// Missing log entries are skipped, so the result can be a state that the old cluster never had.
+    /// If no checkpoint is intact, a state machine with
+    /// [file storage](crate::state_machine::FileStorage) receives corrupt files, as it does from
+    /// [`Self::salvage`]. [`Restore::report`](super::Restore::report) says what is lost.
+    #[cfg(feature = "backup")]
+    pub fn salvage_backup(backup: &'a Backup, until: Until) -> Self {
+        Self { skips_losses: true, ..Self::backup(backup, until) }
     }
 
     /// Recovers from permanent quorum loss, using the data directory of this member, which must be
@@ -114,6 +131,12 @@ impl<'a> Source<'a> {
     }
 
     fn new(kind: SourceKind<'a>) -> Self {
-        Self { kind, token: "", progress: &|_| {} }
+        Self {
+            kind,
+            token: "",
+            #[cfg(feature = "backup")]
+            skips_losses: false,
+            progress: &|_| {},
+        }
     }
 }

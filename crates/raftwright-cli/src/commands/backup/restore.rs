@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use bytes::Buf;
 use clap::Args;
 use jiff::Timestamp;
+use raftwright::Builder;
 use raftwright::backup::{NewCluster, Restore, RestoreReport, Source};
 use raftwright::frontend::FrontendBuilder;
 use raftwright_etcd::Imported;
@@ -16,6 +17,7 @@ use raftwright_service::recovery::{ItemCounts, describe_revisions};
 use raftwright_store::{COMMANDS_VERSION, Store};
 use serde_json::json;
 
+use super::salvage::salvage_backup;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::select::{MODERN, Selection, find_own_address};
@@ -54,23 +56,73 @@ pub(crate) struct RestoreArgs {
     revisions: RevisionArgs,
     #[command(flatten)]
     backup: PointArgs,
+    /// For a continuous backup: skip objects that are missing or corrupt, and list what is lost.
+    /// Exits with code 12 if anything is; the new directory is usable in that case too
+    #[arg(long, conflicts_with_all = ["cluster", "keep_revisions"])]
+    salvage: bool,
 }
 
 pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
-    let (mut restore, report) =
-        read(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
-            (Exit::Identity, None) => {
-                problem.hint("restore into an empty directory: --data-dir DIR")
-            }
-            _ => problem,
-        })?;
+    restore(args, output).map_err(|problem| match (problem.exit, &problem.hint) {
+        (Exit::Identity, None) => problem.hint("restore into an empty directory: --data-dir DIR"),
+        _ => problem,
+    })
+}
 
+fn restore(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
+    let keep = args.revisions.keep_revisions;
+    let builder = raftwright::node(&args.data_dir)
+        .listen(own_address(args)?)
+        .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
+        .commands_version(COMMANDS_VERSION)
+        .keep_revisions(keep);
+    let to_revision = args.revisions.to_revision;
+
+    // The revision becomes part of the token, and therefore of the cluster ID. Members that were
+    // restored to different revisions then reject each other.
+    let given_token = token(args)?;
+    let token = &match to_revision {
+        Some(revision) => format!("{given_token}\0{revision}"),
+        None => given_token.to_owned(),
+    };
+
+    let Some(location) = as_backup_target(&args.file) else {
+        return create(args, read_file(args, &builder, token, output)?, None, output);
+    };
+    let target = args.backup.access.open(location, output)?;
+    let selection = args.backup.select(target, to_revision, output)?;
+    // A salvage drops the history of the keys, so it is the second choice even if it was requested.
+    let (restore, report) = match selection.read(&builder, token, output) {
+        Err(problem) if args.salvage && problem.exit == Exit::Damaged => {
+            output.write_note(&format!("salvaging, because {}", problem.what));
+            return salvage_backup(&selection, &builder, &args.data_dir, output);
+        }
+        read => read?,
+    };
+    if keep && (!report.is_newest || report.is_end_uncertain) {
+        return Err(Problem::usage(
+            "cannot use --keep-revisions when later points may exist, because the revision \
+             numbers after the restored point would be reused",
+        )
+        .hint("omit --keep-revisions; nothing was changed"));
+    }
+    create(args, restore, Some((selection.backup.id(), &report)), output)
+}
+
+/// Writes the data directory, and prints the result. `backup` is the ID and the report of a
+/// continuous backup.
+fn create(
+    args: &RestoreArgs,
+    mut restore: Restore,
+    backup: Option<(&str, &RestoreReport)>,
+    output: &Printer,
+) -> Result<(), Problem> {
     let rewind = |store: &mut Store| {
         // Replaying a continuous backup already stops at the requested revision, unless a single
         // log entry created several revisions. A standby always needs the rewind, because only the
         // rewind turns it into an ordinary cluster.
         let is_needed =
-            |revision: &u64| report.is_none() || store.revision() > *revision || store.is_standby();
+            |revision: &u64| backup.is_none() || store.revision() > *revision || store.is_standby();
         let to_revision = args.revisions.to_revision.filter(is_needed);
         RevisionArgs { to_revision, ..args.revisions }.rewind(store, output)
     };
@@ -90,63 +142,51 @@ pub(super) fn run(args: &RestoreArgs, output: &Printer) -> Result<(), Problem> {
         "term": new.at.term.0,
         "keeps_revisions": new.keeps_revisions,
         "to_revision": args.revisions.to_revision,
-        "backup": report.as_ref().map(report_object),
+        "backup": backup.map(|(id, report)| report_object(id, report)),
     });
     let text = format!("restored {} into {}: {counts}, {new}", new.at, new.dir.display());
     output.write_line(&text, object)?;
-    if let Some(report) = &report {
+    if let Some((_, report)) = backup {
         for line in describe_report(report) {
             output.write_note(&line);
         }
     }
     output.write_note(&describe_revisions(&new, counts));
 
-    let source = match (&report, args.revisions.to_revision) {
+    // The ID matters, because the first members that start supersede the backup.
+    let source = match (backup, args.revisions.to_revision) {
         (None, _) => "the same file".into(),
-        (Some(_), Some(revision)) => format!("the same backup with --to-revision {revision}"),
-        (Some(_), None) => {
-            format!("the same backup, with --to-index {} instead of any --to-time,", new.at.index)
+        (Some((id, _)), Some(revision)) => {
+            format!("with --backup-id {id} --to-revision {revision}")
+        }
+        (Some((id, _)), None) => {
+            format!("with --backup-id {id} --to-index {} instead of any --to-time,", new.at.index)
         }
     };
     write_next_steps(&new, &source, output);
     Ok(())
 }
 
-/// Reads and verifies the whole source. The report is `Some` only for a continuous backup.
-fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<RestoreReport>), Problem> {
-    let keep = args.revisions.keep_revisions;
-    let builder = raftwright::node(&args.data_dir)
-        .listen(own_address(args)?)
-        .cluster(args.cluster.iter().flat_map(|cluster| cluster.iter().cloned()))
-        .commands_version(COMMANDS_VERSION)
-        .keep_revisions(keep);
-    let to_revision = args.revisions.to_revision;
-
-    // The revision becomes part of the token, and therefore of the cluster ID. Members that were
-    // restored to different revisions then reject each other.
-    let given_token = token(args)?;
-    let token = &match to_revision {
-        Some(revision) => format!("{given_token}\0{revision}"),
-        None => given_token.to_owned(),
-    };
-
-    if let Some(target) = as_backup_target(&args.file) {
-        let (restore, report) = args.backup.read(&builder, target, to_revision, token, output)?;
-        if keep && !report.is_newest {
-            return Err(Problem::usage(
-                "cannot use --keep-revisions when restoring an earlier point, because the \
-                 revision numbers after that point would be reused",
-            )
-            .hint("omit --keep-revisions; nothing was changed"));
-        }
-        return Ok((restore, Some(report)));
-    }
-
+/// Reads and verifies a saved snapshot or a file from etcd.
+fn read_file(
+    args: &RestoreArgs,
+    builder: &Builder,
+    token: &str,
+    output: &Printer,
+) -> Result<Restore, Problem> {
+    let RevisionArgs { keep_revisions: keep, to_revision, .. } = args.revisions;
     args.backup.refuse_for_file(&args.file)?;
+    if args.salvage {
+        let what = format!(
+            "--salvage requires a continuous backup, but {} is not one",
+            args.file.display()
+        );
+        return Err(Problem::usage(what).hint("for a data directory, use raft backup salvage"));
+    }
     let Some(file) = open_etcd_file(&args.file) else {
-        return Ok((builder.restore(Source::file(&args.file).token(token), offline_store)?, None));
+        return Ok(builder.restore(Source::file(&args.file).token(token), offline_store)?);
     };
-    let restore = builder.import(token, || {
+    builder.import(token, || {
         let quota = quota_on_disk(args.quota, &args.data_dir);
         let scratch = scratch_files(&args.data_dir)?;
         let Imported { store, users, mut file, .. } = read_etcd_file(
@@ -158,8 +198,7 @@ fn read(args: &RestoreArgs, output: &Printer) -> Result<(Restore, Option<Restore
             output,
         )?;
         Ok::<_, Problem>((store, users, file.hash.get_u128()))
-    });
-    Ok((restore?, None))
+    })
 }
 
 /// Tells the user how to start the new cluster. `source` describes what the other members must be

@@ -1,5 +1,6 @@
 //! `raft backup salvage`: creates the data directory of a new cluster from whatever is readable in
-//! a corrupt one, and lists what could not be saved.
+//! a corrupt one, and lists what could not be saved. `raft backup restore --salvage` does the same
+//! for a continuous backup.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Write};
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raftwright::backup::{NewCluster, Progress, Restore, Source};
 use raftwright::budget::available_memory;
-use raftwright::{Failure, FailureClass};
+use raftwright::{Builder, Failure, FailureClass};
 use raftwright_log::{StateFileWriter, Writing};
 use raftwright_protocol::Address;
 use raftwright_service::recovery::{ItemCounts, describe_revisions};
@@ -19,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::errors::Problem;
 use crate::exit::Exit;
+use crate::offline::backup::{Selection, describe_lost_entries, report_object};
 use crate::offline::open::{member_address, open_snapshots};
 use crate::offline::storage::scratch_files;
 use crate::output::progress_line::ProgressLine;
@@ -57,67 +59,39 @@ struct LossList {
     counts: BTreeMap<&'static str, (u64, &'static str)>,
 }
 
-/// The progress line of the current step.
-struct Meter(Mutex<(&'static str, ProgressLine)>);
+/// What reading the source has revealed, apart from the losses that the store finds.
+struct Findings {
+    /// Descriptions of the log entries that are missing.
+    missing: Vec<String>,
+    warnings: Vec<String>,
+    /// The field of the JSON result that describes the source.
+    source: (&'static str, Value),
+}
+
+/// Shows the progress of a salvage.
+struct Meter {
+    begun: Instant,
+    /// The current step and its progress line.
+    line: Mutex<(&'static str, ProgressLine)>,
+}
 
 impl SalvageArgs {
     pub(super) fn run(self, output: &Printer) -> Result<(), Problem> {
-        let begun = Instant::now();
-        let meter = Arc::new(Meter(Mutex::new(("", ProgressLine::new("")))));
+        let meter = Meter::new();
         let read = self.read(&meter);
         meter.clear();
         let mut restore = read?;
         let salvaged = restore.salvaged.take().expect("the source is a salvage");
 
-        let file = scratch_files(&self.data_dir)?.create(Writing::Cached).map_err(write_problem)?;
-        let mut list = LossList { format: output.format, file, counts: BTreeMap::new() };
-        let finish = |salvage: &mut Salvage| salvage.finish(&mut |loss| list.add(&loss));
-        let finished = restore.edit(finish).expect("the state is a salvage");
-        meter.clear();
-        let summary = finished.map_err(write_problem)?;
-        if let Some(why) = salvaged.missing_entries {
-            let why = format!("writes after index {} may be missing: {why}", restore.new.at.index);
-            list.add(&Loss::AnyKey(why)).map_err(write_problem)?;
-        }
-
-        let counts = ItemCounts::of(|query| restore.query(query));
-        if begun.elapsed() > LONG {
-            output.write_note(&format!("writing {counts} to {}", self.data_dir.display()));
-        }
-        let new = restore.create()?;
-        let losses = list.counts.clone();
-        let object = json!({
-            "directory": new.dir.display().to_string(),
-            "cluster": format!("{:032x}", new.id),
-            "old_cluster": format!("{:032x}", salvaged.old_id),
-            "id": new.member_id,
-            "address": new.address,
-            "index": new.at.index.0,
-            "term": new.at.term.0,
-            "keys": counts.keys,
-            "messages": counts.messages,
-            "skipped_entries": summary.skipped_entries,
-            "renumbered_after": summary.renumbered_after,
-            "is_complete": losses.is_empty(),
+        let missing = salvaged.missing_entries.map(|why| {
+            format!("writes after index {} may be missing: {why}", restore.new.at.index)
         });
-        let text = format!("salvaged {} into {}: {counts}, {new}", new.at, new.dir.display());
-        list.print(&text, object, output)?;
-
-        for (kind, (count, meaning)) in &losses {
-            output.write_note(&format!("{kind} ({count}): {meaning}"));
-        }
-        for warning in &salvaged.warnings {
-            output.write_note(&format!("warning: {warning}"));
-        }
-        write_next_steps(&new, counts, summary, output);
-        if losses.is_empty() {
-            return Ok(());
-        }
-        let what = "the new directory is usable, but not all data could be saved";
-        Err(Problem::failed_check(Exit::DataLost, what).hint(
-            "start the server, then check or rewrite the listed keys. Keep the old directory \
-             until you are done",
-        ))
+        let findings = Findings {
+            missing: Vec::from_iter(missing),
+            warnings: salvaged.warnings,
+            source: ("old_cluster", format!("{:032x}", salvaged.old_id).into()),
+        };
+        finish(restore, findings, &self.data_dir, &meter, output)
     }
 
     /// Reads the old directory, and shows the progress.
@@ -139,13 +113,95 @@ impl SalvageArgs {
             Progress::Reading(bytes) => meter.show("reading the log", bytes.done, bytes.total),
             Progress::Applying(all) => meter.show("replaying the log", all.done, all.total),
         };
-        let shared = Arc::clone(meter);
-        let show = Arc::new(move |step, done, total| shared.show(step, done, total));
-        let options = StorageOptions::for_memory(available_memory());
         let source = Source::salvage(&self.dir).progress(&progress);
-        let read = builder.restore(source, move || Salvage::new(options, show.clone()));
+        let read = builder.restore(source, meter.state_factory());
         read.map_err(read_problem)
     }
+}
+
+/// Salvages a continuous backup into the data directory of `builder`, which is `data_dir`.
+pub(super) fn salvage_backup(
+    selection: &Selection,
+    builder: &Builder,
+    data_dir: &Path,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let meter = Meter::new();
+    let read = selection.salvage(builder, meter.state_factory(), output);
+    meter.clear();
+    let (restore, report) = read?;
+    let mut warnings = report.faults.clone();
+    if !report.lost_entries.is_empty() {
+        warnings.push(
+            "the entries after a loss were applied without the lost ones. Later transactions may \
+             have had other outcomes, and changes to leases and users may be missing too"
+                .into(),
+        );
+    }
+    let findings = Findings {
+        missing: report.lost_entries.iter().map(describe_lost_entries).collect(),
+        warnings,
+        source: ("backup", report_object(selection.backup.id(), &report)),
+    };
+    finish(restore, findings, data_dir, &meter, output)
+}
+
+/// Removes the lost keys from a [`Salvage`], creates the new directory, and prints the losses.
+fn finish(
+    mut restore: Restore,
+    findings: Findings,
+    data_dir: &Path,
+    meter: &Meter,
+    output: &Printer,
+) -> Result<(), Problem> {
+    let file = scratch_files(data_dir)?.create(Writing::Cached).map_err(write_problem)?;
+    let mut list = LossList { format: output.format, file, counts: BTreeMap::new() };
+    let finish = |salvage: &mut Salvage| salvage.finish(&mut |loss| list.add(&loss));
+    let finished = restore.edit(finish).expect("the state is a salvage");
+    meter.clear();
+    let summary = finished.map_err(write_problem)?;
+    for why in findings.missing {
+        list.add(&Loss::AnyKey(why)).map_err(write_problem)?;
+    }
+
+    let counts = ItemCounts::of(|query| restore.query(query));
+    if meter.begun.elapsed() > LONG {
+        output.write_note(&format!("writing {counts} to {}", data_dir.display()));
+    }
+    let new = restore.create()?;
+    let losses = list.counts.clone();
+    let object = json!({
+        "directory": new.dir.display().to_string(),
+        "cluster": format!("{:032x}", new.id),
+        (findings.source.0): findings.source.1,
+        "id": new.member_id,
+        "address": new.address,
+        "index": new.at.index.0,
+        "term": new.at.term.0,
+        "keys": counts.keys,
+        "messages": counts.messages,
+        "skipped_entries": summary.skipped_entries,
+        "renumbered_after": summary.renumbered_after,
+        "is_complete": losses.is_empty(),
+    });
+    let text = format!("salvaged {} into {}: {counts}, {new}", new.at, new.dir.display());
+    list.print(&text, object, output)?;
+
+    for (kind, (count, meaning)) in &losses {
+        output.write_note(&format!("{kind} ({count}): {meaning}"));
+    }
+    for warning in &findings.warnings {
+        output.write_note(&format!("warning: {warning}"));
+    }
+    write_next_steps(&new, counts, summary, output);
+    if losses.is_empty() {
+        return Ok(());
+    }
+    let what = "the new directory is usable, but not all data could be saved";
+    Err(Problem::failed_check(Exit::DataLost, what).hint(
+        "start the server, then check or rewrite the listed keys. Keep the old data \
+             until you are done",
+    ))
 }
 
 fn read_problem(failure: Failure) -> Problem {
@@ -197,12 +253,24 @@ fn write_next_steps(
 }
 
 impl Meter {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { begun: Instant::now(), line: Mutex::new(("", ProgressLine::new(""))) })
+    }
+
+    /// Returns a function that creates an empty state, which shows its progress here.
+    fn state_factory(self: &Arc<Self>) -> impl Fn() -> Salvage + Send + Sync + use<> {
+        let meter = Arc::clone(self);
+        let show = Arc::new(move |step, done, total| meter.show(step, done, total));
+        let options = StorageOptions::for_memory(available_memory());
+        move || Salvage::new(options, show.clone())
+    }
+
     fn clear(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clear();
+        self.line.lock().unwrap_or_else(PoisonError::into_inner).1.clear();
     }
 
     fn show(&self, step: &'static str, done: u64, total: u64) {
-        let (shown, line) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (shown, line) = &mut *self.line.lock().unwrap_or_else(PoisonError::into_inner);
         if *shown != step {
             line.clear();
             (*shown, *line) = (step, ProgressLine::new("salvaging,"));

@@ -2,15 +2,50 @@
 
 use std::error::Error as _;
 
-use raftwright_backup::{Error, Point, RestoreError, RestoreRequest, RestoreStep, Restored, Until};
+use raftwright_backup::{
+    BackupSummary, ChoiceError, Error, Point, RestoreError, RestoreRequest, RestoreStep, Restored,
+    Until, list_all,
+};
 use raftwright_core::Membership;
 use raftwright_server::DynStateMachine;
+use raftwright_server::replica::Revisions;
 use raftwright_server::storage::recovery::Origin;
 
-use super::Backup;
+use super::downloads::Downloads;
 use super::objects::Objects;
+use super::{Backup, BackupTarget};
 use crate::backup::{Progress, Restore, Source};
 use crate::{Builder, Failure, FailureClass};
+
+impl BackupTarget {
+    /// Returns a summary of every backup in the target, ordered by ID. This call blocks. It lists
+    /// all objects, but downloads only a few. Pass the result to
+    /// [`choose_backup`](crate::backup::choose_backup).
+    ///
+    /// # Errors
+    /// Fails if the target does not exist or cannot be read, or if a newer version has written a
+    /// backup.
+    pub fn summaries(&self) -> Result<Vec<BackupSummary>, Failure> {
+        self.check_exists()?;
+        Ok(Objects::use_blocking(self, async |objects| list_all(objects).await)??)
+    }
+
+    /// Returns the backup that `summary` describes.
+    #[must_use]
+    pub fn backup(&self, summary: &BackupSummary) -> Backup {
+        Backup { target: self.clone(), id: summary.id.clone() }
+    }
+}
+
+impl From<ChoiceError> for Failure {
+    fn from(error: ChoiceError) -> Self {
+        let class = match error {
+            ChoiceError::NoBackup => FailureClass::NotFound,
+            ChoiceError::Ambiguous(_) => FailureClass::Usage,
+        };
+        Self::from_error(class, error)
+    }
+}
 
 impl Builder {
     /// Downloads a checkpoint into `state`, and applies the log entries that follow it, up to
@@ -22,6 +57,12 @@ impl Builder {
         source: Source<'_>,
         state: impl DynStateMachine + 'static,
     ) -> Result<Restore, Failure> {
+        if source.skips_losses && self.cluster.len() > 1 {
+            return Err(Failure::usage(
+                "a salvage creates a single member, because several members could lose different \
+                 data; add the other members afterward",
+            ));
+        }
         let finish = self.begin_restore(source.token)?;
         let place = &crate::frontend::scratch_files(&self.dir)
             .map_err(|error| Failure::of_directory("create", &self.dir, error))?;
@@ -32,20 +73,39 @@ impl Builder {
             RestoreStep::Entries(entries) => (source.progress)(Progress::Applying(entries)),
         };
         let request = RestoreRequest { id: &backup.id, until, new_machine, place, progress };
-        let restore = async |objects: &Objects| raftwright_backup::restore(objects, &request).await;
-        let restored = Objects::use_blocking(&backup.target, restore)?;
-        let Restored { machine, cluster, report } = restored.map_err(|error| match error {
-            RestoreError::Failed(Error::Local(why)) => {
-                Error::Local(format!("{}: {why}", self.dir.display())).into()
+        let downloads = Downloads::of(&backup.target, &backup.id, &self.canonical_dir());
+        let restore = async |objects: &Objects| {
+            let objects = &objects.with_downloads(downloads.clone());
+            if source.skips_losses {
+                raftwright_backup::salvage(objects, &request).await
+            } else {
+                raftwright_backup::restore(objects, &request).await
             }
-            other => other,
+        };
+        let restored = Objects::use_blocking(&backup.target, restore)?;
+        let Restored { machine, cluster, report } = restored.map_err(|error| {
+            let mut failure = match error {
+                RestoreError::Failed(Error::Local(why)) => {
+                    Failure::from(Error::Local(format!("{}: {why}", self.dir.display())))
+                }
+                other => other.into(),
+            };
+            if let Some(downloads) = &downloads {
+                downloads.mention_in(&mut failure);
+            }
+            failure
         })?;
+        if let Some(downloads) = &downloads {
+            downloads.note_success();
+        }
 
-        let revisions = machine.revisions_of_new_cluster(self.revisions);
+        let wanted = if source.skips_losses { Revisions::Bump } else { self.revisions };
+        let revisions = machine.revisions_of_new_cluster(wanted);
         let mark = machine.digest().value.into();
         let origin = Origin { cluster, at: report.point.at, mark, revisions };
         let mut restore = finish(machine, origin)?;
         restore.report = Some(report);
+        restore.downloads = downloads;
         Ok(restore)
     }
 }
@@ -56,11 +116,21 @@ impl Failure {
     /// try again.
     #[must_use]
     pub fn last_good_point(&self) -> Option<Point> {
-        match self.source()?.downcast_ref()? {
+        match self.restore_error()? {
             RestoreError::Incomplete { last_good, .. } => *last_good,
+            RestoreError::Forked { last_common, .. } => *last_common,
             RestoreError::TooLate(last) => Some(*last),
-            RestoreError::TooEarly | RestoreError::Failed(_) => None,
+            RestoreError::UncertainDate { .. }
+            | RestoreError::TooEarly
+            | RestoreError::Failed(_) => None,
         }
+    }
+
+    /// If a [continuous backup](Source::backup) could not be restored to the requested point,
+    /// returns the details.
+    #[must_use]
+    pub fn restore_error(&self) -> Option<&RestoreError> {
+        self.source()?.downcast_ref()
     }
 }
 
@@ -76,8 +146,10 @@ impl From<RestoreError> for Failure {
                 let first = faults.first().map(ToString::to_string).unwrap_or_default();
                 return Self::new(FailureClass::OtherSecret, first).with_source(error);
             }
-            RestoreError::Incomplete { .. } => FailureClass::Damaged,
-            RestoreError::TooEarly | RestoreError::TooLate(_) => FailureClass::Refused,
+            RestoreError::Incomplete { .. } | RestoreError::Forked { .. } => FailureClass::Damaged,
+            RestoreError::UncertainDate { .. }
+            | RestoreError::TooEarly
+            | RestoreError::TooLate(_) => FailureClass::Refused,
         };
         Self::from_error(class, error)
     }
