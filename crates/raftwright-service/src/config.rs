@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftwright::budget::available_memory;
+use raftwright::backup::IfBackupExists;
 use raftwright::{
     Address, AllowedPeers, CertificateFiles, ClusterState, JoinToken, LocalUsers, Secret,
     SnapshotLimits,
@@ -166,6 +167,12 @@ pub struct Config {
     pub verify_interval: Duration,
     /// Settings for the continuous backup (`--backup`). It is disabled by default.
     pub backup: Option<BackupConfig>,
+    /// Turns the cluster's backup off once all voters have this setting (`--backup off`). It
+    /// overrides [`Self::backup`].
+    pub turns_backup_off: bool,
+    /// What a new cluster does if its backup target already contains a backup
+    /// (`--if-backup-exists`). By default, it waits.
+    pub if_backup_exists: IfBackupExists,
 
     // Migration from etcd.
     /// The running etcd cluster to replicate from (`--source`). Setting this makes the cluster a
@@ -218,6 +225,11 @@ pub struct BackupConfig {
     pub location: String,
     /// The file that contains the backup's encryption key (`--backup-key`).
     pub key_file: Option<PathBuf>,
+    /// States that the backup is deliberately not encrypted (`--backup-key none`). A cluster stops
+    /// encrypting only when all voters say so. It is ignored if there is a [`Self::key_file`].
+    pub is_plain_text_wanted: bool,
+    /// How often new log entries are uploaded (`--backup-interval`). The default is one second.
+    pub interval: Option<Duration>,
     /// How far back point-in-time recovery is possible (`--backup-retention`). The default is two
     /// days.
     pub retention: Option<Duration>,
@@ -267,6 +279,8 @@ impl Config {
             snapshots: SnapshotLimits::default(),
             verify_interval: VERIFY_INTERVAL,
             backup: None,
+            turns_backup_off: false,
+            if_backup_exists: IfBackupExists::Wait,
             source: None,
             etcd_wal_dir: None,
             logs_readiness: false,

@@ -138,7 +138,7 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
     if let Some(source) = &config.source {
         source.check().map_err(ConfigError::Source)?;
     }
-    if let Some(backup) = &config.backup {
+    if let Some(backup) = config.backup.as_ref().filter(|_| !config.turns_backup_off) {
         loaded.backup = Some(backup::target(backup, &config.data_dir)?);
     }
     Ok(loaded)
@@ -231,7 +231,9 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
         builder = builder.certificates(Arc::clone(certificates));
     }
     if let Some(target) = &loaded.backup {
-        builder = builder.backup(target.clone());
+        builder = builder.backup(target.clone()).if_backup_exists(config.if_backup_exists.clone());
+    } else if config.turns_backup_off {
+        builder = builder.backup_off();
     }
 
     // The data that this server publishes to the other members.

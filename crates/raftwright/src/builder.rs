@@ -74,6 +74,10 @@ pub struct Builder {
     pub(crate) revisions: Revisions,
     #[cfg(feature = "backup")]
     pub(crate) backup: Option<crate::backup::BackupTarget>,
+    #[cfg(feature = "backup")]
+    pub(crate) if_backup_exists: crate::backup::IfBackupExists,
+    #[cfg(feature = "backup")]
+    pub(crate) turns_backup_off: bool,
 }
 
 impl std::fmt::Debug for Builder {
@@ -107,6 +111,10 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         revisions: Revisions::Bump,
         #[cfg(feature = "backup")]
         backup: None,
+        #[cfg(feature = "backup")]
+        if_backup_exists: crate::backup::IfBackupExists::Wait,
+        #[cfg(feature = "backup")]
+        turns_backup_off: false,
     }
 }
 
@@ -377,6 +385,8 @@ impl Builder {
         let budget = self.budget.clone().unwrap_or_else(|| Budget::of_process(None));
         let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
+        #[cfg(feature = "backup")]
+        let first_start = self.first_start_settings(dir.identity(), &machine)?;
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let handshakes = HandshakeThreads::start(Arc::clone(&security))
             .map_err(Failure::cannot("start a thread"))?;
@@ -385,6 +395,8 @@ impl Builder {
             NodeContext::new(settings, handshakes, Arc::clone(&observed), Arc::clone(&budget));
         #[cfg(feature = "backup")]
         context.set_backup(self.backup);
+        #[cfg(feature = "backup")]
+        context.set_first_start(first_start);
         let events = context.outside_sender.clone();
         let checks = Checks::new(context.handshakes.runtime().clone());
 
@@ -461,6 +473,10 @@ impl Builder {
             election_timeout: u64::try_from(self.election_timeout.as_millis()).unwrap_or(u64::MAX),
             is_address_unconfirmed: self.is_address_unconfirmed,
             member_data: self.member_data.clone(),
+            #[cfg(feature = "backup")]
+            backup: self.local_backup(),
+            #[cfg(not(feature = "backup"))]
+            backup: raftwright_protocol::backup::LocalBackup::Unset,
             state_machine,
             newest_format: newest_format(self.commands_version),
         }

@@ -75,6 +75,12 @@ pub(crate) enum ReactorEvent {
     /// The continuous backup's uploader has changed what it needs from the replica.
     #[cfg(feature = "backup")]
     BackupNeeds(raftwright_server::replica::BackupNeeds),
+    /// The uploader has checked whether this member could write the cluster's backup.
+    #[cfg(feature = "backup")]
+    BackupCheck(Result<(), String>),
+    /// The progress or the result of a new node's work on its backup target.
+    #[cfg(feature = "backup")]
+    FirstStart(raftwright_server::server::BackupResult),
     /// A request from the application that embeds this node.
     NodeRequest(NodeRequest),
     /// A connection must be closed because of an injected partition or a withdrawn secret.

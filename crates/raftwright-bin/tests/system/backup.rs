@@ -16,7 +16,7 @@ const LOGIN: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "raft"), ("AWS_SECRET_AC
 
 /// The recovery point objective: the maximum age of an acknowledged write that is missing from the
 /// backup.
-const LOSS_MAX: Duration = Duration::from_secs(5);
+const LOSS_MAX: Duration = Duration::from_secs(2);
 
 /// An S3 server with one bucket.
 struct S3 {
@@ -39,13 +39,23 @@ impl S3 {
         weed.arg("-dir").arg(dir).envs(LOGIN);
         let process = Process::spawn(weed, "weed", &test_dir.record("weed"));
 
-        wait_until("S3 has the bucket", || {
-            let mut curl = clean("curl");
-            curl.args(["--fail", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer"]);
-            curl.args(["-X", "PUT", &format!("http://127.0.0.1:{}/backups", ports[0])]);
-            curl.output().expect("it starts").status.success()
-        });
-        Self { process, ports }
+        let s3 = Self { process, ports };
+        wait_until("S3 has the bucket", || s3.put("backups", ""));
+        s3
+    }
+
+    /// Sends a PUT request. Returns `true` if it succeeds.
+    fn put(&self, path: &str, body: &str) -> bool {
+        let mut curl = clean("curl");
+        curl.args(["--fail", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer"]);
+        curl.args([
+            "-H",
+            "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+            "-H",
+            "content-type: text/plain",
+        ]);
+        curl.args(["-X", "PUT", "-d", body, &format!("http://127.0.0.1:{}/{path}", self.ports[0])]);
+        curl.output().expect("it starts").status.success()
     }
 
     /// Adds the S3 endpoint and credentials to a command's environment.
@@ -93,10 +103,11 @@ impl Drop for S3 {
 }
 
 #[test]
-fn the_loss_of_all_members_costs_only_the_last_seconds() {
+fn the_loss_of_all_volumes_costs_the_last_seconds_and_no_manual_step() {
+    let variables = [("RAFT_IF_BACKUP_EXISTS", "restore")];
     let mut cluster = Cluster::new(3);
     let s3 = S3::start(&cluster.test_dir);
-    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &[]));
+    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &variables));
     let leader = cluster.port(cluster.leader());
     wait_for_index(&cluster, append(&cluster.test_dir, "first", leader).index());
 
@@ -104,10 +115,10 @@ fn the_loss_of_all_members_costs_only_the_last_seconds() {
     // Marker messages that are interleaved with the load, with the times at which they were
     // acknowledged.
     let mut marks: Vec<(String, Instant)> = Vec::new();
-    for seconds in [2, 1, 3, 2] {
+    for seconds in [2, 1, 2, 4] {
         let killed = cluster.leader();
         cluster.servers[killed].kill();
-        s3.start_member(&mut cluster, killed, &[]);
+        s3.start_member(&mut cluster, killed, &variables);
         let leader = cluster.port(cluster.leader());
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
@@ -121,8 +132,10 @@ fn the_loss_of_all_members_costs_only_the_last_seconds() {
     cluster.servers.iter().for_each(|it| fs::remove_dir_all(it.dir()).expect("removed"));
 
     run(&cluster.test_dir, s3.connect(raft(["backup", "verify", TARGET]))).exits(0);
-    let restored = s3.restore(cluster);
     let report = load.finish();
+    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &variables));
+    cluster.wait_until_all_know_a_leader();
+    let restored = messages_at_the_end(&cluster);
     let of_load = restored.iter().filter(|it| it.starts_with('m') && !it.starts_with("mark"));
     let certain = Vec::from_iter(of_load.filter(|message| !report.unknown.contains(message)));
     let history = Vec::from_iter(report.acknowledged.values());
@@ -136,11 +149,61 @@ fn the_loss_of_all_members_costs_only_the_last_seconds() {
 }
 
 #[test]
+fn credentials_from_a_file_rotate_and_need_no_permission_to_delete() {
+    let mut cluster = Cluster::new(1);
+    let s3 = S3::start(&cluster.test_dir);
+    let (file, port) = (cluster.test_dir.join("credentials"), cluster.port(0));
+    let write = |secret| {
+        let text = format!("[default]\naws_access_key_id=raft\naws_secret_access_key={secret}\n");
+        fs::write(&file, text).expect("written");
+    };
+    write("beer");
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", ""),
+        ("AWS_SHARED_CREDENTIALS_FILE", file.to_str().expect("text")),
+        ("RAFT_BACKUP_RETENTION", "1s"),
+    ];
+    s3.start_member(&mut cluster, 0, &variables);
+    cluster.leader();
+    wait_for_index(&cluster, append(&cluster.test_dir, "first", port).index());
+
+    write("water");
+    let index = append(&cluster.test_dir, "refused", port).index();
+    wait_for_error(&cluster, "SignatureDoesNotMatch");
+    assert_eq!(status(&cluster)["is_append_only"], false);
+    write("beer");
+    wait_for_index(&cluster, index);
+
+    let policy = r#"{"Version": "2012-10-17", "Statement": [{
+        "Effect": "Deny", "Principal": "*", "Action": ["s3:DeleteObject"],
+        "Resource": ["arn:aws:s3:::backups", "arn:aws:s3:::backups/*"]
+    }]}"#;
+    assert!(s3.put("backups?policy=", policy));
+    let index = append(&cluster.test_dir, "immutable", port).index();
+    wait_until("the refused deletion is no error", || {
+        let status = status(&cluster);
+        status["is_append_only"] == true && status["error"] == ""
+    });
+    wait_for_index(&cluster, index);
+    cluster.kill_all();
+    assert_eq!(s3.restore(cluster), ["first", "refused", "immutable"]);
+}
+
+#[test]
 fn a_target_that_refuses_the_login_or_hangs_delays_no_write() {
     let mut cluster = Cluster::new(1);
     let s3 = S3::start(&cluster.test_dir);
     let port = cluster.port(0);
-    s3.start_member(&mut cluster, 0, &[("AWS_SECRET_ACCESS_KEY", "water")]);
+    // Only a new cluster waits for its target.
+    let wrong = [("AWS_SECRET_ACCESS_KEY", "water")];
+    s3.start_member(&mut cluster, 0, &wrong);
+    cluster.servers[0].process().wait_err("not creating a cluster");
+    cluster.kill_all();
+    s3.start_member(&mut cluster, 0, &[]);
+    cluster.wait_until_all_know_a_leader();
+    cluster.kill_all();
+
+    s3.start_member(&mut cluster, 0, &wrong);
     cluster.leader();
     let index = append(&cluster.test_dir, "refused", port).index();
     wait_for_error(&cluster, "SignatureDoesNotMatch");

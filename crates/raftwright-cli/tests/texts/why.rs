@@ -57,6 +57,7 @@ fn example_status(id: u64) -> NodeStatus {
         diverged_at: None,
         state_differs_at: None,
         awaits_init: false,
+        awaits_backup: None,
         claims: Vec::new(),
         stats: Box::new(fill!(Stats { data_dir: format!("/var/lib/raft/n{id}") })),
         members: vec![example_member(1), example_member(2), example_member(3)],

@@ -141,6 +141,10 @@ pub struct NodeStatus {
     /// Whether the server has no cluster, and is waiting for
     /// [`Request::Init`](crate::Request::Init) to create one.
     pub awaits_init: bool,
+    /// Set if the server has no cluster, and does not create one yet because of its backup target.
+    /// Describes what the server is doing or waiting for, and what the operator can do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awaits_backup: Option<String>,
     /// Address conflicts with other clusters that the server has observed in the last few seconds.
     pub claims: Vec<AddressClaim>,
     /// What the member observes about its own progress and about its peers.
@@ -214,7 +218,10 @@ impl NodeStatus {
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         match self.membership_state {
-            MembershipState::New => Some("this server does not belong to a cluster yet".into()),
+            MembershipState::New => Some(match &self.awaits_backup {
+                Some(why) => format!("this server does not belong to a cluster yet: {why}"),
+                None => "this server does not belong to a cluster yet".into(),
+            }),
             MembershipState::Removed { at } => {
                 Some(format!("this server was removed from its cluster at index {at}"))
             }

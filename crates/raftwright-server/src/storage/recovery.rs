@@ -138,6 +138,12 @@ impl InitialMembers {
         Some(Self { me, revisions: origin.revisions })
     }
 
+    /// Wraps an identity on which the initial members have agreed during bootstrap.
+    #[must_use]
+    pub const fn agreed(me: MemberIdentity, revisions: Revisions) -> Self {
+        Self { me, revisions }
+    }
+
     /// Returns this member's identity, which includes the cluster ID.
     #[must_use]
     pub const fn me(&self) -> &MemberIdentity {

@@ -19,33 +19,34 @@ use crate::Failure;
 /// deleting `member/` leaves the data directory empty.
 const BEFORE_RECOVERY: &str = "before-recovery";
 
+/// The start of the temporary name of a new member directory.
+const TEMPORARY_PREFIX: &str = "member.making-";
+
 /// A complete member directory that still has its temporary name. It is deleted on drop unless it
 /// was moved into place.
-pub(super) struct NewDataDir<'a> {
+#[derive(Debug)]
+pub(super) struct NewDataDir {
     temporary: PathBuf,
     /// The data directory.
-    dir: &'a Path,
+    dir: PathBuf,
 }
 
-impl<'a> NewDataDir<'a> {
+impl NewDataDir {
     /// Creates the member's files, with the state of `machine`.
     ///
     /// If the process runs as root, the files get the owner of the first of these directories that
     /// exists: the old `member/`, the data directory, or its parent.
     pub(super) fn create(
-        new: &'a NewCluster,
+        new: &NewCluster,
         members: &InitialMembers,
         machine: &Machine,
         term: Term,
         state: FirstState<'_>,
     ) -> Result<Self, Failure> {
         let failed = |error| Failure::of_directory("create", &new.dir, error);
-        if !new.dir.try_exists().map_err(failed)? {
-            RealDisk::open(&new.dir).map_err(failed)?;
-            AsOwner::of(parent_of(&new.dir), Some(&new.dir)).map_err(failed)?;
-        }
-        let temporary = new.dir.join(format!("{MEMBER_DIR}.making-{}", rand::random::<u32>()));
-        let new_dir = Self { temporary, dir: &new.dir };
+        create_data_dir(&new.dir).map_err(failed)?;
+        let temporary = new.dir.join(format!("{TEMPORARY_PREFIX}{}", rand::random::<u32>()));
+        let new_dir = Self { temporary, dir: new.dir.clone() };
         let disk = Arc::new(RealDisk::open(&new_dir.temporary).map_err(failed)?);
         let _as_owner =
             AsOwner::of(&member_dir(&new.dir), Some(&new_dir.temporary)).map_err(failed)?;
@@ -56,17 +57,35 @@ impl<'a> NewDataDir<'a> {
         Ok(new_dir)
     }
 
+    /// Deletes the member directories that a killed process was creating in `dir`. The caller must
+    /// hold the lock on the data directory.
+    #[cfg(feature = "backup")]
+    pub(super) fn remove_unfinished(dir: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX) {
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "backup")]
+    pub(super) fn path(&self) -> &Path {
+        &self.temporary
+    }
+
     /// Renames the directory to `member/`, which must be absent or empty.
     pub(super) fn put_in_place(self) -> Result<(), Failure> {
-        let failed = |error| Failure::of_directory("create", self.dir, error);
+        let failed = |error| Failure::of_directory("create", &self.dir, error);
         fs::rename(&self.temporary, self.dir.join(MEMBER_DIR)).map_err(failed)?;
-        File::open(self.dir).and_then(|dir| dir.sync_all()).map_err(failed)
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(failed)
     }
 
     /// Replaces the existing `member/`, and returns the path where the old files are kept. The
     /// caller must hold the lock on the old directory.
     pub(super) fn replace_old(self) -> Result<PathBuf, Failure> {
-        self.swap().map_err(|error| Failure::of_directory("replace", self.dir, error))?;
+        self.swap().map_err(|error| Failure::of_directory("replace", &self.dir, error))?;
         let old = self.dir.join(NEW_MEMBER_DIR);
         let kept = self.dir.join(MEMBER_DIR).join(BEFORE_RECOVERY);
         // The recovery is complete even if this fails. The returned path says where the files are.
@@ -81,16 +100,26 @@ impl<'a> NewDataDir<'a> {
             fs::rename(&new, self.dir.join(MEMBER_DIR).join(kept))?;
         }
         fs::rename(&self.temporary, new)?;
-        layout::swap_member_dir(self.dir)
+        layout::swap_member_dir(&self.dir)
     }
 }
 
-impl Drop for NewDataDir<'_> {
+impl Drop for NewDataDir {
     fn drop(&mut self) {
         // Ignore errors. Nothing depends on the temporary directory, and it no longer exists if it
         // was moved into place.
         let _removed = fs::remove_dir_all(&self.temporary);
     }
+}
+
+/// Creates a data directory with the owner of its parent. Returns `false` if it already exists.
+pub(super) fn create_data_dir(dir: &Path) -> io::Result<bool> {
+    if dir.try_exists()? {
+        return Ok(false);
+    }
+    RealDisk::open(dir)?;
+    AsOwner::of(parent_of(dir), Some(dir))?;
+    Ok(true)
 }
 
 /// Returns the directory that contains `path`.

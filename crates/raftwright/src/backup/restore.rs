@@ -54,6 +54,9 @@ pub struct Restore {
     /// The survivor's directory, which will be replaced. The safety checks use this field because
     /// callers can modify the public `survivor` field.
     pub(super) old_dir: Option<OldDir>,
+    /// The objects that were downloaded from a continuous backup. They are deleted with this value.
+    #[cfg(feature = "backup")]
+    pub(super) downloads: Option<Arc<super::continuous::downloads::Downloads>>,
 }
 
 impl Builder {
@@ -68,7 +71,8 @@ impl Builder {
     /// differ in source, list or token reject each other. If no list is set, this node becomes the
     /// only member.
     ///
-    /// Restore only when an operator requests it, never automatically at startup. If a single
+    /// Call this only when an operator requests it, because it does not check that the old cluster
+    /// is gone. For an automatic restore at startup, see `Builder::if_backup_exists`. If a single
     /// member has lost its data and the cluster still works, use
     /// [`Admin::replace_member`](crate::Admin::replace_member) instead.
     ///
@@ -226,6 +230,8 @@ impl Restore {
             unloaded: None,
             secret_file: None,
             old_dir: None,
+            #[cfg(feature = "backup")]
+            downloads: None,
         }
     }
 
@@ -293,6 +299,10 @@ impl Restore {
     /// After a failure, the new files are either absent or complete, and a survivor's old files
     /// still exist.
     pub fn create(self) -> Result<NewCluster, Failure> {
+        #[cfg(feature = "backup")]
+        if let Some(downloads) = &self.downloads {
+            downloads.make_room_for_member();
+        }
         let Self { new, initial_members, machine, unloaded, secret_file, old_dir, .. } = self;
         if let Some(old) = old_dir {
             let old_files = old.replace(&new, &initial_members, &machine)?;

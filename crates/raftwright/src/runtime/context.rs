@@ -17,6 +17,8 @@ use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 
+#[cfg(feature = "backup")]
+use crate::backup::continuous::first_start::{FirstStartSettings, FirstStartThread};
 use crate::batch::Caller;
 use crate::budget::Budget;
 use crate::changes::{Leadership, Membership, Watched};
@@ -28,7 +30,7 @@ use crate::observe::Observed;
 use crate::runtime::faults::FaultState;
 use crate::runtime::node_threads::JobSlot;
 #[cfg(feature = "backup")]
-use crate::{backup::BackupTarget, workers::backup::BackupState};
+use crate::{backup::BackupTarget, workers::backup::NodeBackup};
 
 /// The state of a node that outlives any single run of its server.
 #[derive(Debug)]
@@ -60,7 +62,13 @@ pub(crate) struct NodeContext {
     pub(crate) monitor: Option<Arc<dyn Monitor>>,
     /// The continuous backup, if a backup target is configured.
     #[cfg(feature = "backup")]
-    pub(crate) backup: Option<Arc<BackupState>>,
+    pub(crate) backup: Option<Arc<NodeBackup>>,
+    /// Set for a new node with a backup target, until its first run starts `first_start`.
+    #[cfg(feature = "backup")]
+    pub(crate) first_start_settings: Option<FirstStartSettings>,
+    /// Works on the backup target during the first run of such a node.
+    #[cfg(feature = "backup")]
+    pub(crate) first_start: Option<FirstStartThread>,
     last_connection: u64,
     /// Warnings that have already been logged and should not be repeated.
     reported: Reported,
@@ -94,6 +102,10 @@ impl NodeContext {
             monitor: None,
             #[cfg(feature = "backup")]
             backup: None,
+            #[cfg(feature = "backup")]
+            first_start_settings: None,
+            #[cfg(feature = "backup")]
+            first_start: None,
             last_connection: 0,
             reported: Reported::default(),
         }
@@ -101,7 +113,12 @@ impl NodeContext {
 
     #[cfg(feature = "backup")]
     pub(crate) fn set_backup(&mut self, target: Option<BackupTarget>) {
-        self.backup = target.map(|target| BackupState::new(target, Arc::clone(&self.observed)));
+        self.backup = target.map(|target| NodeBackup::new(target, Arc::clone(&self.observed)));
+    }
+
+    #[cfg(feature = "backup")]
+    pub(crate) fn set_first_start(&mut self, settings: Option<FirstStartSettings>) {
+        self.first_start_settings = settings;
     }
 
     /// Prepares for a new run of the server. Events from earlier runs are no longer delivered.

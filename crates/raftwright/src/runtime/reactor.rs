@@ -347,7 +347,15 @@ impl<'a> Reactor<'a> {
 
         #[cfg(feature = "backup")]
         if let Some(backup) = self.workers.as_ref().and_then(|workers| workers.backup.as_ref()) {
-            backup.show(self.server.member().and_then(|member| member.replica().backup_view()));
+            backup.show(self.server.member().map(|member| member.replica()));
+        }
+
+        #[cfg(feature = "backup")]
+        if let (Server::Joining(joining), Some(thread)) =
+            (&mut self.server, &self.context.first_start)
+            && let Some(job) = joining.take_backup_job(self.context.now())
+        {
+            thread.submit(job);
         }
 
         deliver(self.context.clients.take_results());
@@ -446,6 +454,18 @@ impl<'a> Reactor<'a> {
             ReactorEvent::BackupNeeds(needs) => {
                 if let Some(member) = self.server.member_mut() {
                     member.set_backup_needs(now, needs);
+                }
+            }
+            #[cfg(feature = "backup")]
+            ReactorEvent::BackupCheck(result) => {
+                if let Some(member) = self.server.member_mut() {
+                    member.set_backup_check(now, result);
+                }
+            }
+            #[cfg(feature = "backup")]
+            ReactorEvent::FirstStart(result) => {
+                if let Server::Joining(joining) = &mut self.server {
+                    joining.handle_backup_result(now, result);
                 }
             }
             ReactorEvent::Reported { origin, reply } => self.execute(Action::reply(origin, *reply)),

@@ -30,6 +30,8 @@ use raftwright_server::storage::repair::{Damage, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+#[cfg(feature = "backup")]
+use crate::backup::continuous::first_start::FirstStartThread;
 use crate::join::mark_as_used;
 use crate::notice;
 use crate::runtime::context::NodeContext;
@@ -105,11 +107,7 @@ pub(crate) async fn run(
                     Err(failure) => return Err(failure),
                 }
             }
-            state => {
-                let seed = rand::random();
-                let joining = Joining::new(context.settings.clone(), &state, seed, context.now());
-                (Server::Joining(Box::new(joining)), None)
-            }
+            _ => (Server::Joining(Box::new(create_joining(&mut context, &dir)?)), None),
         };
         let cluster = server.member().map(|member| member.identity().cluster);
         context.handshakes.set_cluster(cluster);
@@ -129,7 +127,32 @@ pub(crate) async fn run(
         if end_run(next, &mut dir, &mut carry_over)?.is_break() {
             return Ok(());
         }
+        // A server that has become a member without storing an identity has restored a backup.
+        #[cfg(feature = "backup")]
+        if let Some(thread) = context.first_start.take()
+            && matches!(dir.identity(), NodeState::New { .. })
+        {
+            // The application must not read the empty state while the restored one is loaded.
+            if let Some((empty, _)) = &carry_over.initial_parts {
+                empty.make_current(&Arc::default(), true);
+            }
+            dir = thread.finish_restore(&dir)?;
+        }
     }
+}
+
+/// Creates the server for a data directory that is new, or whose member was removed.
+fn create_joining(context: &mut NodeContext, dir: &DataDir) -> Result<Joining, Failure> {
+    let (settings, seed, now) = (context.settings.clone(), rand::random(), context.now());
+    #[cfg(feature = "backup")]
+    if let Some(first_start) = context.first_start_settings.take() {
+        let (thread, proposed) = FirstStartThread::start(first_start, dir, context.sender.clone())
+            .map_err(Failure::cannot("start examining the backup target"))?;
+        context.first_start = Some(thread);
+        let incarnation = dir.identity().incarnation();
+        return Ok(Joining::with_backup(settings, incarnation, proposed, seed, now));
+    }
+    Ok(Joining::new(settings, dir.identity(), seed, now))
 }
 
 /// Saves the results of a finished run, and decides whether to start another run.

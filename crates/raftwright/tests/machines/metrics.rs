@@ -33,6 +33,7 @@ fn example_status() -> NodeStatus {
         diverged_at: None,
         state_differs_at: None,
         awaits_init: false,
+        awaits_backup: None,
         claims: Vec::new(),
         stats: Box::new(fill!(Stats {
             uptime_ms: 1_500,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Command, FromArgMatches};
+use raftwright::backup::IfBackupExists;
 use raftwright::{JoinToken, LocalUsers};
 use raftwright_protocol::Address;
 use raftwright_service::http::HttpAddress;
@@ -150,16 +151,26 @@ pub(crate) struct ServerOptions {
     #[arg(long, env = "RAFT_LOG_FORMAT", value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
     /// Continuously back up every change, within seconds, to a directory or to s3://BUCKET/PREFIX.
-    /// Use the same value on all members. S3 is configured with the AWS_* variables
+    /// Use the same value on all members. S3 is configured with the AWS_* variables. To end the
+    /// backup, use `off` on all members
     #[arg(long, env = "RAFT_BACKUP", value_name = "TARGET")]
     pub(crate) backup: Option<String>,
-    /// Encrypt the backup with the key in this file; create the key with `raft backup keygen`
+    /// Encrypt the backup with the key in this file; create the key with `raft backup keygen`. To
+    /// stop encrypting, use `none` on all members
     #[arg(long, env = "RAFT_BACKUP_KEY", value_name = "FILE")]
     pub(crate) backup_key: Option<PathBuf>,
     /// How far back point-in-time recovery from the backup is possible, for example 12h or 30d
     /// [default: 2d]
     #[arg(long, env = "RAFT_BACKUP_RETENTION", value_name = "TIME", value_parser = duration)]
     pub(crate) backup_retention: Option<Duration>,
+    /// How often to upload new changes to the backup, from 100ms to 1h. A restore may lack this much
+    /// [default: 1s]
+    #[arg(long, env = "RAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = duration)]
+    pub(crate) backup_interval: Option<Duration>,
+    /// What a new cluster does if it finds a backup at its target: wait, restore (once no member has
+    /// data) or start-empty. The last two take a backup ID, as in restore:ID [default: wait]
+    #[arg(long, env = "RAFT_IF_BACKUP_EXISTS", value_name = "ACTION")]
+    pub(crate) if_backup_exists: Option<IfBackupExists>,
     /// Take a snapshot after the log has grown by this many bytes, for example 64MiB [default:
     /// 256MiB]
     #[arg(long, env = "RAFT_SNAPSHOT_BYTES", value_name = "BYTES", value_parser = parse_byte_size)]

@@ -17,6 +17,7 @@ use super::{PRINT_BYTES_ON_TERMINAL, joining};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::datadir;
+use crate::values::{BACKUP_OFF, backup_key_file};
 use crate::host::select::find_own_address;
 
 impl ServerArgs {
@@ -39,8 +40,10 @@ impl ServerArgs {
             peer_auth: options.peers.auth()?,
             tls: options.certificate_files()?,
             backup: options.backup_config(notes),
+            turns_backup_off: options.backup.as_deref() == Some(BACKUP_OFF),
             snapshots: options.snapshot_limits(),
             source: options.source.load()?,
+            if_backup_exists: options.if_backup_exists.unwrap_or_default(),
             name: options.name,
             bind: options.bind,
             cluster_state: options.peers.cluster_state,
@@ -131,16 +134,23 @@ impl ServerOptions {
     }
 
     fn backup_config(&self, notes: &mut Vec<String>) -> Option<BackupConfig> {
-        if self.backup.is_none() && (self.backup_key.is_some() || self.backup_retention.is_some()) {
+        let has_times = self.backup_retention.is_some() || self.backup_interval.is_some();
+        if self.backup.is_none() && (self.backup_key.is_some() || has_times) {
             notes.push(
-                "warning: backups are disabled: --backup-key and --backup-retention have no \
-                 effect without --backup"
+                "warning: backups are disabled: --backup-key, --backup-retention and \
+                 --backup-interval have no effect without --backup"
                     .into(),
             );
         }
+        if self.backup.is_none() && self.if_backup_exists.is_some() {
+            notes.push("warning: --if-backup-exists has no effect without --backup".into());
+        }
+        let key_file = backup_key_file(self.backup_key.as_deref());
         Some(BackupConfig {
-            location: self.backup.clone()?,
-            key_file: self.backup_key.clone(),
+            location: self.backup.clone().filter(|location| location != BACKUP_OFF)?,
+            key_file: key_file.map(Into::into),
+            is_plain_text_wanted: self.backup_key.is_some() && key_file.is_none(),
+            interval: self.backup_interval,
             retention: self.backup_retention,
         })
     }

@@ -167,7 +167,10 @@ impl Diagnosis {
         }
 
         if let Some(why) = &status.awaits_backup {
-            return Finding::new(ProblemKind::NoCluster, "waiting for the backup", why);
+            let text = "the servers continue by themselves once the cause is gone; a change of \
+                        --if-backup-exists needs a restart";
+            return Finding::new(ProblemKind::NoCluster, "waiting for the backup", why)
+                .with_remedy(Remedy::Advice { text });
         }
 
         // If an existing cluster claims one of the servers, do not suggest creating a second one.

@@ -275,6 +275,9 @@ impl Diagnosis {
 
     /// Describes the situation in which no responding server belongs to a cluster.
     fn describe_no_cluster(&self) -> String {
+        if self.servers.iter().filter_map(Server::status).any(|it| it.awaits_backup.is_some()) {
+            return "no cluster yet: the servers are waiting for their backup".into();
+        }
         if self.servers.iter().filter_map(Server::status).any(|status| status.awaits_init) {
             return "no cluster: the responding servers are waiting to join one, or for raft member \
                     init"
