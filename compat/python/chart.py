@@ -336,7 +336,8 @@ def main():
         kubelet.start()
         follow("Install", kubelet, image)
         generated = secret("raft"), secret("raft-tls")
-        for heading in "Add members", "Remove members", "Replace a lost volume", "Restore from the backup":
+        restores = "Restore an earlier point in time", "Recover from the loss of all volumes"
+        for heading in "Add members", "Remove members", "Replace a lost volume", *restores:
             follow(heading, kubelet, image)
         assert generated == (secret("raft"), secret("raft-tls")), "an upgrade has replaced a secret"
     print("ok")

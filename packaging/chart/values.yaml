@@ -10,7 +10,7 @@ image:
 # Number of pods. After scaling up, add each new pod to the cluster with `raft member add`.
 # Before scaling down, remove the affected members from the cluster.
 replicas: 3
-# Number of pods that bootstrap the cluster when all their volumes are empty.
+# Number of pods that bootstrap the cluster, or restore its backup, when all their volumes are empty.
 # If you set this to 1, run `raft member init` once to create the cluster.
 initialReplicas: 3
 
@@ -37,14 +37,23 @@ backup:
   # Set this to s3://BUCKET/PREFIX to enable the continuous backup.
   target: ""
   retention: 2d
+  # How often new changes are uploaded. A restore may lack this much.
+  interval: 1s
+  # What the members do if all their volumes are empty and the target contains a backup: restore, wait, or start-empty.
+  # Releases with the same name have the same addresses in every namespace, so give each of them its own target.
+  ifExists: restore
   # Name of a Secret with environment variables for S3, such as AWS_ACCESS_KEY_ID.
   # If empty, the role of the service account is used.
   variablesSecretName: ""
+  # Name of a Secret with a file `credentials` in the format of ~/.aws/credentials. Unlike variables, it can be changed
+  # without restarting the pods. It is ignored if the variables include AWS_ACCESS_KEY_ID.
+  credentialsSecretName: ""
   # Name of a Secret that contains the backup encryption key as `backup.key`. Create a key with `raft backup keygen`.
   keySecretName: ""
 
 restore:
-  # If true, no members run. Instead, a Job restores the backup to a new volume for the first member.
+  # If true, no members run. Instead, a Job restores the backup to a new volume for the first member. This is needed
+  # only for an earlier point in time, or for the backup of another cluster.
   enabled: false
   # Extra arguments for `raft backup restore`, for example ["--to-time=10m ago", "--backup-id=6014db3d03434c2a"]
   arguments: []

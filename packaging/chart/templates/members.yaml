@@ -56,6 +56,8 @@ spec:
             {{- with .Values.backup.target }}
             - --backup={{ . }}
             - --backup-retention={{ $.Values.backup.retention }}
+            - --backup-interval={{ $.Values.backup.interval | default "1s" }}
+            - --if-backup-exists={{ $.Values.backup.ifExists }}
             {{- end }}
           ports:
             - {name: raft, containerPort: 9990}
