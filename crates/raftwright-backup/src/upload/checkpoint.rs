@@ -90,8 +90,10 @@ impl<M: Member> Upload<'_, M> {
     pub(super) async fn upload_checkpoint(&self, inventory: &Inventory) -> Result<(), Error> {
         let from = self.view().applied;
         // If the target currently fails to accept entries, do not waste a snapshot and a hash on
-        // it.
-        if let Some(error) = &self.progress.borrow().entries_error {
+        // it. A full target is the exception, because only a checkpoint lets old objects expire.
+        if let Some(error) = &self.progress.borrow().entries_error
+            && !matches!(error, Error::Full(_))
+        {
             return Err(error.clone());
         }
 

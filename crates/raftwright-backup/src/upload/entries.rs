@@ -52,6 +52,13 @@ impl<M: Member> Upload<'_, M> {
             if self.has_entries_to_upload(&view) {
                 result = self.upload_or_skip(&view).await;
             }
+            if matches!(result, Err(Error::Full(_))) {
+                self.skip_to_checkpoint(&view);
+            }
+            let pause_ms = match result {
+                Ok(()) => self.settings.interval_ms,
+                Err(_) => self.settings.interval_ms.min(self.settings.retry_ms()),
+            };
             self.report(|progress| {
                 // If the previous attempt failed, the target may have lost objects and needs a new
                 // audit.
@@ -65,7 +72,7 @@ impl<M: Member> Upload<'_, M> {
             if is_last {
                 return;
             }
-            let next_ms = began_ms + self.settings.interval_ms;
+            let next_ms = began_ms + pause_ms;
             if !self.member.has_stopped() {
                 self.member.sleep(next_ms.saturating_sub(self.member.now_ms())).await;
             }
@@ -121,6 +128,18 @@ impl<M: Member> Upload<'_, M> {
             }
         }
         Ok(())
+    }
+
+    /// Gives up the entries that the newest checkpoint includes, because the target is full. The
+    /// audit then replaces the older checkpoint, after which the log in the target can expire.
+    fn skip_to_checkpoint(&self, view: &BackupView) {
+        let first = self.uploaded.get().next();
+        let checkpoint = self.catalog.borrow().newest_index.min(view.applied);
+        if first <= checkpoint {
+            self.needs_audit.set(true);
+            self.advance(checkpoint);
+            self.report(|progress| progress.gap = Some((first, checkpoint)));
+        }
     }
 
     /// Uploads the entries up to `end`. Returns `false` if the log no longer has the next entry.

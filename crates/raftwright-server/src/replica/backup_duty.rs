@@ -15,7 +15,8 @@
 //!  0 s  n2's check passes.
 //! 10 s  The check of the leader n1 begins to fail.
 //! 15 s  n1 stays the leader, because the target may have been down for everybody since 0 s.
-//! 60 s  n2's check passes again. The fault is therefore n1's, and n1 transfers leadership to n2.
+//! 60 s  n2's check passes again. n1 waits, because the target may have come back just now.
+//! 65 s  n1's check is still failing. The fault is n1's, and n1 transfers leadership to n2.
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +83,8 @@ struct Leading {
     /// Whether this member's check was passing at any time after `since`.
     has_passed: bool,
     may_upload: bool,
+    /// Since when this member's check has been failing although a later check of a voter passed.
+    fails_alone_since: Option<Time>,
     /// Since when and why the members' settings are not being adopted.
     refusal: Option<(Time, String)>,
     /// The time and the commit index of the previous round.
@@ -285,9 +288,12 @@ impl Replica {
         let voters = || self.membership().voters.iter().map(|id| self.backup_candidate(*id));
         let is_early = now - leading.since < PATIENCE_MS;
         leading.has_passed |= own.passed_at(config).is_some();
+        let newest_pass = voters().flatten().filter_map(|voter| voter.passed_at(config)).max();
+        let fails_alone = matches!(own.check, Check::Failing(since) if newest_pass > Some(since));
+        leading.fails_alone_since = fails_alone.then(|| leading.fails_alone_since.unwrap_or(now));
 
         // If no voter's check passes, the fault is with the target, which only an upload can repair.
-        let is_anybody_better = voters().flatten().any(|voter| voter.passed_at(config).is_some());
+        let is_anybody_better = newest_pass.is_some();
         let awaits_checks = is_early
             && self.machine.backup.current.is_some()
             && voters().any(|voter| voter.is_none_or(|voter| voter.awaits_check(config)));
@@ -322,7 +328,8 @@ impl Replica {
             Check::Failing(since) => Some(since),
             Check::Passed(_) | Check::Pending => return None,
         };
-        let is_due = now - failed_at.unwrap_or(leading.since) >= PATIENCE_MS
+        let since = if leading.has_passed { leading.fails_alone_since? } else { leading.since };
+        let is_due = now - since >= PATIENCE_MS
             && leading.attempt.is_none_or(|(at, pause_ms)| now - at >= pause_ms);
         if !is_due || self.raft.handing_over().is_some() {
             return None;

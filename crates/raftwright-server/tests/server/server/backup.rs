@@ -294,7 +294,9 @@ fn a_leader_hands_over_only_to_a_voter_that_passed_after_its_own_failure() {
     assert!(cluster.leader() == 0 && cluster.view().is_some());
     cluster.check(0, false);
     cluster.check(2, true);
-    cluster.net.run(T);
+    cluster.net.run(3 * T);
+    assert_eq!(cluster.leader(), 0, "the target may have come back for everybody");
+    cluster.net.run(3 * T);
     assert_eq!(cluster.leader(), 2);
 }
 
