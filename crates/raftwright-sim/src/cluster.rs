@@ -121,6 +121,7 @@ impl Cluster {
         cluster.world.clock.schedule_after(0, ScheduledEvent::Watch);
         let t = cluster.world.settings.t;
         cluster.world.clock.schedule_after(2 * t, ScheduledEvent::Inspect);
+        cluster.world.start_backup();
         cluster
     }
 
@@ -241,6 +242,7 @@ impl Cluster {
             ScheduledEvent::Flap(number) => self.toggle_flapping_links(number),
             ScheduledEvent::CheckTrigger(number) => self.check_trigger(number),
             ScheduledEvent::Watch => self.check_leadership(),
+            ScheduledEvent::OperateBackup => self.operate_backup(),
             ScheduledEvent::Inspect => {
                 self.inspect_disks();
                 self.check_corruption_is_reported();

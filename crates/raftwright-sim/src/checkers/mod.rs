@@ -12,7 +12,7 @@
 
 mod applied;
 mod authority;
-mod backups;
+pub(crate) mod backups;
 mod bootstrap;
 mod changes;
 mod clients;

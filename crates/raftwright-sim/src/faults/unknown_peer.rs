@@ -214,6 +214,7 @@ impl Cluster {
                     newest_format: NEWEST_FORMAT,
                     is_address_unconfirmed: false,
                     member_data: Default::default(),
+                    backup: Default::default(),
                     state_machine: machine.name(),
                 },
                 config: self.world.settings.core_config(me.id),

@@ -140,13 +140,14 @@ impl ProcessResources {
             world.checkers.probe(Probe::StartFills);
         }
 
+        let uploader = world.backup.as_ref().and_then(|it| Uploader::new(it, self.index, &log, seed));
         let start = Start {
             settings,
             config: world.settings.core_config(me.id),
             limits: Limits { clients: CLIENT_LIMITS, ..world.settings.replica_limits() },
             me,
             log: &log.recovered,
-            earlier_starts: log.earlier_starts,
+            earlier_starts: log.earlier_starts.clone(),
             machine,
             room: LogSpace::of(&log.spares),
             seed: world.random.next_u64(),
@@ -154,10 +155,8 @@ impl ProcessResources {
         };
         // This cannot fail, because a member can always read what it wrote itself.
         let member = Member::new(start).unwrap_or_else(|error| panic!("{error}"));
-        let upload =
-            |backup| Uploader::new(backup, log.reader.clone(), log.snapshots.clone(), seed);
         let workers = MemberWorkers {
-            uploader: world.backup.as_ref().map(upload),
+            uploader,
             wal: LogThread::new(log.writer),
             reader: log.reader,
             files: FileThread::new(SnapshotWorker::new(log.snapshots.clone())),
@@ -322,6 +321,7 @@ impl Process {
             is_address_unconfirmed: false,
             member_data: priority.into_iter().chain(name).collect(),
             state_machine: ObservedStore::NAME,
+            backup: world.start_with_backup(host.index),
         };
         let (store_observer, index) = (StoreObserver::default(), host.index);
         let mut resources = ProcessResources {
@@ -514,10 +514,9 @@ impl Process {
         let Some(uploader) = self.workers.as_mut().and_then(|it| it.uploader.as_mut()) else {
             return;
         };
-        let view = self.server.member().and_then(|member| member.replica().backup_view());
-        let (updates, pause_ms) = uploader.run(world, view);
-        for needs in updates {
-            self.queue_own_input(world, Incoming::BackupNeeds(needs));
+        let (inputs, pause_ms) = uploader.run(world, self.server.member().map(Member::replica));
+        for input in inputs {
+            self.queue_own_input(world, input);
         }
         self.schedule(world, pause_ms, Work::Backup);
     }

@@ -165,7 +165,9 @@ pub(crate) enum Incoming {
     /// A snapshot job finished.
     Snapshot(SnapshotDone),
     /// What the backup uploader needs from the replica has changed.
-    BackupNeeds(BackupNeeds),
+    BackupNeeds(Box<BackupNeeds>),
+    /// The result of the member's check that it could write the backup.
+    BackupCheck(Result<(), String>),
     /// A request from the application that embeds the server.
     Request(Box<(Origin, Request)>),
     /// The server is asked to shut down gracefully.
@@ -457,7 +459,8 @@ impl Process {
             self.read_received_frames(world, connection);
         }
         if let Some(member) = self.server.member_mut() {
-            member.set_date(wrong_date(self.index, now));
+            let date = world.backup.as_ref().map(|it| it.clocks.date(self.index, world.time()));
+            member.set_date(date.unwrap_or_else(|| wrong_date(self.index, now)));
         }
         self.send_local_requests(world);
         self.run_server_step(world);
@@ -506,6 +509,7 @@ impl Process {
             | Incoming::NoSpace(_)
             | Incoming::Compacted(_)
             | Incoming::BackupNeeds(_)
+            | Incoming::BackupCheck(_)
             | Incoming::Snapshot(_) => self.pass_worker_result(world, incoming),
         }
     }
@@ -530,7 +534,8 @@ impl Process {
             Incoming::SnapshotCheckDue => member.check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),
             Incoming::Compacted(start) => member.handle_compacted(now, start),
-            Incoming::BackupNeeds(needs) => member.set_backup_needs(now, needs),
+            Incoming::BackupNeeds(needs) => member.set_backup_needs(now, *needs),
+            Incoming::BackupCheck(result) => member.set_backup_check(now, result),
             Incoming::Snapshot(done) => member.handle_snapshot_done(now, done),
             _ => {}
         }

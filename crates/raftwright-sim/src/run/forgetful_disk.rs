@@ -97,7 +97,7 @@ impl Cluster {
 
     /// Sends a write and a read through `host`, and waits for both. Returns `true` if they
     /// succeeded.
-    fn writes_through(&mut self, host: usize) -> bool {
+    pub(crate) fn writes_through(&mut self, host: usize) -> bool {
         let client = self.write_through_host(host);
         while self.clients[client].pending() > 0 && self.run_briefly() {}
         self.clients[client].take_ended().iter().all(|(_, result)| result.is_ok())

@@ -20,10 +20,11 @@ use raftwright_core::NodeId;
 use raftwright_protocol::health::{Diagnosis, NoAnswer, Observation, diagnose, diagnose_alone};
 use raftwright_protocol::report::signals::PATIENCE_TIMEOUTS;
 use raftwright_protocol::stats::{Stats, complete_status};
-use raftwright_protocol::{NodeStatus, Request};
+use raftwright_protocol::{NodeStatus, Request, fill};
 use raftwright_server::replica::Origin;
 use raftwright_server::server::LOCAL;
 
+use crate::backup::upload_status;
 use crate::cluster::Cluster;
 use crate::host::Incoming;
 use crate::network::{LinkFault, Participant, WireEnd};
@@ -132,13 +133,13 @@ impl Cluster {
         }
     }
 
-    fn agreeing_members(&self) -> Option<Vec<(usize, NodeId)>> {
+    pub(crate) fn agreeing_members(&self) -> Option<Vec<(usize, NodeId)>> {
         let agreeing = self.find_agreeing_members().ok()?.into_iter();
         agreeing.map(|(host, _)| Some((host, self.hosts[host].raft()?.id()))).collect()
     }
 
     /// Returns all members if they are intact, running, and able to do without one voter.
-    fn intact_members(&self) -> Option<Vec<(usize, NodeId)>> {
+    pub(crate) fn intact_members(&self) -> Option<Vec<(usize, NodeId)>> {
         let members = self.agreeing_members()?;
         let membership = self.hosts[self.current_leader()?].raft()?.membership();
         let is_intact = members.len() == membership.members.len()
@@ -262,7 +263,7 @@ impl Cluster {
     }
 
     /// Diagnoses the cluster as an operator would who can reach every running member.
-    fn diagnose_members(&self, members: &[(usize, NodeId)]) -> Diagnosis {
+    pub(crate) fn diagnose_members(&self, members: &[(usize, NodeId)]) -> Diagnosis {
         let observe = |(host, _): &(usize, NodeId)| Observation {
             address: self.hosts[*host].address.clone(),
             answer: self.status_of(*host).ok_or_else(|| NoAnswer::silence("not running")),
@@ -280,7 +281,8 @@ impl Cluster {
         *status.signals = member.replica().signals(now);
         // Runs use tiny size limits, which are not faults.
         status.stats.usage.clear();
-        complete_status(&mut status, Stats::default(), self.world.settings.t);
+        let backup = self.hosts[host].backup_progress().map(|it| upload_status(&it, now));
+        complete_status(&mut status, fill!(Stats { backup }), self.world.settings.t);
         Some(status)
     }
 }

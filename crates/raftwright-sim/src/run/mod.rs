@@ -144,7 +144,8 @@ fn run_with_faults(cluster: &mut Cluster) {
     let (begin, t) = (cluster.world.time(), cluster.world.settings.t);
     // Stop extending the phase at this length, no matter how few events there were.
     let fault_phase_max = 60 * t;
-    cluster.run_until(begin + cluster.world.settings.fault_phase);
+    cluster.copy_cluster_sometimes();
+    cluster.run_until(cluster.world.time().max(begin + cluster.world.settings.fault_phase));
     while cluster.world.events < cluster.world.settings.events_min
         && cluster.world.settings.fault_phase < fault_phase_max
         && cluster.world.checkers.violation().is_none()

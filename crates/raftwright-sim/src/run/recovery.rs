@@ -72,6 +72,7 @@ impl Cluster {
             }
             self.start_server(index);
         }
+        self.correct_backup_settings();
         // A member with a wrong state is about to stop serving. It counts as the failed minority,
         // so no other server may stay down.
         if !self.has_running_majority() || self.had_wrong_state() {

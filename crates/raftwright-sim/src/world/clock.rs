@@ -100,6 +100,8 @@ pub(crate) enum ScheduledEvent {
     Watch,
     /// All disks are checked in the state in which a power cut would leave them.
     Inspect,
+    /// The operator takes the next step with the servers' backup settings.
+    OperateBackup,
 }
 
 /// Work that a real server does on a background thread. It takes simulated time.
@@ -155,6 +157,7 @@ impl ScheduledEvent {
             Self::Filled { wire, .. } => (19, wire.0),
             Self::Watch => (20, 0),
             Self::Inspect => (16, 0),
+            Self::OperateBackup => (26, 0),
             Self::RoomAgain { host } => (21, *host as u64),
             Self::CheckTrigger(number) => (22, u64::from(*number)),
         };

@@ -131,7 +131,7 @@ impl World {
             network: Network::new(plan.seed, &settings),
             random: random_stream(plan.seed, "world", 0),
             checkers,
-            backup: plan.backup.then(|| Backup::draw(plan.seed, settings.t)),
+            backup: plan.backup.then(|| Backup::draw(plan.seed, &settings)),
             settings,
             damage_plan,
             injected_faults: InjectedFaults::default(),

@@ -1,14 +1,22 @@
-//! Mutants in the continuous backup. A simulated run has only one cluster, so the rules for several
-//! clusters that share a backup target are tested in `raftwright-bin/tests/e2e/backup.rs` instead.
+//! Mutants in the continuous backup. A simulated run has only one cluster and its copies, so the
+//! rules for unrelated clusters that share a backup target are tested in
+//! `raftwright-bin/tests/e2e/backup.rs` instead.
 
 use super::{Edit, Mutant};
 
+const DATES: &str = "raftwright-backup/src/dates.rs";
 const OBJECTS: &str = "raftwright-backup/src/objects.rs";
 const RESTORE: &str = "raftwright-backup/src/restore.rs";
 const AUDIT: &str = "raftwright-backup/src/upload/audit.rs";
 const CHECKPOINT: &str = "raftwright-backup/src/upload/checkpoint.rs";
 const ENTRIES: &str = "raftwright-backup/src/upload/entries.rs";
+const INVENTORY: &str = "raftwright-backup/src/upload/inventory.rs";
 const RETENTION: &str = "raftwright-backup/src/upload/retention.rs";
+const TAKEOVER: &str = "raftwright-backup/src/upload/takeover.rs";
+const UPLOAD: &str = "raftwright-backup/src/upload/mod.rs";
+const VERIFY: &str = "raftwright-backup/src/upload/verify.rs";
+const ADOPTION: &str = "raftwright-server/src/replica/backup_adoption.rs";
+const DUTY: &str = "raftwright-server/src/replica/backup_duty.rs";
 
 pub(super) const ALL: &[Mutant] = &[
     Mutant {
@@ -18,8 +26,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup restores",
         edits: &[Edit {
             file: RESTORE,
-            find: "if !is_reached && (end < known_end || may_have_more) {",
-            replace: "if !MUTATED && !is_reached && (end < known_end || may_have_more) {",
+            find: "let has_gap = !is_reached",
+            replace: "let has_gap = !MUTATED && !is_reached",
         }],
     },
     Mutant {
@@ -29,9 +37,27 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup restores",
         edits: &[Edit {
             file: RESTORE,
-            find: "if !self.request.until.can_begin_at(&manifest) {",
-            replace: "if !(MUTATED && matches!(self.request.until, Until::Date(_))) && !self.request.until.can_begin_at(&manifest) {",
+            find: "manifest.last_index() <= self.last\n",
+            replace: "(manifest.last_index() <= self.last || (MUTATED && matches!(self.request.until, Until::Date(_))))\n",
         }],
+    },
+    Mutant {
+        name: "dates-taken-as-ordered",
+        what: "a restore by time trusts dates that contradict the cluster time",
+        escaped: "synthetic",
+        caught_by: "backup restores",
+        edits: &[
+            Edit {
+                file: DATES,
+                find: "Estimate { reading, earliest: cluster_ms + low,",
+                replace: "let (low, high) = if MUTATED { (reading.offset(), reading.offset()) } else { (low, high) };\nEstimate { reading, earliest: cluster_ms + low,",
+            },
+            Edit {
+                file: DATES,
+                find: "if entries(estimates).any(|it| it.reading.index > to",
+                replace: "if !MUTATED && entries(estimates).any(|it| it.reading.index > to",
+            },
+        ],
     },
     Mutant {
         name: "object-without-its-name",
@@ -48,19 +74,56 @@ pub(super) const ALL: &[Mutant] = &[
         name: "gap-stays-open",
         what: "the uploader writes no checkpoint to close a gap in the uploaded entries",
         escaped: "synthetic",
-        caught_by: "backup restores",
-        edits: &[
-            Edit {
-                file: AUDIT,
-                find: "let unusable = self.unusable_through.get();",
-                replace: "let unusable = self.unusable_through.get();\nif MUTATED { return Ok(Ok(newest)); }",
-            },
-            Edit {
-                file: AUDIT,
-                find: "Ok(newest) if !self.is_checkpoint_due(newest) => {",
-                replace: "Ok(newest) if MUTATED || !self.is_checkpoint_due(newest) => {",
-            },
-        ],
+        caught_by: "backup liveness",
+        edits: &[Edit {
+            file: AUDIT,
+            find: "if end >= uploaded {",
+            replace: "if MUTATED || end >= uploaded {",
+        }],
+    },
+    Mutant {
+        name: "scrub-reads-nothing",
+        what: "an object that goes bad after its first read is never noticed",
+        escaped: "synthetic",
+        caught_by: "backup liveness",
+        edits: &[Edit {
+            file: AUDIT,
+            find: "if schedule.scrub_at_ms <= self",
+            replace: "if !MUTATED && schedule.scrub_at_ms <= self",
+        }],
+    },
+    Mutant {
+        name: "chunks-verified-unread",
+        what: "a point counts as verified although its chunks were not read back",
+        escaped: "synthetic",
+        caught_by: "backup verified",
+        edits: &[Edit {
+            file: VERIFY,
+            find: "unread.retain(|id| !self.catalog",
+            replace: "unread.retain(|id| !MUTATED && !self.catalog",
+        }],
+    },
+    Mutant {
+        name: "bad-log-object-verified",
+        what: "the verified point advances past a log object that was found corrupt",
+        escaped: "synthetic",
+        caught_by: "backup verified",
+        edits: &[Edit {
+            file: VERIFY,
+            find: "object.status = LogStatus::Bad(error);",
+            replace: "object.status = if MUTATED { LogStatus::Intact(None) } else { LogStatus::Bad(error) };",
+        }],
+    },
+    Mutant {
+        name: "checkpoints-share-chunks",
+        what: "a checkpoint reuses the chunks of its spare",
+        escaped: "synthetic",
+        caught_by: "backup verified",
+        edits: &[Edit {
+            file: CHECKPOINT,
+            find: "number.0.saturating_sub(2)",
+            replace: "number.0.saturating_sub(if MUTATED { 1 } else { 2 })",
+        }],
     },
     Mutant {
         name: "retention-too-early",
@@ -69,8 +132,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup keeps",
         edits: &[Edit {
             file: RETENTION,
-            find: "if manifest.time_ms > begin_ms {",
-            replace: "if !MUTATED && manifest.time_ms > begin_ms {",
+            find: "|it| it <= begin_ms",
+            replace: "|it| MUTATED || it <= begin_ms",
         }],
     },
     Mutant {
@@ -80,40 +143,51 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup keeps",
         edits: &[Edit {
             file: RETENTION,
-            find: "for chunk in manifest.chunks() {",
-            replace: "for chunk in manifest.chunks().filter(|it| !MUTATED || it.id().checkpoint == kept) {",
+            find: "kept.iter().flat_map(Manifest::chunks)",
+            replace: "kept.iter().flat_map(Manifest::chunks).filter(|it| !MUTATED || it.id().checkpoint >= first)",
         }],
     },
     Mutant {
         name: "retention-takes-newer-entries",
         what: "retention deletes an object that contains entries after the oldest checkpoint",
         escaped: "synthetic",
-        caught_by: "backup keeps",
+        caught_by: "backup verified",
         edits: &[Edit {
             file: RETENTION,
-            find: "|it| it.last <= manifest.last_index()",
-            replace: "|it| (if MUTATED { it.first } else { it.last }) <= manifest.last_index()",
+            find: "|range| range.last <= end",
+            replace: "|range| (if MUTATED { range.first } else { range.last }) <= end",
         }],
     },
     Mutant {
         name: "checkpoint-revives-chunks",
-        what: "a backup checkpoint reuses chunks that the previous checkpoint dropped, so a \
-               delayed deletion can remove them",
+        what: "a backup checkpoint reuses chunks that an earlier checkpoint dropped, so a delayed \
+               deletion can remove them",
         escaped: "synthetic",
-        caught_by: "backup keeps",
+        caught_by: "backup verified",
         edits: &[
             Edit {
                 file: CHECKPOINT,
                 find: "id.checkpoint == number || inherited.contains(id)",
                 replace: "MUTATED || id.checkpoint == number || inherited.contains(id)",
             },
-            // Disable the uploader's own assertion, so that the checker has to find the fault.
             Edit {
                 file: CHECKPOINT,
                 find: "new.may_use(chunk.id())",
                 replace: "MUTATED || new.may_use(chunk.id())",
             },
         ],
+    },
+    Mutant {
+        name: "old-chunks-stay-in-use",
+        what: "in a target that forbids deletions, chunks are used until a lifecycle rule removes \
+               them",
+        escaped: "synthetic",
+        caught_by: "backup keeps",
+        edits: &[Edit {
+            file: RETENTION,
+            find: "self.progress.borrow().is_append_only && self",
+            replace: "!MUTATED && self.progress.borrow().is_append_only && self",
+        }],
     },
     Mutant {
         name: "idle-cluster-uploads",
@@ -124,6 +198,112 @@ pub(super) const ALL: &[Mutant] = &[
             file: ENTRIES,
             find: "view.last_change.max(",
             replace: "(if MUTATED { view.applied } else { view.last_change }).max(",
+        }],
+    },
+    Mutant {
+        name: "foreign-chunks-trusted",
+        what: "the uploader treats the chunks of an unknown writer as its own",
+        escaped: "synthetic",
+        caught_by: "backup trusts",
+        edits: &[Edit {
+            file: INVENTORY,
+            find: "|id| !state.is_own(id.writer",
+            replace: "|id| !MUTATED && !state.is_own(id.writer",
+        }],
+    },
+    Mutant {
+        name: "copy-is-superseded",
+        what: "a new backup claims to replace one that a copy of the cluster is writing",
+        escaped: "synthetic",
+        caught_by: "backup trusts",
+        edits: &[Edit {
+            file: UPLOAD,
+            find: "if !is_from_copy {",
+            replace: "if MUTATED || !is_from_copy {",
+        }],
+    },
+    Mutant {
+        name: "upload-without-the-key",
+        what: "a leader that lacks the cluster's key uploads anyway",
+        escaped: "synthetic",
+        caught_by: "backup settings",
+        edits: &[
+            Edit {
+                file: UPLOAD,
+                find: "if config.key.is_empty() || config.key == own",
+                replace: "if MUTATED || config.key.is_empty() || config.key == own",
+            },
+            Edit {
+                file: DUTY,
+                find: "leading.may_upload = own.local",
+                replace: "leading.may_upload = MUTATED || own.local",
+            },
+        ],
+    },
+    Mutant {
+        name: "one-member-moves-the-backup",
+        what: "one voter's settings replace the cluster's configuration",
+        escaped: "synthetic",
+        caught_by: "backup settings",
+        edits: &[Edit {
+            file: ADOPTION,
+            find: "Some(config) if voters.iter().all(",
+            replace: "Some(config) if MUTATED || voters.iter().all(",
+        }],
+    },
+    Mutant {
+        name: "missing-key-ends-encryption",
+        what: "the backup becomes unencrypted when all voters merely lack the key",
+        escaped: "synthetic",
+        caught_by: "backup settings",
+        edits: &[Edit {
+            file: ADOPTION,
+            find: "if state.was_encrypted &&",
+            replace: "if !MUTATED && state.was_encrypted &&",
+        }],
+    },
+    Mutant {
+        name: "majority-overrules-a-key",
+        what: "an unencrypted backup starts although a voter has a key",
+        escaped: "synthetic",
+        caught_by: "backup settings",
+        edits: &[Edit {
+            file: ADOPTION,
+            find: "if !with_key.is_empty() {",
+            replace: "if !MUTATED && !with_key.is_empty() {",
+        }],
+    },
+    Mutant {
+        name: "unshared-target-passes",
+        what: "a member passes its takeover check in a directory that the others do not see",
+        escaped: "synthetic",
+        caught_by: "backup settings",
+        edits: &[Edit {
+            file: TAKEOVER,
+            find: "if newest.is_none_or(",
+            replace: "if !MUTATED && newest.is_none_or(",
+        }],
+    },
+    Mutant {
+        name: "leader-keeps-a-stopped-backup",
+        what: "a leader that cannot upload does not transfer leadership",
+        escaped: "synthetic",
+        caught_by: "backup liveness",
+        edits: &[Edit {
+            file: DUTY,
+            find: "if !is_due || self.raft",
+            replace: "if MUTATED || !is_due || self.raft",
+        }],
+    },
+    Mutant {
+        name: "takeover-error-hidden",
+        what: "a member that cannot take over the backup is not reported",
+        escaped: "synthetic",
+        caught_by: "backup diagnosis",
+        edits: &[Edit {
+            file: DUTY,
+            find: "takeover_error: obstacle.unwrap",
+            replace: "takeover_error: obstacle.filter(|_| !MUTATED).unwrap",
         }],
     },
 ];
