@@ -46,6 +46,9 @@ volumes:
       sources:
         - secret: {name: {{ .Values.secretName | default .Release.Name }}}
         - secret: {name: {{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}}
+        {{- with .Values.backup.credentialsSecretName }}
+        - secret: {name: {{ . }}}
+        {{- end }}
         {{- with .Values.backup.keySecretName }}
         - secret: {name: {{ . }}}
         {{- end }}
@@ -74,6 +77,9 @@ env:
       fieldRef: {fieldPath: metadata.name}
   - {name: RAFT_SECRET_FILE, value: /etc/raft/secret}
   - {name: TMPDIR, value: /var/tmp}
+  {{- if .Values.backup.credentialsSecretName }}
+  - {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/raft/credentials}
+  {{- end }}
   {{- if .Values.backup.keySecretName }}
   - {name: RAFT_BACKUP_KEY, value: /etc/raft/backup.key}
   {{- end }}

@@ -1,7 +1,7 @@
 //! Tests `docs/operate/install.md`, and the sections of other pages that use the Debian package.
 //!
 //! The documented commands run on freshly installed machines that are connected by a network. The
-//! test emulates `apt`, `systemctl` and `scp`, fills in join tokens and IDs as a reader would, and
+//! test emulates `apt`, `systemctl` and `scp`, fills in join tokens as a reader would, and
 //! causes the data losses that the guide recovers from.
 
 use std::fs;
@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
+use serde_json::Value;
+
 use crate::package::done;
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{Ended, Machines, Process, Signal, TIMEOUT, TestDir, run};
 use raftwright_testkit::in_project;
 
@@ -19,6 +22,9 @@ const FIRST_SERVERS: [usize; 3] = [0, 1, 2];
 
 /// The client's machine. It uses the host's programs, because a fresh system does not have them.
 const CLIENT: usize = 3;
+
+/// The directory that every server has mounted at `/mnt/backups`.
+const NETWORK_VOLUME: &str = "network-volume";
 
 /// The sections that continue the installation guide, in the order in which they run.
 const SECTIONS: [(&str, &str); 5] = [
@@ -38,8 +44,6 @@ struct Guide<'a> {
     servers: [Option<Process>; NAMES.len()],
     /// The last join token that a command printed.
     join_token: String,
-    /// The backup ID in the last row of `raft backup ls`.
-    backup_id: String,
 }
 
 /// Runs the commands in the guide. `system` is the root of a freshly installed system, and
@@ -52,11 +56,12 @@ pub(crate) fn follow_the_guide(system: &Path, folder: &Path, package: &Path) {
         package,
         servers: Default::default(),
         join_token: String::new(),
-        backup_id: String::new(),
     };
+    fs::create_dir(folder.join(NETWORK_VOLUME)).expect("created");
     for place in 0..NAMES.len() {
         let root = guide.root(place);
         done(Command::new("cp").arg("-al").arg(system).arg(&root));
+        fs::create_dir_all(root.join("mnt/backups")).expect("created");
         fs::remove_file(root.join("etc/hosts")).ok();
         fs::write(root.join("etc/hosts"), Machines::hosts(&NAMES)).expect("written");
     }
@@ -97,7 +102,10 @@ impl Guide<'_> {
     /// Returns a command that runs as `user` on the machine `place`.
     fn command(&self, place: usize, user: &str, line: &[&str]) -> Command {
         let mut command = self.machines.command(place + 1, "unshare");
-        command.args(["--uts", "sh", "-c", "hostname \"$0\" && exec chroot \"$@\"", NAMES[place]]);
+        let enter = "hostname \"$0\" && mount --bind \"$1\" \"$3/mnt/backups\" && shift && \
+                     exec chroot \"$@\"";
+        command.args(["--uts", "--mount", "sh", "-c", enter, NAMES[place]]);
+        command.arg(self.folder.join(NETWORK_VOLUME));
         command.arg(format!("--userspec={user}:{user}")).arg(self.root(place)).args(line);
         command.env("HOME", "/root").env("RAFT_TIMEOUT", "40s");
         command
@@ -117,6 +125,14 @@ impl Guide<'_> {
             "### A new machine" => (&[2], "var/lib/raft"),
             _ => return false,
         };
+        if places == FIRST_SERVERS {
+            // The cluster was recovered a moment ago, and has started a new backup.
+            wait_until("the backup is verified", || {
+                let status = self.shell(0, "raft status -o json --endpoints a:9990").out;
+                let status: Value = serde_json::from_str(&status).unwrap_or_default();
+                status["backup"]["verified"].is_object()
+            });
+        }
         for place in places {
             self.servers[*place].take().expect("a running server").kill();
             fs::remove_dir_all(self.root(*place).join(lost)).expect("removed");
@@ -156,13 +172,8 @@ impl Guide<'_> {
                 server.signal(Signal::TERM);
                 assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
             }
-            ["raft", "backup", "ls", _] => {
-                let listed = self.shell(place, command).exits(0).out;
-                let id = listed.lines().last().and_then(|row| row.split_whitespace().next());
-                id.expect("a backup").clone_into(&mut self.backup_id);
-            }
+            ["systemctl", "daemon-reload"] => {}
             _ => {
-                let command = command.replace(" ID ", &format!(" {} ", self.backup_id));
                 let shown = self.shell(place, &command.replace("TOKEN", &self.join_token));
                 let shown = shown.exits(0).out;
                 if let Some(token) = shown

@@ -115,14 +115,15 @@ fn serve_and_back_up(system: &System) {
         let line: Vec<_> = values("ExecStart=").flat_map(|line| line.split(' ')).collect();
         let user = values("User=").next().expect("a user");
         let mut command = system.command(user, &line);
-        command.env("RAFT_LISTEN", format!(":{port}"));
+        command.env("RAFT_LISTEN", format!(":{port}")).env("RAFT_BACKUP", "/var/lib/raft/backup");
+        assert!(!text.contains("RAFT_BACKUP"), "a default target would differ between members");
         command.envs(values("Environment=").filter_map(|set| set.split_once('=')));
         command
     };
     let server = Process::spawn(unit("raft.service"), "the server", &test_dir.record("server"));
     server.wait_err("this server is the leader in term ");
     server.wait_err(" can be restored up to entry ");
-    let verify = ["raft", "backup", "verify", "/var/lib/raft-backup"];
+    let verify = ["raft", "backup", "verify", "/var/lib/raft/backup", "--allow-empty"];
     run(&test_dir, system.command("raft", &verify)).exits(0);
     server.signal(Signal::TERM);
     assert_eq!(server.wait_end().code(), Some(0), "{}", server.seen().story());
