@@ -1,5 +1,6 @@
 //! Parsers for option values, such as durations, sizes and addresses.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -28,6 +29,14 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         Some(duration) if !duration.is_zero() => Ok(duration),
         _ => Err("must be a duration above zero, such as 5s, 300ms or 1m30s".into()),
     }
+}
+
+/// The value of `--backup` that turns the backup off.
+pub(crate) const BACKUP_OFF: &str = "off";
+
+/// Returns the file that `--backup-key` names. The value `none` means that there is no key.
+pub(crate) fn backup_key_file(value: Option<&Path>) -> Option<&Path> {
+    value.filter(|value| value.as_os_str() != "none")
 }
 
 /// Parses a time in the past into milliseconds since the Unix epoch. Accepts a timestamp with an

@@ -106,7 +106,7 @@ pub enum ConfigError {
     /// the file and the reason.
     #[error("cannot use the source: {0}")]
     Source(String),
-    /// The backup location is neither a directory nor a bucket.
+    /// The backup location is neither a directory nor a bucket, or the upload interval is invalid.
     #[error(transparent)]
     BackupLocation(Failure),
     /// The backup location is inside the member's own directory, so the backup would be lost

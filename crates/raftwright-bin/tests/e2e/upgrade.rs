@@ -145,7 +145,7 @@ fn a_new_backup_leaves_an_older_one_in_its_target_alone() {
 
     let target = target.to_str().expect("text");
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
-    server.add_arguments(&["--backup", target]);
+    server.add_arguments(&["--backup", target, "--if-backup-exists", "start-empty"]);
     server.start(&test_dir);
     append(&test_dir, "beer", port);
     let verify = || run(&test_dir, raft(["backup", "verify", target])).out.contains("1 message");

@@ -7,12 +7,14 @@ use std::path::Path;
 use std::time::Instant;
 
 use raftwright::client::{Client, ClientOptions, Reason};
+use raftwright_log::disk_budget::Volume;
 use raftwright_protocol::fill;
 use raftwright_store::{Answer, Command, Keys, Op, Txn};
-use raftwright_testkit::e2e::backup::wait_for_error;
+use raftwright_testkit::e2e::backup::{status, wait_for_error, wait_for_index};
 use raftwright_testkit::e2e::health::{assert_healthy_but_for_load, get, wait_for_metric};
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::{
-    Cluster, Process, Rng, TIMEOUT, TestDir, append, free_ports, raft, require, run, shell,
+    Cluster, Image, Process, Rng, TIMEOUT, TestDir, append, free_ports, raft, require, run, shell,
 };
 use serde_json::Value;
 
@@ -191,6 +193,44 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
         assert!(volumes.write(put).is_some(), "refused after {number} puts");
     }
     wait_for_error(&volumes.cluster, "move the backup to another volume");
+}
+
+#[test]
+fn a_backup_leaves_a_fifth_of_its_volume_and_resumes_after_retention() {
+    let mut cluster = Cluster::new(1);
+    let image = Image::new(&cluster.test_dir, "backups", 16);
+    let target = image.path().join("backup");
+    let target = target.to_str().expect("text");
+    cluster.servers[0].add_arguments(&["--backup", target]);
+    cluster.start_all();
+    cluster.leader();
+    let mut volumes = Volumes { client: client_of(&cluster), cluster, value_bytes: BATCH_BYTES };
+    let (cluster, mut random) = (&volumes.cluster, Rng::new());
+    wait_for_index(cluster, append(&cluster.test_dir, "first", cluster.port(0)).index());
+    let noise = Vec::from_iter((0..4 * MIB).map(|_| random.below(256) as u8));
+    let assert_room = || {
+        let Volume { size, free } = Volume::of(image.path());
+        assert!(free.as_limit() >= size.as_limit() / 5, "{free:?} of {size:?}");
+    };
+    // These values are in the branch that does not run, so they fill the log but not the state.
+    for value in noise.chunks(MIB as usize / 2).cycle().take(40) {
+        let failure = Txn::put("key", value.to_vec()).success;
+        assert!(volumes.write(Txn { failure, ..Txn::default() }).is_some());
+        assert_room();
+    }
+    wait_for_error(cluster, "move the backup to another volume");
+    assert_room();
+
+    volumes.cluster.servers[0].add_arguments(&["--backup-retention", "1s"]);
+    volumes.restart();
+    let cluster = &volumes.cluster;
+    let free = || Volume::of(image.path()).free.as_limit();
+    wait_until("the log has expired", || {
+        assert_room();
+        status(cluster)["error"] == "" && free() > 8 * MIB
+    });
+    wait_for_index(cluster, append(&cluster.test_dir, "last", cluster.port(0)).index());
+    assert_room();
 }
 
 #[test]

@@ -3,18 +3,22 @@
 //! The upload logic is in `raftwright_backup`. This module gives it access to the member, and turns
 //! its progress into status reports and log messages. The reactor (the node's event loop) never
 //! waits for this thread, except briefly when the member stops.
+//!
+//! The thread also runs on followers, where it checks that the member could take over the upload.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftwright_backup::{Error, Leader, Progress, Settings, upload};
+use raftwright_backup::{Error, Member, Progress, Settings, upload};
 use raftwright_log::{LogReader, Snapshots};
+use raftwright_protocol::backup::{BackupConfig, BackupState};
 use raftwright_protocol::fill;
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{BackupNeeds, BackupView};
+use raftwright_server::replica::{BackupNeeds, BackupView, Replica};
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::sleep;
@@ -29,13 +33,14 @@ use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 /// How long a stopping member waits for its last entries to be uploaded.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Error messages in the backup status are truncated to this many bytes, because the whole status
+/// Messages in the backup status are truncated to this many bytes, because the whole status
 /// must fit into one report.
-const ERROR_BYTES_MAX: usize = 1024;
+const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The state of a node's continuous backup. It persists when the node restarts its server.
 #[derive(Debug)]
-pub(crate) struct BackupState {
+pub(crate) struct NodeBackup {
+    /// The target that this node was started with. The cluster's target may differ.
     target: BackupTarget,
     observed: Arc<Observed>,
     counts: Arc<Counts>,
@@ -49,15 +54,20 @@ pub(crate) struct BackupState {
 /// for at most [`LAST_UPLOAD_TIMEOUT`].
 #[derive(Debug)]
 pub(crate) struct BackupThread {
-    member: Arc<Member>,
+    member: Arc<LocalMember>,
     _thread: JoinOnDrop,
 }
 
 /// The uploader's interface to the member.
-#[derive(Debug)]
-struct Member {
-    state: Arc<BackupState>,
-    view: Mutex<Option<BackupView>>,
+#[derive(derive_more::Debug)]
+struct LocalMember {
+    state: Arc<NodeBackup>,
+    shown: Mutex<Shown>,
+    /// The target that was opened last, and its configuration. Reusing it keeps its connections.
+    #[debug(skip)]
+    opened: Mutex<Option<(BackupConfig, Objects)>>,
+    /// Whether the last takeover check has failed.
+    is_check_failing: AtomicBool,
     log: LogReader,
     snapshots: Snapshots,
     reactor: UnboundedSender<ReactorEvent>,
@@ -65,7 +75,17 @@ struct Member {
     stop: Notify,
 }
 
-impl BackupState {
+/// What the reactor has published about the member.
+#[derive(Debug, Default)]
+struct Shown {
+    state: Option<Arc<BackupState>>,
+    /// The newest view that the member has had as the leader.
+    last_view: Option<BackupView>,
+    /// Whether `last_view` is current.
+    is_leader: bool,
+}
+
+impl NodeBackup {
     pub(crate) fn new(target: BackupTarget, observed: Arc<Observed>) -> Arc<Self> {
         let (counts, gaps, progress) = Default::default();
         Arc::new(Self { target, observed, counts, gaps, progress })
@@ -79,16 +99,11 @@ impl BackupState {
         reactor: &UnboundedSender<ReactorEvent>,
     ) -> io::Result<BackupThread> {
         let runtime = DetachedRuntime::new()?;
-        let mut objects = Objects::open(&self.target, runtime.get().handle())?;
-        objects.counts = Arc::clone(&self.counts);
-        objects.writer = Some(Arc::clone(&self.observed));
-        let key = self.target.key.as_ref().map(BackupKey::fingerprint).unwrap_or_default();
-        let retention_ms = self.target.retention.as_millis().try_into().unwrap_or(u64::MAX);
-        let settings = Settings::new(retention_ms, key);
-
-        let member = Arc::new(Member {
+        let member = Arc::new(LocalMember {
             state: Arc::clone(self),
-            view: Mutex::default(),
+            shown: Mutex::default(),
+            opened: Mutex::default(),
+            is_check_failing: AtomicBool::new(false),
             log: log.clone(),
             snapshots: snapshots.clone(),
             reactor: reactor.clone(),
@@ -96,68 +111,85 @@ impl BackupState {
             stop: Notify::new(),
         });
         let own = Arc::clone(&member);
-        let run = move || runtime.get().block_on(own.upload_until_stop(&objects, &settings));
+        let run = move || runtime.get().block_on(own.upload_until_stop());
         let thread = notice::spawn("raft-backup", run)?;
         Ok(BackupThread { member, _thread: JoinOnDrop(Some(thread)) })
     }
 
+    /// Returns the part of the status that comes from the uploader.
     pub(crate) fn status(&self) -> BackupStatus {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let of_node = fill!(BackupStatus {
-            target: self.target.to_string(),
-            is_encrypted: self.target.key.is_some(),
             gaps: read(&self.gaps),
             uploaded_bytes: read(&self.counts.uploaded_bytes),
             calls: read(&self.counts.calls),
         });
         let Some(progress) = lock(&self.progress).clone() else { return of_node };
         let lag_ms = i128::from(self.observed.now_us() / 1000) - progress.complete_at_ms;
-        let mut error = error_of(&progress).map(Error::to_string).unwrap_or_default();
-        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+        let error = progress.error().map(Error::to_string);
         fill!(BackupStatus {
             lag_ms: Some(lag_ms.try_into().unwrap_or(0)),
-            id: progress.id,
             index: progress.index.0,
             checkpoint_date_ms: progress.checkpoint_date_ms,
-            awaits_checkpoint: progress.awaits_checkpoint.unwrap_or_default(),
+            awaits_checkpoint: shortened(progress.awaits_checkpoint),
             uploading: progress.uploading,
-            error,
+            error: shortened(error),
+            repairing: shortened(progress.repairing),
+            bad_objects: progress.bad_objects,
+            warning: shortened(progress.warning),
+            is_append_only: progress.is_append_only,
             ..of_node
         })
     }
 
-    /// Logs the changes between two progress reports that matter to an operator.
-    fn log_change(&self, before: &Progress, now: &Progress) {
-        let backup = format!("the backup {} in {}", now.id, self.target);
-        let tell = |notice: Notice| {
-            self.observed.record_event("notice", notice.to_string(), None);
-            notice::emit(&notice);
-        };
+    fn tell(&self, notice: &Notice) {
+        self.observed.record_event("notice", notice.to_string(), None);
+        notice::emit(notice);
+    }
+
+    /// Logs the changes between two progress reports that matter to an operator. `target` is the
+    /// cluster's target.
+    fn log_change(&self, before: &Progress, now: &Progress, target: &str) {
+        let backup = format!("the backup {} in {target}", now.id);
+        let warn = |text| self.tell(&Notice::Warning(text));
 
         if let Some((first, last)) = now.gap
             && now.gap != before.gap
         {
             count(&self.gaps);
-            tell(Notice::Warning(format!(
-                "{backup} has a gap: entries {first} to {last} were compacted from the log before \
-                 they were uploaded; a new checkpoint will close the gap"
-            )));
+            warn(format!(
+                "{backup} has a gap: entries {first} to {last} could not be uploaded in time; \
+                 a new checkpoint will close the gap"
+            ));
         }
-        if let (None, Some(error)) = (error_of(before), error_of(now)) {
-            tell(Notice::Warning(format!("the backup failed and will be retried: {error}")));
+        if let (None, Some(error)) = (before.error(), now.error()) {
+            warn(format!("the backup failed and will be retried: {error}"));
         }
         // The warning about a new gap already mentions the checkpoint.
         if let Some(why) = &now.awaits_checkpoint
             && before.is_restorable()
             && now.gap == before.gap
         {
-            tell(Notice::Warning(format!("{backup} needs a new checkpoint: {why}")));
+            warn(format!("{backup} needs a new checkpoint: {why}"));
+        }
+        if let (None, Some(why)) = (&before.repairing, &now.repairing) {
+            warn(format!("{backup} is being repaired, and can still be restored: {why}"));
+        }
+        if let Some(warning) = now.warning.as_ref().filter(|_| now.warning != before.warning) {
+            warn(format!("{backup} needs attention: {warning}"));
+        }
+        if now.is_append_only && !before.is_append_only {
+            self.tell(&Notice::Fact(format!(
+                "{target} does not permit deletions, so expired objects remain; to limit its size, \
+                 add a lifecycle rule that deletes objects after three retention periods"
+            )));
         }
 
-        let is_healthy =
-            |progress: &Progress| progress.is_restorable() && error_of(progress).is_none();
+        let is_healthy = |progress: &Progress| {
+            progress.is_restorable() && progress.error().is_none() && progress.repairing.is_none()
+        };
         if is_healthy(now) && !is_healthy(before) {
-            tell(Notice::Fact(format!(
+            self.tell(&Notice::Fact(format!(
                 "{backup} can be restored up to entry {}; uploads continue",
                 now.index
             )));
@@ -165,14 +197,23 @@ impl BackupState {
     }
 }
 
-fn error_of(progress: &Progress) -> Option<&Error> {
-    progress.entries_error.as_ref().or(progress.audit_error.as_ref())
+/// Truncates a message to [`MESSAGE_BYTES_MAX`].
+fn shortened(message: Option<String>) -> String {
+    let mut message = message.unwrap_or_default();
+    message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+    message
 }
 
 impl BackupThread {
     /// Publishes the member's current state to the uploader.
-    pub(crate) fn show(&self, view: Option<BackupView>) {
-        *lock(&self.member.view) = view;
+    pub(crate) fn show(&self, replica: Option<&Replica>) {
+        let view = replica.and_then(Replica::backup_view);
+        let shown = &mut *lock(&self.member.shown);
+        shown.state = replica.map(Replica::backup_state);
+        shown.is_leader = view.is_some();
+        if view.is_some() {
+            shown.last_view = view;
+        }
     }
 }
 
@@ -183,8 +224,8 @@ impl Drop for BackupThread {
     }
 }
 
-impl Member {
-    async fn upload_until_stop(&self, objects: &Objects, settings: &Settings) {
+impl LocalMember {
+    async fn upload_until_stop(&self) {
         let stop_timeout = async {
             let stop = self.stop.notified();
             if !self.has_stopped() {
@@ -193,15 +234,47 @@ impl Member {
             sleep(LAST_UPLOAD_TIMEOUT).await;
         };
         tokio::select! {
-            () = upload(self, objects, settings) => {}
+            () = upload(self) => {}
             () = stop_timeout => self.report(None),
         }
     }
 }
 
-impl Leader for Member {
+impl Member for LocalMember {
+    type Target = Objects;
+
+    fn open(&self, config: &BackupConfig) -> Result<Objects, Error> {
+        if let Some((_, objects)) = lock(&self.opened).as_ref().filter(|(it, _)| it == config) {
+            return Ok(objects.clone());
+        }
+        let target = self.state.target.of_cluster(config)?;
+        let mut objects = Objects::open(&target, &Handle::current())
+            .map_err(|error| Error::Local(format!("cannot open {target}: {error}")))?;
+        objects.counts = Arc::clone(&self.state.counts);
+        objects.writer = Some(Arc::clone(&self.state.observed));
+        *lock(&self.opened) = Some((config.clone(), objects.clone()));
+        Ok(objects)
+    }
+
+    fn key(&self) -> String {
+        self.state.target.key.as_ref().map(BackupKey::fingerprint).unwrap_or_default()
+    }
+
+    fn settings(&self, config: &BackupConfig) -> Settings {
+        Settings::new(config)
+    }
+
+    fn state(&self) -> Option<Arc<BackupState>> {
+        lock(&self.shown).state.clone()
+    }
+
     fn view(&self) -> Option<BackupView> {
-        *lock(&self.view)
+        let shown = lock(&self.shown);
+        shown.last_view.clone().filter(|_| shown.is_leader)
+    }
+
+    fn last_view(&self) -> Option<BackupView> {
+        lock(&self.shown).last_view.clone()
     }
 
     fn set_needs(&self, needs: BackupNeeds) {
@@ -224,8 +297,26 @@ impl Leader for Member {
     fn report(&self, progress: Option<&Progress>) {
         let before = std::mem::replace(&mut *lock(&self.state.progress), progress.cloned());
         if let Some(now) = progress {
-            self.state.log_change(&before.unwrap_or_default(), now);
+            let config = self.last_view().and_then(|view| view.state.config.clone());
+            let target = config.map(|config| config.target).unwrap_or_default();
+            self.state.log_change(&before.unwrap_or_default(), now, &target);
         }
+    }
+
+    fn report_check(&self, result: Result<(), String>) {
+        let result = result.map_err(|why| shortened(Some(why)));
+        let was_failing = self.is_check_failing.swap(result.is_err(), Ordering::Relaxed);
+        match (&result, was_failing) {
+            (Err(why), false) => self
+                .state
+                .tell(&Notice::Warning(format!("this member cannot write the backup: {why}"))),
+            (Ok(()), true) => {
+                self.state.tell(&Notice::Fact("this member can write the backup again".into()));
+            }
+            _ => {}
+        }
+        // The run of the server may have finished by now.
+        let _sent = self.reactor.send(ReactorEvent::BackupCheck(result));
     }
 
     fn now_ms(&self) -> u64 {

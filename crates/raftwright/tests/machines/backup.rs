@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftwright::backup::{BackupTarget, Restore, Source, Until};
+use raftwright::backup::{BackupKey, BackupTarget, Restore, Source, Until};
+use raftwright::report::BackupStatus;
 use raftwright::testing::FreePort;
 use raftwright::{
     Builder, Codec, Consistency, DiskStateMachine, Entry, Failure, FailureClass, Node, Snapshot,
@@ -284,6 +285,37 @@ fn a_continuous_backup_is_restored(state: State) {
         assert_eq!(add(&node, 1), expected);
         stop([node]);
     }
+}
+
+#[test]
+fn only_an_explicit_setting_ends_the_encryption_or_the_backup() {
+    let member = Member::new(State::InMemory);
+    BackupKey::create_file(member.path("key")).expect("created");
+    let key = BackupKey::read(member.path("key")).expect("a key");
+    let target = BackupTarget::new(member.path("target").to_str().expect("text")).expect("valid");
+    let target = target.interval(Duration::from_millis(100)).expect("valid");
+    let run_until = |builder, is_reached: fn(&BackupStatus) -> bool| {
+        let node = member.start_with(builder);
+        add(&node, 1);
+        let deadline = Instant::now() + TIMEOUT;
+        while let status = block_on(node.status()).expect("a status").stats.backup
+            && !is_reached(&status.clone().unwrap_or_default())
+        {
+            assert!(Instant::now() < deadline, "{status:?}");
+        }
+        stop([node]);
+    };
+    let builder = || member.builder(&[&member]);
+
+    run_until(builder().backup(target.clone().key(key)), |it| it.verified.is_some());
+    run_until(builder().backup(target.clone()), |it| it.failure().is_some());
+    assert_eq!(target.backups().expect("listed").len(), 1);
+    run_until(builder().backup(target.clone().unencrypted()), |it| {
+        it.verified.is_some() && it.config.as_ref().is_some_and(|config| config.key.is_empty())
+    });
+    assert_eq!(target.backups().expect("listed").len(), 2);
+    run_until(builder(), |it| it.config.is_some() && !it.takeover_error.is_empty());
+    run_until(builder().backup_off(), |it| it.config.is_none());
 }
 
 fn a_restore_that_could_do_harm_is_refused(state: State) {

@@ -1,80 +1,74 @@
 //! Reads and writes the objects of a backup target, using the crate `object_store`.
 //!
-//! Each object is compressed with zstd, and then encrypted if the target has a key.
+//! No call may hang silently, but a large call over a slow link may take minutes. Calls therefore
+//! have no overall timeout. Each call signals its progress through a [`Pulse`], and is abandoned
+//! when the progress stops.
 
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{env, fs, iter, thread};
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use futures_util::stream::{self, StreamExt};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+    BackoffConfig, ClientConfigKey, GetResultPayload, ObjectStore, ObjectStoreExt, PutMode,
+    RetryConfig,
 };
-use raftwright_backup::{Error, Target};
-use raftwright_log::disk_budget::Volume;
+use raftwright_backup::{Error, Target, is_intact};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC, OLD_ENCRYPTED_MAGIC};
+use super::credentials::{CredentialsFile, variable};
+use super::downloads::Downloads;
+use super::fault::{Cause, Fault};
+use super::packing::{OBJECT_BYTES_MAX, pack, too_large, unpack};
 use super::{BackupTarget, Location};
 use crate::observe::{Observed, add, count};
-use crate::threads::{DetachedRuntime, lock};
+use crate::threads::DetachedRuntime;
 use crate::{Failure, block_on};
 
-/// The fastest standard zstd level. Higher levels gain little on keys and values, and take CPU time
-/// away from the server.
-const ZSTD_LEVEL: i32 = 1;
+/// A call is abandoned after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The first bytes of an unencrypted object, which is a zstd frame (RFC 8878).
-const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+/// A download has made progress when another piece of this size has arrived. A connection that only
+/// trickles counts as stalled.
+const PROGRESS_BYTES: usize = 16 << 10;
 
-/// Maximum size of a decompressed object. A larger object is corrupt, and must not be allowed to
-/// exhaust memory.
-const OBJECT_BYTES_MAX: u64 = 1 << 30;
+/// The progress of an upload is invisible, so its timeout is extended by the time that its bytes
+/// take at one of these rates, in bytes/s. The slow rate applies after an upload has timed out or
+/// was slow. A target that hangs is thus reported promptly, and a slow link still works.
+const FAST_UPLOAD_RATE: usize = 2 << 20;
+const SLOW_UPLOAD_RATE: usize = 32 << 10;
 
-/// The base timeout for an upload. One second is added for every [`UPLOAD_BYTES_PER_SECOND`] bytes.
-///
-/// This way, a dead connection delays a small upload of log entries only briefly, while a large
-/// checkpoint chunk can still complete over a slow link.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15);
-const UPLOAD_BYTES_PER_SECOND: u64 = 32 << 10;
-
-/// Timeout for every other S3 call. One call may consist of many HTTP requests.
-const CALL_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// If the backup shares a volume with the data directory, it must leave room for the data to grow.
-/// Uploads fail if the free space is less than this multiple of the data directory's size, or less
-/// than the backup's own size.
-const FREE_FACTOR: u64 = 2;
-
-/// How often to recompute the size of a backup that shares a volume with the data directory.
-const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of objects to delete with one request, which must finish within [`STALL_TIMEOUT`].
+const DELETE_BATCH: usize = 250;
 
 /// An open backup target. Each call runs as a task on a tokio runtime, so that I/O continues while
 /// the caller does other work.
 #[derive(Clone)]
 pub(crate) struct Objects {
-    target: BackupTarget,
+    target: Arc<BackupTarget>,
     store: Arc<dyn ObjectStore>,
     /// The path of the target in `store`.
     prefix: Path,
     runtime: Handle,
     pub(crate) counts: Arc<Counts>,
     /// The statistics of the node that writes the backup, including the path and size of its data
-    /// directory. `None` if the backup is only read.
+    /// directory. `None` if the backup is only read. The uploader has its own retry loop and must
+    /// report failures promptly, so only the calls of a reader are retried here.
     pub(crate) writer: Option<Arc<Observed>>,
-    /// If the backup shares a volume with the data directory, the time when its size was last
-    /// measured, and that size plus all bytes written since.
-    size: Arc<Mutex<Option<(Instant, u64)>>>,
+    /// The objects that a restore has already downloaded.
+    pub(super) downloads: Option<Arc<Downloads>>,
+    /// Whether [`SLOW_UPLOAD_RATE`] applies.
+    is_slow: Arc<AtomicBool>,
 }
 
 /// Counts a node's calls and uploads to its backup target.
@@ -84,25 +78,50 @@ pub(crate) struct Counts {
     pub(crate) uploaded_bytes: AtomicU64,
 }
 
+/// The signal with which a call shows that it is making progress.
+#[derive(Clone, Default)]
+pub(super) struct Pulse(Arc<Notify>);
+
+impl Pulse {
+    pub(super) fn beat(&self) {
+        self.0.notify_one();
+    }
+
+    /// Returns once there has been no beat for `limit`.
+    async fn stopped(&self, limit: Duration) {
+        while timeout(limit, self.0.notified()).await.is_ok() {}
+    }
+}
+
 /// Creates an S3 client for a bucket, configured from the environment. This does not open a
 /// connection yet.
 pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
-    let builder = AmazonS3Builder::from_env();
+    // These retries hide single failed requests. Longer outages are the caller's concern.
+    let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() };
+    let retry = RetryConfig { backoff, max_retries: 5, retry_timeout: STALL_TIMEOUT / 3 };
+    let mut builder = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_retry(retry)
+        // The client's default of 30 s would end slow requests that are making progress.
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h");
+
     // Allow plain HTTP if the endpoint starts with `http://`, without requiring a second
     // environment variable.
     let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
     let mut endpoints = endpoints.iter().filter_map(|key| builder.get_config_value(key));
-    let is_plain = endpoints.any(|url| url.starts_with("http://"));
-    // Keep the retries short. The uploader has its own retry loop and should report failures
-    // promptly, but a restore still has to survive a brief outage.
-    let backoff = BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() };
-    let retry = RetryConfig { backoff, max_retries: 5, retry_timeout: UPLOAD_TIMEOUT };
-    let call_timeout = format!("{}s", CALL_TIMEOUT.as_secs());
-    let builder = builder
-        .with_bucket_name(bucket)
-        .with_retry(retry)
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), call_timeout);
-    let builder = if is_plain { builder.with_allow_http(true) } else { builder };
+    if endpoints.any(|url| url.starts_with("http://")) {
+        builder = builder.with_allow_http(true);
+    }
+    // A bucket with Object Lock rejects uploads without a checksum. SHA-256 costs nothing, because
+    // the request's signature needs it too.
+    let is_unwanted = variable("AWS_REQUEST_CHECKSUM_CALCULATION")
+        .is_some_and(|when| when.eq_ignore_ascii_case("when_required"));
+    if !is_unwanted && builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+    if let Some(file) = CredentialsFile::from_environment() {
+        builder = builder.with_credentials(Arc::new(file));
+    }
     builder.build()
 }
 
@@ -112,19 +131,20 @@ impl Objects {
             Location::S3 { bucket, prefix } => (Arc::new(connect_to_s3(bucket)?), prefix.clone()),
             // The directory need not exist yet.
             Location::Directory(dir) => {
-                let path = Path::from_absolute_path(without_dots(dir)).map_err(io::Error::other)?;
+                let path =
+                    Path::from_absolute_path(dir.without_dots()).map_err(io::Error::other)?;
                 (Arc::new(LocalFileSystem::new().with_fsync(true)), path)
             }
         };
-        let (target, runtime) = (target.clone(), runtime.clone());
         Ok(Self {
-            target,
+            target: Arc::new(target.clone()),
             store,
             prefix,
-            runtime,
+            runtime: runtime.clone(),
             counts: Arc::default(),
             writer: None,
-            size: Arc::default(),
+            downloads: None,
+            is_slow: Arc::default(),
         })
     }
 
@@ -146,268 +166,302 @@ impl Objects {
         })
     }
 
+    /// Returns the same target, but reads consult and fill `downloads`.
+    pub(super) fn with_downloads(&self, downloads: Option<Arc<Downloads>>) -> Self {
+        Self { downloads, ..self.clone() }
+    }
+
+    /// Returns `true` if the target is a directory that does not exist.
+    pub(super) async fn is_absent(&self) -> Result<bool, Error> {
+        let Location::Directory(dir) = &self.target.location else { return Ok(false) };
+        let look = |_, _| {
+            let path = dir.path.clone();
+            async {
+                match spawn_blocking(move || path.read_dir()).await? {
+                    Ok(_) => Ok(false),
+                    Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(true),
+                    Err(error) => Err(error.into()),
+                }
+            }
+        };
+        self.call(STALL_TIMEOUT, look).await.map_err(|fault| self.failure(&fault))
+    }
+
     fn path_of(&self, name: &str) -> Path {
         name.split('/').fold(self.prefix.clone(), Path::join)
     }
 
-    /// Runs a call to the target as a task. If the returned future is dropped, the task continues
-    /// until it finishes or times out.
-    async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    /// Makes a call, and retries it if the caller is a reader.
+    async fn call<T: Send + 'static, F: Future<Output = Result<T, Fault>> + Send + 'static>(
+        &self,
+        mut limit: Duration,
+        call: impl Fn(Self, Pulse) -> F,
+    ) -> Result<T, Fault> {
+        let (patience, started) = (&self.target.patience, Instant::now());
+        let mut retries = 0;
+        loop {
+            let fault = match self.attempt(limit, &call).await {
+                Ok(result) => {
+                    patience.note_success();
+                    return Ok(result);
+                }
+                Err(fault) if self.writer.is_some() => return Err(fault),
+                Err(fault) => fault,
+            };
+            if fault.cause == Cause::Stalled {
+                // The target may be merely slow to respond.
+                limit = (limit + STALL_TIMEOUT / 3).min(4 * STALL_TIMEOUT);
+            }
+            let pause = patience.pause_after(fault, &self.target, started.elapsed(), retries)?;
+            self.runtime.spawn(async move { sleep(pause).await }).await?;
+            retries += 1;
+        }
+    }
+
+    /// Runs a call as a task, until it finishes or makes no progress for `limit`. The task
+    /// continues if the returned future is dropped.
+    async fn attempt<T: Send + 'static, F: Future<Output = Result<T, Fault>> + Send + 'static>(
         &self,
         limit: Duration,
-        call: impl FnOnce(Self) -> F,
-    ) -> Result<T, Error> {
+        call: &impl Fn(Self, Pulse) -> F,
+    ) -> Result<T, Fault> {
         count(&self.counts.calls);
-        let call = call(self.clone());
-        // Calls to a directory have no timeout. A file system call cannot be canceled, so every
-        // retry would leak another blocked thread.
-        let is_directory = matches!(self.target.location, Location::Directory(_));
-        let limit = if is_directory { Duration::MAX } else { limit };
-        let timed_out = format!("{} did not respond within {} s", self.target, limit.as_secs());
-        match self.runtime.spawn(async move { timeout(limit, call).await }).await {
-            Ok(result) => result.unwrap_or(Err(Error::Target(timed_out))),
-            Err(error) => Err(Error::Local(error.to_string())),
-        }
-    }
-
-    /// Converts an error from the target into an [`Error`] whose message includes the whole chain
-    /// of causes.
-    fn failure(&self, error: &(dyn std::error::Error + 'static)) -> Error {
-        let mut text = format!("{}: {error}", self.target);
-        for cause in
-            iter::successors(error.source(), |error| error.source()).map(ToString::to_string)
-        {
-            if !text.contains(&cause) {
-                text = format!("{text}: {cause}");
+        let pulse = Pulse::default();
+        let (call, target) = (call(self.clone(), pulse.clone()), Arc::clone(&self.target));
+        let run = async move {
+            let Location::Directory(dir) = &target.location else { return call.await };
+            // A file system call cannot be canceled. It gets a task of its own, which holds the
+            // permit until the call has really ended.
+            let permit = Arc::clone(&dir.calls).acquire_owned().await;
+            let uncancelable = async move {
+                let _permit = permit;
+                call.await
+            };
+            tokio::spawn(uncancelable).await?
+        };
+        let watched = async move {
+            tokio::select! {
+                biased;
+                result = run => result,
+                () = pulse.stopped(limit) => {
+                    let text = format!("the target did not respond within {} s", limit.as_secs());
+                    Err(Fault::new(Cause::Stalled, text))
+                }
             }
-        }
-        let mut text = without_details(&text);
-        if matches!(self.target.location, Location::S3 { .. })
-            && env::var_os("AWS_ACCESS_KEY_ID").is_none()
-        {
-            text += " (AWS_ACCESS_KEY_ID is not set, so the credentials come from the role of \
-                     this machine or pod)";
-        }
-        Error::Target(text)
+        };
+        self.runtime.spawn(watched).await?
     }
 
-    /// If the target is a directory, creates the backup's subdirectory for the object `name`,
-    /// accessible only to the current user.
-    ///
-    /// Fails if the backup shares a volume with the data directory and too little space is left.
-    /// See [`FREE_FACTOR`].
-    fn prepare_directory(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let Location::Directory(dir) = &self.target.location else { return Ok(()) };
-        let folder = dir.join(name.split('/').next().unwrap_or_default());
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        let Some(node) = &self.writer else { return Ok(()) };
-        if folder.metadata()?.dev() != node.dir.metadata()?.dev() {
-            return Ok(());
-        }
+    /// Runs CPU-heavy work or local I/O without blocking the calls in progress.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let objects = self.clone();
+        let done = self.runtime.spawn_blocking(move || work(&objects)).await;
+        done.unwrap_or_else(|error| Err(Error::Local(error.to_string())))
+    }
 
-        let mut size = lock(&self.size);
-        let known = size.take().filter(|(counted, _)| counted.elapsed() < RECOUNT_INTERVAL);
-        let (_, taken) = size.insert(match known {
-            Some(known) => known,
-            None => (Instant::now(), bytes_below(&folder)?),
-        });
-        let needed = (FREE_FACTOR * node.disk_used.load(Ordering::Relaxed)).max(*taken);
-        if Volume::of(&folder).free.as_limit() < needed {
-            let why = format!(
-                "the backup shares a volume with the data directory, and less than the required \
-                 {} MiB is free; move the backup to another volume",
-                needed >> 20
-            );
-            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+    fn failure(&self, fault: &Fault) -> Error {
+        let mut text = format!("{}: {}", self.target, fault.text);
+        if matches!(self.target.location, Location::S3 { .. })
+            && variable("AWS_ACCESS_KEY_ID").is_none()
+            && CredentialsFile::from_environment().is_none()
+        {
+            text += " (neither AWS_ACCESS_KEY_ID nor AWS_SHARED_CREDENTIALS_FILE is set, so the \
+                     credentials come from the role of this machine or pod)";
         }
-        *taken += bytes;
+        if fault.cause == Cause::Full { Error::Full(text) } else { Error::Target(text) }
+    }
+
+    async fn upload(self, name: String, packed: Bytes, pulse: Pulse) -> Result<(), Fault> {
+        let (path, length) = (self.path_of(&name), packed.len() as u64);
+        let _reservation = match (self.target.location.clone(), self.writer.clone()) {
+            (Location::Directory(dir), Some(node)) => {
+                Some(spawn_blocking(move || dir.reserve(&name, length, &node, &pulse)).await??)
+            }
+            _ => None,
+        };
+        match self.store.put_opts(&path, packed.into(), PutMode::Create.into()).await {
+            Ok(_) => add(&self.counts.uploaded_bytes, length),
+            // S3 also returns this error while a concurrent upload of the same name is in
+            // progress. That upload may still fail, so check that the object exists.
+            Err(object_store::Error::AlreadyExists { .. }) => {
+                self.store.head(&path).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
         Ok(())
     }
-}
 
-/// Returns the disk space used by a file, or by all files below a directory.
-fn bytes_below(path: &std::path::Path) -> io::Result<u64> {
-    let measure = || {
-        let metadata = path.metadata()?;
-        if !metadata.is_dir() {
-            return Ok(metadata.blocks() * 512);
+    async fn download(self, path: Path, pulse: Pulse) -> Result<Vec<u8>, Fault> {
+        let response = self.store.get(&path).await?;
+        pulse.beat();
+        let size = response.meta.size;
+        if size > OBJECT_BYTES_MAX as u64 {
+            return Err(Fault::new(Cause::Unreadable, too_large()));
         }
-        fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum::<io::Result<u64>>()
-    };
-    match measure() {
-        // Objects are renamed and deleted concurrently.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        measured => measured,
+        let mut packed = Vec::with_capacity(size as usize);
+        match response.payload {
+            GetResultPayload::File(file, _) => {
+                let read = move || {
+                    let mut file = file.take(size);
+                    while file.by_ref().take(1 << 20).read_to_end(&mut packed)? > 0 {
+                        pulse.beat();
+                    }
+                    Ok(packed)
+                };
+                spawn_blocking(read).await?.map_err(|error: io::Error| {
+                    // The file could be opened, so this error is most likely a bad sector.
+                    let is_bad = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+                    if is_bad { Fault::new(Cause::Unreadable, error) } else { error.into() }
+                })
+            }
+            GetResultPayload::Stream(mut pieces) => {
+                while let Some(piece) = pieces.next().await {
+                    let before = packed.len();
+                    packed.extend_from_slice(&piece?);
+                    if packed.len() > OBJECT_BYTES_MAX {
+                        return Err(Fault::new(Cause::Unreadable, too_large()));
+                    }
+                    if packed.len() / PROGRESS_BYTES > before / PROGRESS_BYTES {
+                        pulse.beat();
+                    }
+                }
+                Ok(packed)
+            }
+        }
+    }
+
+    /// Returns an object from the downloads of an earlier restore, if it is there and intact.
+    fn read_downloaded(&self, name: &str) -> Option<Bytes> {
+        let downloads = self.downloads.as_ref()?;
+        // A copy that is incomplete or corrupt is downloaded again.
+        let plain = unpack(name, &downloads.read(name)?, self.target.key.as_ref()).ok()?;
+        downloads.note_read(plain.len() as u64);
+        is_intact(name, &plain).then_some(plain)
+    }
+
+    fn unpack_download(&self, name: &str, packed: &[u8]) -> Result<Bytes, Error> {
+        let plain = unpack(name, packed, self.target.key.as_ref())?;
+        // A manifest is not kept, because its name is reused if the target loses its objects.
+        if let Some(downloads) = self.downloads.as_ref().filter(|_| !name.contains("/checkpoints/"))
+        {
+            downloads.note_read(plain.len() as u64);
+            downloads.store(name, packed);
+        }
+        Ok(plain)
+    }
+
+    /// Deletes as many of the objects as the target allows.
+    async fn delete(self, paths: Vec<Path>, pulse: Pulse) -> Result<(), Fault> {
+        let mut refusal = None;
+        for batch in paths.chunks(DELETE_BATCH).map(<[Path]>::to_vec).collect::<Vec<_>>() {
+            let mut results = self.store.delete_stream(stream::iter(batch).map(Ok).boxed());
+            let mut has_deleted = false;
+            while let Some(result) = results.next().await {
+                pulse.beat();
+                match result.map_err(Fault::from) {
+                    Ok(_) | Err(Fault { cause: Cause::Absent, .. }) => has_deleted = true,
+                    Err(fault) if fault.cause == Cause::Denied => refusal = Some(fault),
+                    Err(fault) => return Err(fault),
+                }
+            }
+            if !has_deleted {
+                break;
+            }
+        }
+        refusal.map_or(Ok(()), Err)
     }
 }
 
 impl Target for Objects {
     async fn create(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        let name = name.to_owned();
-        let limit =
-            UPLOAD_TIMEOUT + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND);
-        let create = async move |objects: Self| {
-            let (path, own) = (objects.path_of(&name), objects.clone());
-            let packed = spawn_blocking(move || {
-                let packed = pack(&bytes, own.target.key.as_ref())?;
-                own.prepare_directory(&name, packed.len() as u64).map(|()| packed)
-            });
-            let packed = packed.await.map_err(io::Error::other).flatten();
-            let packed = packed.map_err(|error| objects.failure(&error))?;
-            let length = packed.len() as u64;
-            match objects.store.put_opts(&path, packed.into(), PutMode::Create.into()).await {
-                Ok(_) => add(&objects.counts.uploaded_bytes, length),
-                // S3 also returns this error while a concurrent upload of the same name is in
-                // progress. That upload may still fail, so check that the object exists.
-                Err(object_store::Error::AlreadyExists { .. }) => {
-                    objects.store.head(&path).await.map_err(|error| objects.failure(&error))?;
-                }
-                Err(error) => return Err(objects.failure(&error)),
-            }
-            Ok(())
-        };
-        self.call(limit, create).await
+        let own_name = name.to_owned();
+        let packed = self.compute(move |objects| {
+            pack(&bytes, objects.target.key.as_ref())
+                .map_err(|error| Error::Local(format!("cannot write {own_name}: {error}")))
+        });
+        let packed = Bytes::from(packed.await?);
+
+        let is_slow = self.is_slow.load(Ordering::Relaxed);
+        let rate = if is_slow { SLOW_UPLOAD_RATE } else { FAST_UPLOAD_RATE };
+        let limit = STALL_TIMEOUT + Duration::from_secs((packed.len() / rate) as u64);
+        let started = Instant::now();
+        let upload = |objects: Self, pulse| objects.upload(name.into(), packed.clone(), pulse);
+        let result = self.call(limit, upload).await;
+        let took_long = started.elapsed() > STALL_TIMEOUT / 2;
+        // Only a large upload can show that the link is fast.
+        if took_long || (result.is_ok() && packed.len() >= FAST_UPLOAD_RATE / 2) {
+            self.is_slow.store(took_long, Ordering::Relaxed);
+        }
+        result.map_err(|fault| self.failure(&fault))
     }
 
     async fn read(&self, name: &str) -> Result<Bytes, Error> {
+        if self.downloads.is_some() {
+            let name = name.to_owned();
+            if let Some(plain) = self.compute(move |it| Ok(it.read_downloaded(&name))).await? {
+                return Ok(plain);
+            }
+        }
+        let download = |objects: Self, pulse| objects.download(self.path_of(name), pulse);
+        let downloaded = self.call(STALL_TIMEOUT, download).await;
         let name = name.to_owned();
-        let read = async move |objects: Self| {
-            let packed = async { objects.store.get(&objects.path_of(&name)).await?.bytes().await };
-            let packed = match packed.await {
-                Ok(packed) => packed,
-                Err(object_store::Error::NotFound { .. }) => return Err(Error::Missing(name)),
-                Err(error) => return Err(objects.failure(&error)),
-            };
-            let plain = spawn_blocking(move || unpack(name, &packed, objects.target.key.as_ref()));
-            plain.await.unwrap_or_else(|error| Err(Error::Local(error.to_string())))
-        };
-        self.call(CALL_TIMEOUT, read).await
+        match downloaded {
+            Ok(packed) => self.compute(move |it| it.unpack_download(&name, &packed)).await,
+            Err(Fault { cause: Cause::Absent, .. }) => Err(Error::Missing(name)),
+            Err(Fault { cause: Cause::Unreadable, text })
+                if text.contains("InvalidObjectState") =>
+            {
+                let why = "it is in an archive storage class, from which it cannot be read".into();
+                Err(Error::Damaged { name, why })
+            }
+            Err(Fault { cause: Cause::Unreadable, text }) => {
+                Err(Error::Damaged { name, why: text })
+            }
+            Err(fault) => Err(self.failure(&fault)),
+        }
     }
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Error> {
-        let folder = self.path_of(folder);
-        let listing = match after {
-            "" => self.store.list(Some(&folder)),
-            _ => self.store.list_with_offset(Some(&folder), &folder.clone().join(after)),
+        let list = |objects: Self, pulse: Pulse| {
+            let folder = self.path_of(folder);
+            let offset = (!after.is_empty()).then(|| folder.clone().join(after));
+            async move {
+                let mut listing = match &offset {
+                    None => objects.store.list(Some(&folder)),
+                    Some(offset) => objects.store.list_with_offset(Some(&folder), offset),
+                };
+                let (start, mut names) = (format!("{folder}/"), Vec::new());
+                while let Some(object) = listing.next().await {
+                    pulse.beat();
+                    names.extend(object?.location.as_ref().strip_prefix(&start).map(str::to_owned));
+                }
+                Ok(names)
+            }
         };
-        let names =
-            listing.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
-        let list = async |objects: Self| {
-            names.try_collect().await.map_err(|error| objects.failure(&error))
-        };
-        self.call(CALL_TIMEOUT, list).await
+        self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
     }
 
     async fn folders(&self) -> Result<Vec<String>, Error> {
-        let list = async |objects: Self| {
-            let listed = objects.store.list_with_delimiter(Some(&objects.prefix)).await;
-            let folders = listed.map_err(|error| objects.failure(&error))?.common_prefixes;
-            Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
+        let list = |objects: Self, _| async move {
+            let listed = objects.store.list_with_delimiter(Some(&objects.prefix)).await?;
+            let folders = listed.common_prefixes.iter().filter_map(Path::filename);
+            Ok(folders.map(str::to_owned).collect())
         };
-        self.call(CALL_TIMEOUT, list).await
+        self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
     }
 
     async fn remove(&self, names: Vec<String>) -> Result<(), Error> {
-        let paths: Vec<_> = names.iter().map(|name| Ok(self.path_of(name))).collect();
-        let remove = async |objects: Self| {
-            let mut results = objects.store.delete_stream(stream::iter(paths).boxed());
-            while let Some(result) = results.next().await {
-                match result {
-                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                    Err(error) => return Err(objects.failure(&error)),
-                }
-            }
-            Ok(())
-        };
-        self.call(CALL_TIMEOUT, remove).await
-    }
-}
-
-/// Reduces the XML body of an S3 error to its code and message. The rest of the body may contain
-/// credentials, and the error appears in the status, which every user can read.
-fn without_details(error: &str) -> String {
-    let Some((before, xml)) = error.split_once('<') else { return error.into() };
-    let field = |name| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
-    let parts = [Some(before.trim_end_matches([':', ' ', '\n'])), field("Code"), field("Message")];
-    Vec::from_iter(parts.into_iter().flatten()).join(": ")
-}
-
-/// Resolves `..` in an absolute path, as far as the path exists.
-fn without_dots(dir: &std::path::Path) -> std::path::PathBuf {
-    // A prefix that cannot be resolved is skipped in favor of a shorter one.
-    let resolve =
-        |base: &std::path::Path| Some(base.canonicalize().ok()?.join(dir.strip_prefix(base).ok()?));
-    let has_dots = dir.components().any(|part| part == std::path::Component::ParentDir);
-    if !has_dots {
-        return dir.into();
-    }
-    dir.ancestors().find_map(resolve).unwrap_or_else(|| dir.into())
-}
-
-/// Compresses an object, and encrypts it if there is a key.
-fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>> {
-    let compressed = zstd::bulk::compress(plain, ZSTD_LEVEL)?;
-    match key {
-        Some(key) => key.encrypt(&compressed),
-        None => Ok(compressed),
-    }
-}
-
-/// Decrypts and decompresses an object.
-///
-/// If there is a key, an unencrypted object is rejected, because anyone with write access to the
-/// target could have forged it.
-fn unpack(name: String, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes, Error> {
-    if packed.starts_with(OLD_ENCRYPTED_MAGIC) {
-        return Err(Error::TooOld(name));
-    }
-    let other_key = |why: &str| Error::OtherKey { name: name.clone(), why: why.into() };
-    let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
-        (None, false) => decompress(packed),
-        (None, true) => return Err(other_key("is encrypted, but no key was given")),
-        (Some(_), false) if packed.starts_with(ZSTD_MAGIC) => {
-            return Err(other_key("is not encrypted, but a key was given"));
+        let paths = || names.iter().map(|name| self.path_of(name)).collect();
+        let result = self.call(STALL_TIMEOUT, |it: Self, pulse| it.delete(paths(), pulse)).await;
+        if let Location::Directory(dir) = &self.target.location {
+            dir.forget_size();
         }
-        (Some(_), false) => Err(io::Error::other("its header is invalid")),
-        (Some(key), true) => match key.decrypt(packed) {
-            Ok(compressed) => decompress(&compressed),
-            Err(DecryptError::Corrupt) => {
-                Err(io::Error::other("its authentication tag does not match"))
-            }
-            Err(DecryptError::OtherKey) => return Err(other_key("is encrypted with another key")),
-        },
-    };
-    plain.map(Bytes::from).map_err(|error| Error::Damaged { name, why: error.to_string() })
-}
-
-fn decompress(compressed: &[u8]) -> io::Result<Vec<u8>> {
-    let mut plain = Vec::new();
-    zstd::Decoder::new(compressed)?.take(OBJECT_BYTES_MAX).read_to_end(&mut plain)?;
-    Ok(plain)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_encrypted_object_of_the_older_format_is_not_called_corrupt() {
-        let unpacked = super::unpack("name".into(), b"age-encryption.org/v1\n", None);
-        assert!(matches!(unpacked, Err(super::Error::TooOld(_))), "{unpacked:?}");
-    }
-
-    #[test]
-    fn an_s3_error_does_not_leak_credentials() {
-        let error = "403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code>\
-            <Message>It has expired.</Message><Token-0>secret</Token-0></Error>";
-        assert_eq!(super::without_details(error), "403 Forbidden: ExpiredToken: It has expired.");
-    }
-
-    #[test]
-    fn a_backup_that_cannot_be_measured_does_not_count_as_empty() {
-        let temp = tempfile::tempdir().unwrap();
-        let folder = temp.path().join("folder");
-        assert_eq!(super::bytes_below(&folder).unwrap(), 0);
-        // A link to itself cannot be listed, even by root.
-        std::os::unix::fs::symlink("folder", &folder).unwrap();
-        assert!(super::bytes_below(&folder).is_err());
+        result.map_err(|fault| match fault.cause {
+            Cause::Denied => Error::Forbidden(format!("{}: {}", self.target, fault.text)),
+            _ => self.failure(&fault),
+        })
     }
 }
