@@ -38,6 +38,8 @@ class Cluster:
         self.servers[at] = self.start(at, self.command(at))
 
     def __enter__(self):
+        # Otherwise the kernel writes back what a build or an earlier run has left, and stalls the servers' fsyncs.
+        os.sync()
         try:
             for at in range(self.size):
                 if self.setup.volume:
