@@ -65,10 +65,12 @@ def go_rows():
         yield f"{group}-put-light", Row(f"puts with a probe client{how}", group, "go", "put", LIGHT)
         yield f"{group}-mix", Row(f"Kubernetes-like mix with a probe client{how}", group, "go", "mix", MIX)
     title = "Kubernetes-like mix at 500 requests/s"
-    yield "steady-idle", Row(title, "steady", "go", "mix", STEADY, 4, ("server_us",))
+    # At a low rate, a run must span more than one flush. Otherwise, the bytes written depend mostly on whether the
+    # keys that were put before the run are flushed during it.
+    yield "steady-idle", Row(title, "steady", "go", "mix", STEADY, 12, ("server_us",))
     yield (
         "steady-busy",
-        Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 4, ("p50_us",), has_busy_cores=True),
+        Row(f"{title}, all cores busy", "steady", "go", "mix", STEADY, 12, ("p50_us",), has_busy_cores=True),
     )
 
 
@@ -124,4 +126,6 @@ ROWS = dict([*go_rows(), *lean_rows(), *store_rows()])
 ROWS["list-10k"].flags = {**LARGE, "calls": 3}
 # A shorter run could finish before the log has to allocate more space.
 ROWS["put-10k"].seconds = 3
+# Like the steady rows, this one has a low rate and must span more than one flush.
+ROWS["lone-put"].seconds = 8
 GROUPS = list(dict.fromkeys(row.group for row in ROWS.values()))
