@@ -73,7 +73,7 @@ fn the_head_of_a_drained_queue_is_cheap_and_its_tombstones_disappear() {
     member.apply(&txn([Op::Delete(Keys::Between(job(0), job(JOBS - 10)))]));
     let (head, visited) = first_keys(&member, Keys::prefix("/queue/"), 1);
     assert_eq!(head, [job(JOBS - 10)]);
-    assert!(visited < 2500, "the read visited {visited} keys");
+    assert!(visited < 700, "the read visited {visited} keys");
 
     let before = member.store.file_stats().index_bytes;
     compact(&mut member);

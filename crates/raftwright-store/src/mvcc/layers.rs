@@ -38,7 +38,7 @@ pub(super) const NEWEST: u64 = u64::MAX;
 
 /// Number of consecutive deleted keys after which a scan searches for the next existing key. The
 /// search costs about as much as visiting this many keys.
-const DELETED_BEFORE_SEARCH: usize = 512;
+const DELETED_BEFORE_SEARCH: usize = 128;
 
 /// All records of the store, in memory and on disk.
 #[derive(Debug, Default)]
