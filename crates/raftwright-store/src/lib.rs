@@ -234,11 +234,17 @@ impl Store {
     /// Starts to remove all compacted history from this member's files. The work runs through
     /// [`FileStorage::file_needs`], like all background work, and commands continue meanwhile.
     pub fn defragment(&self) {
-        self.map.defragment();
+        self.map.defragment(true);
     }
 
-    /// Returns `true` until the work of [`Self::defragment`] is done, and a checkpoint has been
-    /// captured that releases the old files.
+    /// Like [`Self::defragment`], but leaves the garbage that background work tolerates. It thus
+    /// only brings forward the work that the last history compaction causes anyway.
+    pub fn finish_compaction(&self) {
+        self.map.defragment(false);
+    }
+
+    /// Returns `true` until the work of [`Self::finish_compaction`] and [`Self::defragment`] is
+    /// done. The latter includes capturing a checkpoint that releases the old files.
     #[must_use]
     pub fn is_defragmenting(&self) -> bool {
         self.map.is_defragmenting()

@@ -77,8 +77,10 @@ fn the_head_of_a_drained_queue_is_cheap_and_its_tombstones_disappear() {
 
     let before = member.store.file_stats().index_bytes;
     compact(&mut member);
-    member.checkpoint();
+    member.store.finish_compaction();
+    assert!(member.store.is_defragmenting());
     member.settle();
+    assert!(!member.store.is_defragmenting());
     let after = member.store.file_stats().index_bytes;
     assert!(after < before / 20, "the index shrank from {before} to {after} bytes");
 }
@@ -185,8 +187,14 @@ fn defragment(member: &mut Member) {
 fn a_defragmentation_removes_the_garbage_that_is_otherwise_tolerated() {
     let mut member = new_member(1, OPTIONS);
     make_some_garbage(&mut member);
+    member.store.finish_compaction();
     member.settle();
-    defragment(&mut member);
+    assert!(!member.store.is_defragmenting() && member.store.file_stats().dead_bytes > 0);
+
+    // A weaker request does not cut a defragmentation short.
+    member.store.defragment();
+    member.store.finish_compaction();
+    member.settle();
     let stats = member.store.file_stats();
     assert_eq!(stats.dead_bytes, 0);
     assert!(stats.value_log_bytes < 2000 * 270, "{stats:?}");

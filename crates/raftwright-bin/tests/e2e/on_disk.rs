@@ -283,7 +283,9 @@ fn defragmentation_frees_dead_data_and_the_metrics_show_it() {
     put_all(port, &all[..10], 0);
     // The values that the compacted revision itself has replaced remain part of the history.
     let revision = put_all(port, &[("other".into(), "key".into())], 0);
-    ask(port, "kv/compaction", &json!({ "revision": revision }).to_string());
+    let compaction = json!({ "revision": revision, "physical": true });
+    let response = ask(port, "kv/compaction", &compaction.to_string());
+    assert!(response["error"].is_null(), "{response}");
     let is_on_disk = |text: &str| {
         let files = fs::read_dir(cluster.servers[0].dir().join("member/snap")).expect("a folder");
         // The server may delete a file in the meantime.

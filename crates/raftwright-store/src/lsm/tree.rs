@@ -60,6 +60,8 @@ struct Shared {
     /// Whether an LSM compaction has run out of disk space. The GC then goes first, because it needs
     /// little or no space, until it fails too or has nothing left to do.
     has_compaction_failed: bool,
+    /// Whether the running defragmentation also removes the garbage that is usually tolerated.
+    is_thorough: bool,
     /// Whether a checkpoint that deletes replaced files has yet to finish its flush.
     awaits_flush: bool,
     is_compaction_due: bool,
@@ -99,7 +101,7 @@ pub(crate) struct FileStatus {
     replaced_bytes: u64,
     /// Whether the replaced files justify a checkpoint, which would delete them.
     pub(crate) has_space_to_free: bool,
-    /// If a defragmentation is running, the revision up to which it removes all garbage.
+    /// If a defragmentation is running, the revision up to which it removes garbage.
     pub(crate) defragments_through: Option<u64>,
     /// Whether a defragmentation has ended, but the files that it replaced still exist.
     pub(crate) has_defragmented: bool,
@@ -178,10 +180,16 @@ impl LsmTree {
         shared.refresh(&self.storage);
     }
 
-    /// Starts to remove everything that is dead at the revision `through`. The work waits for a
-    /// flush that raises the GC watermark that far.
-    pub(crate) fn defragment(&self, through: u64) {
+    /// Starts to remove what is dead at the revision `through`: all of it if `is_thorough`, and
+    /// otherwise what exceeds the usual goal. The work waits for a flush that raises the GC
+    /// watermark that far.
+    pub(crate) fn defragment(&self, through: u64, is_thorough: bool) {
         let shared = &mut *locked(&self.shared);
+        // Otherwise, regular compactions could keep extending a thorough run forever.
+        if shared.is_thorough && !is_thorough {
+            return;
+        }
+        shared.is_thorough = is_thorough;
         shared.status.defragments_through = Some(through);
         shared.refresh(&self.storage);
     }
@@ -308,10 +316,11 @@ impl Shared {
     /// Returns the usual goal, followed by that of a defragmentation that is ready to run.
     fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::from_iter(self.status.goal);
-        if let Some(through) = self.status.defragments_through
+        if let (Some(through), Some(usual)) = (self.status.defragments_through, self.status.goal)
             && through <= self.newest.point.gc_watermark
         {
-            goals.push(Goal { garbage_percent: 0, garbage_bytes: 0, through });
+            let thorough = Goal { garbage_percent: 0, garbage_bytes: 0, through };
+            goals.push(if self.is_thorough { thorough } else { Goal { through, ..usual } });
         }
         goals
     }
@@ -347,7 +356,8 @@ impl Shared {
             && planner.value_log_gc(defragmentation).is_none()
         {
             self.status.defragments_through = None;
-            self.status.has_defragmented = self.status.replaced_bytes > 0;
+            self.status.has_defragmented |=
+                mem::take(&mut self.is_thorough) && self.status.replaced_bytes > 0;
         }
 
         // On a nearly full disk, more tasks could use up the space that the next checkpoint needs

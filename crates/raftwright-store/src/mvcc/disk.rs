@@ -136,9 +136,9 @@ impl MvccMap {
         }
     }
 
-    pub(crate) fn defragment(&self) {
+    pub(crate) fn defragment(&self, is_thorough: bool) {
         if let Some(flusher) = &self.flusher {
-            flusher.tree.defragment(self.oldest);
+            flusher.tree.defragment(self.oldest, is_thorough);
         }
     }
 

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftwright_protocol::Consistency;
-use raftwright_store::{Answer, Command, Keys, Refusal, Txn};
+use raftwright_store::{Answer, Command, Keys, Refusal, Store, Txn};
 
 use crate::message::Message;
 use crate::messages::request_op::Request;
@@ -111,7 +111,8 @@ impl KvService<'_> {
     }
 
     /// Discards the history before `request.revision`. The changes made at that revision can still
-    /// be watched.
+    /// be watched. A `physical` compaction also waits for the work that it causes in this member's
+    /// files.
     pub(crate) async fn compact(
         &self,
         request: CompactionRequest,
@@ -137,6 +138,10 @@ impl KvService<'_> {
         // Wait until this member has applied the compaction, so that the client's next watch sees
         // it.
         self.etcd.node.ready().await.map_err(|_| Status::timed_out())?;
+        if request.physical {
+            self.etcd.read_own(Store::finish_compaction).await?;
+            self.etcd.wait_for_defragmentation().await?;
+        }
         Ok(CompactionResponse { header: self.etcd.header(newest).await? })
     }
 }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
+use raftwright::state_machine::FileStorage;
 use raftwright_protocol::Consistency;
 use raftwright_store::{Command, Keys, Range, Record, Store, StoreStatus};
 use tokio::time::{sleep, timeout};
@@ -54,6 +55,23 @@ type Alarm = (AlarmType, u64);
 /// Handles an operator's calls about this member and the cluster's alarms.
 pub(crate) struct MaintenanceService<'a> {
     pub(crate) etcd: &'a Etcd,
+}
+
+impl Etcd {
+    /// Waits for the work that [`Store::defragment`] or [`Store::finish_compaction`] has started.
+    pub(crate) async fn wait_for_defragmentation(&self) -> Result<(), Status> {
+        self.own.refresh_file_needs();
+        let mut hurries = true;
+        while self.read_own(Store::is_defragmenting).await? {
+            // Spare the client the random delay of a checkpoint. After a failure, the member retries
+            // the checkpoint by itself, at a slower pace.
+            if hurries && self.read_own(|store| store.file_needs().wants_checkpoint).await? {
+                hurries = self.own.snapshot().await.is_ok();
+            }
+            sleep(DEFRAGMENT_POLL).await;
+        }
+        Ok(())
+    }
 }
 
 impl MaintenanceService<'_> {
@@ -181,10 +199,7 @@ impl MaintenanceService<'_> {
     /// and writes continue meanwhile. If the client gives up, the work still finishes.
     async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
         self.etcd.read_own(Store::defragment).await?;
-        self.etcd.own.refresh_file_needs();
-        while self.etcd.read_own(Store::is_defragmenting).await? {
-            sleep(DEFRAGMENT_POLL).await;
-        }
+        self.etcd.wait_for_defragmentation().await?;
         // The old files are deleted only after the last checkpoint has been written.
         self.etcd.own.snapshot().await?;
         // etcd's response is also empty.
