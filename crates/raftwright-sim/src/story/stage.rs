@@ -315,12 +315,7 @@ impl Stage {
                 self.cluster.dead.remove(&(server - 1));
                 self.cluster.start_server(server - 1);
             }
-            Action::Timeout(server) => {
-                // The reader asked for this election, so narrate it even if it repeats the last one.
-                self.cluster.world.checkers.observer.narrator.said.clear();
-                let timeout = self.server(server).timeout;
-                self.cluster.world.jump_clock_ahead(server - 1, timeout.saturating_sub(self.now()));
-            }
+            Action::Timeout(server) => self.expire_timer(server),
             Action::Isolate(one) => {
                 all.for_each(|other| self.disturb(one - 1, other, LinkFault::Cut))
             }
@@ -379,6 +374,21 @@ impl Stage {
                 }
             });
         Ok(Recording { end, sentences: merge_similar(sentences), flights, calls, ..self.recording })
+    }
+
+    fn expire_timer(&mut self, server: usize) {
+        // The reader asked for this election, so narrate it even if it repeats the last one.
+        self.cluster.world.checkers.observer.narrator.said.clear();
+        // A follower takes a jump of its clock for a stall, and postpones its election once.
+        for _ in 0..2 {
+            let timeout = self.server(server).timeout;
+            self.cluster.world.jump_clock_ahead(server - 1, timeout.saturating_sub(self.now()));
+            self.cluster.run_until(self.cluster.world.time());
+            self.record_states();
+            if self.raft(server).is_none_or(|raft| raft.leader().is_none()) {
+                return;
+            }
+        }
     }
 
     fn kill(&mut self, host: usize) {

@@ -3,7 +3,7 @@
 use super::basics::ELECTION;
 use super::{Lesson, Stage};
 use crate::faults::T;
-use crate::story::{Action, Rule};
+use crate::story::{Action, MessageKind, Rule};
 use raftwright_protocol::ServerRole;
 
 pub(super) const SPLIT_VOTE: Lesson =
@@ -11,6 +11,9 @@ pub(super) const SPLIT_VOTE: Lesson =
 
 pub(super) const CUT_OFF: Lesson =
     Lesson { name: "cut-off", title: "Partitions", script: cut_off, ..ELECTION };
+
+/// Milliseconds after which a message has arrived, but a response to it has not.
+const ONE_WAY: u64 = 20;
 
 fn split_vote(stage: &mut Stage) -> Option<()> {
     stage.start_with(1)?;
@@ -25,8 +28,11 @@ fn split_vote(stage: &mut Stage) -> Option<()> {
         "The connection between n2 and n5 is slow. In this lesson, their election timers will \
          also expire at the same moment, which rarely happens by chance.",
     );
+    // The followers grant votes once the last heartbeat is T old, and no timer expires earlier.
+    stage.until_sent(MessageKind::Heartbeat)?;
+    stage.wait(ONE_WAY);
     stage.act(Action::Kill(1));
-    stage.wait(T + 20);
+    stage.wait(T - ONE_WAY / 2);
     if stage.branches("What if the timer of n2 expires a little earlier?") {
         stage.elect(2, 2)?;
         stage.wait_for_commit_at(&[3, 4], 3)?;
@@ -38,7 +44,11 @@ fn split_vote(stage: &mut Stage) -> Option<()> {
     }
     stage.act(Action::Timeout(2));
     stage.act(Action::Timeout(5));
-    stage.wait(500);
+    // Both pre-votes have been granted. Now n3 must hear from n2 first, and n4 from n5.
+    stage.wait(ONE_WAY);
+    stage.act(Action::Slow(2, 4));
+    stage.act(Action::Slow(3, 5));
+    stage.wait(700);
     let is_split = stage.leader().is_none()
         && [2, 5].iter().all(|server| stage.server(*server).role == Some(ServerRole::Candidate));
     (is_split && stage.has_seen(Rule::OneVote)).then_some(())?;
@@ -47,6 +57,9 @@ fn split_vote(stage: &mut Stage) -> Option<()> {
          term 2 has no leader. It only costs time, because the servers try again after new random \
          timeouts.",
     );
+    stage.act(Action::Heal);
+    stage.wait(100);
+    stage.act(Action::Timeout(2));
     let leader = stage.wait_for_leader(2)?;
     stage.wait_for_commit_at(&[3, 4], 3)?;
     stage.say(&format!(

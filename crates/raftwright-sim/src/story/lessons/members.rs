@@ -117,7 +117,7 @@ fn end_of_the_change(stage: &mut Stage) -> Option<()> {
         "The partition heals. The entries of the leader, n2, overwrite the entries that n1 could \
          not commit.",
     )?;
-    stage.have_applied(&[1], "x=2").then_some(())?;
+    stage.until(T, |stage| stage.have_applied(&[1], "x=2"))?;
     stage.say_at(
         Rule::Joint,
         "n2 never received the joint entry. But the entry that made n4 a learner also says that \
