@@ -5,8 +5,8 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftwright::budget::available_memory;
 use raftwright::backup::IfBackupExists;
+use raftwright::budget::available_memory;
 use raftwright::{
     Address, AllowedPeers, CertificateFiles, ClusterState, JoinToken, LocalUsers, Secret,
     SnapshotLimits,

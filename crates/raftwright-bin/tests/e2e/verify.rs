@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::time::Instant;
 
 use raftwright::backup::{BackupTarget, Source, Until};
-use raftwright::{Address, Codec, Entry, Snapshot, StateMachine, block_on};
+use raftwright::{Address, Codec, Entry, Leadership, Snapshot, StateMachine, block_on};
 use raftwright_store::{COMMANDS_VERSION, MapImport};
 use serde_json::Value;
 
@@ -66,12 +66,16 @@ fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
         let restored = builder.restore(Source::backup(&backup, Until::Newest), || Number(0));
         restored.ok()?.edit(|state: &mut Number| state.0)
     };
-    let [_first, second, _wrong] =
+    let [_first, second, wrong] =
         [start(0, 7, None), start(1, 7, None), start(2, 8, Some(&target))];
-    wait_until("the backup has the wrong state", || restored() == Some(8));
-
+    // The backup starts once a majority has its settings. By then, the wrong member must lead.
+    wait_until("the wrong member leads", || {
+        matches!(block_on(wrong.leadership().next()), Some(Leadership::Leader { .. }))
+    });
     block_on(second.shutdown()).expect("stopped");
     let _second = start(1, 7, Some(&target));
+    wait_until("the backup has the wrong state", || restored() == Some(8));
+
     let verify = format!("verify --endpoints {}", addresses[0]);
     run_until(&test_dir, &verify, |it| {
         it.err.contains("stopped serving") || it.err.contains("has diverged")

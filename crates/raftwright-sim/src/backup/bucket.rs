@@ -236,8 +236,10 @@ impl Bucket {
     /// Returns the name of the fault.
     pub(super) fn harm_an_object(&mut self, random: &mut Random) -> Option<&'static str> {
         let (name, mut object) = self.choose_own_object(random)?;
-        let fault =
-            pick(random, ["object deleted", "object archived", "object corrupt", "objects swapped"]);
+        let fault = pick(
+            random,
+            ["object deleted", "object archived", "object corrupt", "objects swapped"],
+        );
         match fault {
             "object archived" => object.is_archived = true,
             "object corrupt" => {
@@ -299,7 +301,8 @@ impl Bucket {
 
     /// Deletes the planted objects, and all backups except `folder`, as an operator would.
     pub(super) fn clean_up(&mut self, folder: &str) {
-        let is_planted = |name: &str| self.tampered.get(name).is_some_and(|it| it.original.is_none());
+        let is_planted =
+            |name: &str| self.tampered.get(name).is_some_and(|it| it.original.is_none());
         let names = self.objects.keys().filter(|it| folder_of(it) != folder || is_planted(it));
         for name in Vec::from_iter(names.cloned()) {
             self.tamper(&name, None, false);

@@ -55,7 +55,11 @@ impl Cluster {
             0..3 => self.drill_mistake(hosts[0], &config, other),
             3 => {
                 let access = pick(random, [Access::Unshared, Access::Denied]);
-                self.drill_mistake(hosts[0], &config, Setup { access, ..Setup::of(config.clone()) });
+                self.drill_mistake(
+                    hosts[0],
+                    &config,
+                    Setup { access, ..Setup::of(config.clone()) },
+                );
             }
             4 | 5 if other.access == Access::Granted => self.drill_rolling_change(&config, other),
             6 => self.drill_first_configuration(hosts[0], &config),
@@ -142,7 +146,8 @@ impl Cluster {
         let view = leader.and_then(|host| host.member()?.replica().backup_view());
         let progress = leader.and_then(|host| host.backup_progress());
         let last_change = self.world.checkers.backups.last_write;
-        let last_change = last_change.max(view.as_ref().map(|it| it.last_change).unwrap_or_default());
+        let last_change =
+            last_change.max(view.as_ref().map(|it| it.last_change).unwrap_or_default());
         let verified = self.world.checkers.backups.state.verified;
         let is_done = verified.is_some_and(|it| it.has_spare && it.index >= last_change.0)
             && view.is_some_and(|view| view.state.unverified_since_ms.is_none())
@@ -221,7 +226,10 @@ impl Cluster {
         self.world.count_backup_fault("drill with one mistake");
         let when = format!("with {mistake:?} on host {victim}");
         let cannot_upload = mistake.access != Access::Granted
-            || mistake.local.config().is_none_or(|own| !config.key.is_empty() && own.key != config.key);
+            || mistake
+                .local
+                .config()
+                .is_none_or(|own| !config.key.is_empty() && own.key != config.key);
         let differs = mistake.local != LocalBackup::Unset && mistake.local.config() != Some(config);
         self.backup().operator.mistakes.insert(victim, mistake);
         self.restart_in_turn();

@@ -139,7 +139,8 @@ impl Cluster {
     pub(super) fn hosts_with_outdated_setup(&self) -> Vec<usize> {
         let Some(backup) = &self.world.backup else { return Vec::new() };
         let running = backup.operator.running.iter();
-        let outdated = running.filter(|(host, setup)| backup.operator.assigned_to(**host) != *setup);
+        let outdated =
+            running.filter(|(host, setup)| backup.operator.assigned_to(**host) != *setup);
         outdated.map(|(host, _)| *host).filter(|host| self.hosts[*host].process.is_some()).collect()
     }
 

@@ -162,9 +162,10 @@ impl Remote {
     /// Returns the numbers of the tamperings that a listing shows: deletions and planted objects.
     fn listed_tamperings(&self, folder: &str, after: &str) -> Vec<u64> {
         let (bucket, names) = (&self.store.borrow().bucket, self.names_in(folder, after));
-        let listed = below(&bucket.tampered, &self.full_name(folder)).filter(|(name, tampering)| {
-            *name > after && (tampering.original.is_none() || !names.contains(*name))
-        });
+        let listed =
+            below(&bucket.tampered, &self.full_name(folder)).filter(|(name, tampering)| {
+                *name > after && (tampering.original.is_none() || !names.contains(*name))
+            });
         listed.map(|(_, tampering)| tampering.number).collect()
     }
 }

@@ -140,7 +140,8 @@ impl ProcessResources {
             world.checkers.probe(Probe::StartFills);
         }
 
-        let uploader = world.backup.as_ref().and_then(|it| Uploader::new(it, self.index, &log, seed));
+        let uploader =
+            world.backup.as_ref().and_then(|it| Uploader::new(it, self.index, &log, seed));
         let start = Start {
             settings,
             config: world.settings.core_config(me.id),

@@ -232,6 +232,36 @@ const FAULTS: &[Fault] = &[
         ..WARNING
     },
     Fault {
+        name: "stray backup object",
+        kinds: &["backup_warning"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            // Only the leader lists the backup.
+            lab.move_leader(VICTIM);
+            lab.wait_for_backup();
+            lab.shell("for d in backup/*/checkpoints; do echo hello >$d/notes.txt; done");
+        },
+        repair: |lab| lab.shell("rm backup/*/checkpoints/notes.txt"),
+        ..WARNING
+    },
+    Fault {
+        name: "corrupt backup objects",
+        // The kind depends on whether a checkpoint is intact at that moment.
+        kinds: &["backup_repair", "backup", "backup_unverified"],
+        prepare: Lab::add_backup,
+        inject: |lab| {
+            lab.move_leader(VICTIM);
+            lab.wait_for_backup();
+            // The leader replaces a corrupt object at once, so the fault has to recur.
+            lab.shell(
+                "touch rotting; timeout 300 sh -c 'while [ -e rotting ]; do \
+                 truncate -c -s 20 backup/*/chunks/*; sleep 0.2; done' >/dev/null 2>&1 &",
+            );
+        },
+        repair: |lab| lab.shell("rm rotting"),
+        ..WARNING
+    },
+    Fault {
         name: "corrupt store file",
         kinds: &["corrupt_file", "damaged"],
         is_ready: None,

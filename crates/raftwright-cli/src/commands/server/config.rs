@@ -17,8 +17,8 @@ use super::{PRINT_BYTES_ON_TERMINAL, joining};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::datadir;
-use crate::values::{BACKUP_OFF, backup_key_file};
 use crate::host::select::find_own_address;
+use crate::values::{BACKUP_OFF, backup_key_file};
 
 impl ServerArgs {
     /// Builds the server configuration from these arguments and the environment. Messages to log at

@@ -119,7 +119,9 @@ impl Checkers {
                 Ok(Payload::Command { bytes, .. }) if !Store::is_keep_alive(&bytes) => {
                     self.backups.last_write = at.index;
                 }
-                Ok(Payload::Backup { change, time_ms }) if !self.backups.state.reflects(&change) => {
+                Ok(Payload::Backup { change, time_ms })
+                    if !self.backups.state.reflects(&change) =>
+                {
                     let result = self.check_backup_entry(bucket, at, &change);
                     self.record_named_result(result);
                     self.backups.state.apply(*change, at, time_ms, Index(0));
@@ -239,7 +241,8 @@ impl Checkers {
             },
         };
         let folder = self.backups.folders.get(folder_of(name)).cloned();
-        let Some(mut folder) = folder.filter(|it| created.is_none_or(|new| new.key == it.config.key))
+        let Some(mut folder) =
+            folder.filter(|it| created.is_none_or(|new| new.key == it.config.key))
         else {
             let what = format!("{name} does not have the target and the key of any backup");
             return Err(("backup settings", what));

@@ -108,7 +108,11 @@ impl Checkers {
     }
 
     /// Checks a backup after the cluster has deleted some of its objects.
-    pub(super) fn check_removal(&mut self, bucket: &Bucket, folder: &mut Folder) -> NamedCheckResult {
+    pub(super) fn check_removal(
+        &mut self,
+        bucket: &Bucket,
+        folder: &mut Folder,
+    ) -> NamedCheckResult {
         let before = folder.clone();
         if let Some(listed) = Listed::new(bucket, &before).map_err(in_restore)? {
             self.check_kept_points(&listed, folder)?;
@@ -131,7 +135,8 @@ impl Checkers {
         let first_ms = first_time.map_or(0, |time| time.cluster_ms);
         let what = if last < old_last {
             format!("the newest restore point fell from entry {old_last} to {last}")
-        } else if first > old_first && first_ms + folder.config.retention_ms > self.backups.time_ms {
+        } else if first > old_first && first_ms + folder.config.retention_ms > self.backups.time_ms
+        {
             format!("the restore points before entry {first} were deleted too early")
         } else {
             return Ok(());

@@ -44,7 +44,11 @@ impl Checkers {
             let own = self.restore_exactly(&view, &folder, point);
             result = own.map_err(|what| format!("without the objects of the copy, {what}"));
         }
-        self.backups.count(if point.has_spare { "point with a spare" } else { "point without a spare" });
+        self.backups.count(if point.has_spare {
+            "point with a spare"
+        } else {
+            "point without a spare"
+        });
         let tampered = || Vec::from_iter(bucket.tampered.iter().filter(|(_, it)| !is_excused(it)));
         let explain = |what| {
             let names = Vec::from_iter(tampered().into_iter().map(|(name, _)| name));

@@ -301,7 +301,9 @@ impl Builder {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let class = match error {
-            Error::Target(_) | Error::Forbidden(_) | Error::Full(_) | Error::Local(_) => FailureClass::Disk,
+            Error::Target(_) | Error::Forbidden(_) | Error::Full(_) | Error::Local(_) => {
+                FailureClass::Disk
+            }
             Error::TooOld(_) => FailureClass::TooOld,
             Error::Unsupported(_) => FailureClass::TooNew,
             Error::OtherKey { .. } => FailureClass::OtherSecret,
