@@ -114,7 +114,7 @@ pub enum Error {
         /// Index of the last missing entry.
         last: u64,
     },
-    /// The object with this name is in an older format, which means that the whole backup is.
+    /// The object with this name is in an older format. If all manifests are, so is the backup.
     #[error(
         "the object {0} was written by version 0.4.0 or earlier, in a format that this version \
          cannot read"
@@ -133,9 +133,10 @@ impl Error {
     /// other objects may be able to provide the same data.
     const fn object(&self) -> Option<&String> {
         match self {
-            Self::Missing(name) | Self::Damaged { name, .. } | Self::OtherKey { name, .. } => {
-                Some(name)
-            }
+            Self::Missing(name)
+            | Self::TooOld(name)
+            | Self::Damaged { name, .. }
+            | Self::OtherKey { name, .. } => Some(name),
             _ => None,
         }
     }

@@ -14,7 +14,7 @@ use super::{Member, Upload};
 use crate::folder::Listing;
 use crate::names::{CheckpointNumber, ChunkId, EntryRange, end_of_chain};
 use crate::objects::{self, Manifest};
-use crate::{Error, Target};
+use crate::{Error, Target, or_unusable};
 
 /// Maximum number of foreign objects that are read to find out where they come from.
 const FOREIGN_READS_MAX: usize = 8;
@@ -159,15 +159,6 @@ impl LogStatus {
     }
 }
 
-/// Like [`crate::or_unusable`]. This version cannot have written an object in an older format, so
-/// such an object is unusable too.
-pub(super) fn or_bad<T>(result: Result<T, Error>) -> Result<Result<T, Error>, Error> {
-    match result {
-        Err(error @ Error::TooOld(_)) => Ok(Err(error)),
-        result => crate::or_unusable(result),
-    }
-}
-
 impl<M: Member> Upload<'_, M> {
     /// Lists the backup and updates the catalog. The inner error is an object that the cluster did
     /// not write, after which nothing in the folder may be trusted.
@@ -224,7 +215,7 @@ impl<M: Member> Upload<'_, M> {
         let (mut kept, mut foreign, mut times) = (BTreeMap::new(), Vec::new(), Vec::new());
         let mut manifests = pin!(self.folder.manifests(wanted.into_iter()));
         while let Some((number, manifest)) = manifests.next().await {
-            let manifest = or_bad(manifest)?;
+            let manifest = or_unusable(manifest)?;
             match &manifest {
                 // The object was deleted after the listing.
                 Err(Error::Missing(_)) => continue,
@@ -302,7 +293,7 @@ impl<M: Member> Upload<'_, M> {
     /// cluster wrote any.
     async fn identify(&self, mut names: Vec<String>) -> Result<Foreign, Error> {
         for name in names.iter().rev().take(FOREIGN_READS_MAX) {
-            if let Ok(object) = or_bad(self.folder.target.read(name).await)?
+            if let Ok(object) = or_unusable(self.folder.target.read(name).await)?
                 && objects::open(name, &object).is_ok()
             {
                 return Ok(Foreign { object: name.clone(), is_from_copy: true });

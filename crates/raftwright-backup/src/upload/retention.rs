@@ -14,11 +14,11 @@
 
 use raftwright_core::Index;
 
-use super::inventory::{Inventory, or_bad};
+use super::inventory::Inventory;
 use super::{Member, Upload};
 use crate::names::CheckpointNumber;
 use crate::objects::Manifest;
-use crate::{Error, Target};
+use crate::{Error, Target, or_unusable};
 
 /// Chunks are replaced at most once per this many checkpoint intervals, however short the retention
 /// period is.
@@ -98,7 +98,7 @@ impl<M: Member> Upload<'_, M> {
 
         let mut later: Option<(CheckpointNumber, Manifest)> = None;
         for number in old.into_keys().rev() {
-            let Ok(manifest) = or_bad(self.folder.manifest(number).await)? else { continue };
+            let Ok(manifest) = or_unusable(self.folder.manifest(number).await)? else { continue };
             if self.folder.check_complete(&manifest, &inventory.chunks).is_err() {
                 continue;
             }

@@ -22,11 +22,11 @@ use futures_util::stream::{self, StreamExt};
 use raftwright_core::Index;
 use raftwright_protocol::backup::{BackupChange, VerifiedPoint};
 
-use super::inventory::{Inventory, LogStatus, or_bad};
+use super::inventory::{Inventory, LogStatus};
 use super::{Member, Upload};
-use crate::Error;
 use crate::names::{CheckpointNumber, ChunkId, EntryRange, end_of_chain};
 use crate::objects::{ChunkRef, Manifest};
+use crate::{Error, or_unusable};
 
 /// Maximum number of objects that are read back concurrently.
 const READS: usize = 4;
@@ -120,7 +120,7 @@ impl<M: Member> Upload<'_, M> {
 
     /// Reads a log object back and records the result. Returns its size in bytes.
     async fn read_log_object(&self, range: EntryRange) -> Result<u64, Error> {
-        let (header, entries) = match or_bad(self.folder.log_object(range).await)? {
+        let (header, entries) = match or_unusable(self.folder.log_object(range).await)? {
             Ok(object) => object,
             Err(error) => {
                 self.note_bad_log_object(range, error);
@@ -193,7 +193,7 @@ impl<M: Member> Upload<'_, M> {
 
     /// Reads a chunk back and records the result. Returns its size in bytes.
     async fn read_chunk(&self, id: ChunkId) -> Result<u64, Error> {
-        let read = or_bad(self.folder.read(&id).await)?;
+        let read = or_unusable(self.folder.read(&id).await)?;
         let bytes = read.as_ref().map_or(0, |chunk| chunk.len() as u64);
         self.note_chunk(id, read.map(drop));
         Ok(bytes)

@@ -185,6 +185,40 @@ fn an_archived_or_oversized_object_counts_as_corrupt() {
 }
 
 #[test]
+fn one_object_that_the_target_refuses_is_replaced_by_its_spare() {
+    let mut backed = Backed::running("");
+    backed.wait_for_spare();
+    wait_until("the check has run", || !backed.s3.requested("GET", "/probe").is_empty());
+    backed.destroy();
+    let refused = ["chunks/0000000002", "checkpoints/0000000002"];
+    for (part, fault) in refused
+        .into_iter()
+        .zip([Fault::Error(403, "AccessDenied"), Fault::Error(500, "InternalError")])
+    {
+        backed.s3.set_faults(move |it| it.key.contains(part).then_some(fault));
+        let verified = backed.run(&format!("backup verify {TARGET} --wait 0"));
+        verified.exits(7).says([part, "can still be restored"]);
+    }
+}
+
+#[test]
+fn odd_names_and_old_formats_do_not_prevent_a_restore() {
+    let mut backed = Backed::lost();
+    let manifest = backed.s3.requested("PUT", "/checkpoints/").pop().expect("an upload");
+    let (folder, _) = manifest.split_once("/checkpoints/").expect("a folder");
+    let names = [
+        "shop//notes.txt".into(),
+        format!("{folder}/log/00000000000000000009//x"),
+        format!("{folder}/checkpoints/0000000000"),
+    ];
+    for name in names {
+        backed.s3.bucket().objects.insert(name, b"age-encryption.org/v1".into());
+    }
+    backed.run(&backed.restore_line("")).exits(0);
+    assert_eq!(backed.messages(), ["first", "second"]);
+}
+
+#[test]
 fn a_listing_that_stalls_is_reported_as_a_failure() {
     let mut backed = Backed::running("");
     backed.cluster.kill_all();

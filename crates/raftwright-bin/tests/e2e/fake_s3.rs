@@ -170,17 +170,24 @@ impl Bucket {
     fn list(&self, query: &str) -> String {
         let value = |name| query.split('&').find_map(|it| it.strip_prefix(name)).unwrap_or("");
         let (prefix, after) = (value("prefix="), value("start-after="));
-        let keys =
-            self.objects.keys().filter(|key| key.starts_with(prefix) && key.as_str() > after);
-        let describe = |key: &String| match key[prefix.len()..].split_once('/') {
-            Some((folder, _)) if query.contains("delimiter") => {
-                format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>")
-            }
-            _ => format!(
-                "<Contents><Key>{key}</Key><Size>1</Size>\
+        let after = after.max(value("continuation-token="));
+        let mut names = BTreeSet::new();
+        for key in self.objects.keys().filter(|key| key.starts_with(prefix)) {
+            let end = key[prefix.len()..].find('/').filter(|_| query.contains("delimiter"));
+            names.insert(end.map_or(&key[..], |end| &key[..=prefix.len() + end]));
+        }
+        names.retain(|name| *name > after);
+
+        let describe = |name: &&str| match name.ends_with('/') {
+            true => format!("<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>"),
+            false => format!(
+                "<Contents><Key>{name}</Key><Size>1</Size>\
                  <LastModified>2027-01-01T00:00:00Z</LastModified></Contents>"
             ),
         };
-        keys.map(describe).collect::<BTreeSet<_>>().into_iter().collect()
+        let count = value("max-keys=").parse().unwrap_or(1000);
+        let last = names.iter().nth(count - 1).filter(|_| names.len() > count);
+        let token = last.map(|it| format!("<NextContinuationToken>{it}</NextContinuationToken>"));
+        names.iter().take(count).map(describe).chain(token).collect()
     }
 }

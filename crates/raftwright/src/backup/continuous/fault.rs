@@ -31,8 +31,10 @@ pub(super) enum Cause {
     Unreachable,
     /// The call made no progress, and was abandoned.
     Stalled,
-    /// The target is overloaded or has an internal error, or the connection broke.
+    /// The target is overloaded, or the connection broke.
     Transient,
+    /// The target has an internal error, which may pass or may be permanent for one object.
+    Internal,
     /// The credentials are wrong, expired or unreadable.
     Credentials,
     /// The credentials are valid, but a policy, a lock or a file mode forbids the call.
@@ -126,6 +128,7 @@ fn cause_of_response(text: &str) -> Option<Cause> {
         _ if is_locked => Cause::Denied,
         (Some(403 | 405), _) | (_, "AccessDenied" | "MethodNotAllowed") => Cause::Denied,
         (Some(408 | 409 | 429), _) | (_, "RequestTimeout") => Cause::Transient,
+        (Some(500), _) => Cause::Internal,
         (Some(300..=499 | 501), _) => Cause::Permanent,
         _ => Cause::Transient,
     })

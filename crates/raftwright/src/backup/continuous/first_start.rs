@@ -297,9 +297,6 @@ impl Examiner {
         for warning in faults.iter().chain(warnings).chain(&mismatch) {
             notice::emit(&Notice::Warning(format!("restoring backup {id}: {warning}")));
         }
-        for text in restored.report.faults.iter().chain(&restored.report.warnings) {
-            notice::emit(&Notice::Warning(format!("backup {id} can be restored, but {text}")));
-        }
         let point = RestorePoint {
             backup: u64::from_str_radix(id, 16).expect("a backup ID is hexadecimal"),
             index: restored.report.point.at.index.0,

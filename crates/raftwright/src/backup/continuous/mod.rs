@@ -10,6 +10,7 @@ pub(super) mod downloads;
 mod fault;
 pub(crate) mod first_start;
 mod key;
+mod listing;
 pub(crate) mod objects;
 mod packing;
 mod patience;
@@ -51,7 +52,7 @@ const SWITCHES: [&str; 5] = ["off", "none", "no", "false", "disabled"];
 pub struct BackupTarget {
     location: Location,
     pub(crate) key: Option<BackupKey>,
-    is_plain_text_wanted: bool,
+    pub(crate) is_plain_text_wanted: bool,
     retention: Duration,
     interval: Duration,
     patience: Patience,

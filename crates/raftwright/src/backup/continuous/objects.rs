@@ -29,6 +29,7 @@ use tokio::time::{sleep, timeout};
 use super::credentials::{CredentialsFile, variable};
 use super::downloads::Downloads;
 use super::fault::{Cause, Fault};
+use super::listing::{Wanted, list_bucket, list_directory};
 use super::packing::{OBJECT_BYTES_MAX, pack, too_large, unpack};
 use super::{BackupTarget, Location};
 use crate::observe::{Observed, add, count};
@@ -57,6 +58,8 @@ const DELETE_BATCH: usize = 250;
 pub(crate) struct Objects {
     target: Arc<BackupTarget>,
     store: Arc<dyn ObjectStore>,
+    /// The same as `store`, if the target is a bucket.
+    s3: Option<AmazonS3>,
     /// The path of the target in `store`.
     prefix: Path,
     runtime: Handle,
@@ -127,8 +130,11 @@ pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
 
 impl Objects {
     pub(crate) fn open(target: &BackupTarget, runtime: &Handle) -> io::Result<Self> {
+        let mut s3 = None;
         let (store, prefix): (Arc<dyn ObjectStore>, _) = match &target.location {
-            Location::S3 { bucket, prefix } => (Arc::new(connect_to_s3(bucket)?), prefix.clone()),
+            Location::S3 { bucket, prefix } => {
+                (Arc::new(s3.insert(connect_to_s3(bucket)?).clone()), prefix.clone())
+            }
             // The directory need not exist yet.
             Location::Directory(dir) => {
                 let path =
@@ -139,6 +145,7 @@ impl Objects {
         Ok(Self {
             target: Arc::new(target.clone()),
             store,
+            s3,
             prefix,
             runtime: runtime.clone(),
             counts: Arc::default(),
@@ -188,7 +195,7 @@ impl Objects {
     }
 
     fn path_of(&self, name: &str) -> Path {
-        name.split('/').fold(self.prefix.clone(), Path::join)
+        name.split_terminator('/').fold(self.prefix.clone(), Path::join)
     }
 
     /// Makes a call, and retries it if the caller is a reader.
@@ -333,6 +340,49 @@ impl Objects {
         }
     }
 
+    /// Downloads an object. If the target keeps refusing this object but serves another, the object
+    /// is unreadable, so that its spare is used and the leader replaces it.
+    async fn download_or_blame(&self, name: &str) -> Result<Vec<u8>, Fault> {
+        let is_refusal = |fault: &Fault| matches!(fault.cause, Cause::Denied | Cause::Internal);
+        let download = |objects: Self, pulse| objects.download(self.path_of(name), pulse);
+        let fault = match self.call(STALL_TIMEOUT, download).await {
+            Err(fault) if is_refusal(&fault) => fault,
+            result => return result,
+        };
+        let id = name.split('/').next().unwrap_or_default();
+        let probe = self.path_of(&format!("{id}/probe"));
+        let download_probe = |objects: Self, pulse| objects.download(probe.clone(), pulse);
+        if self.attempt(STALL_TIMEOUT, &download_probe).await.is_err() {
+            return Err(fault);
+        }
+        // The target may have recovered in the meantime.
+        match self.attempt(STALL_TIMEOUT, &download).await {
+            Err(again) if is_refusal(&again) => Err(Fault::new(Cause::Unreadable, again.text)),
+            result => result,
+        }
+    }
+
+    async fn list_names(
+        &self,
+        folder: &str,
+        after: &str,
+        wanted: Wanted,
+    ) -> Result<Vec<String>, Error> {
+        let list = |objects: Self, pulse: Pulse| {
+            let (folder, after) = (folder.to_owned(), after.to_owned());
+            async move {
+                if let Location::Directory(dir) = &objects.target.location {
+                    let dir = dir.path.join(folder);
+                    let list = move || list_directory(&dir, &after, wanted, &pulse);
+                    return Ok(spawn_blocking(list).await??);
+                }
+                let s3 = objects.s3.as_ref().expect("the target is a bucket");
+                list_bucket(s3, objects.path_of(&folder).as_ref(), &after, wanted, &pulse).await
+            }
+        };
+        self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
+    }
+
     /// Returns an object from the downloads of an earlier restore, if it is there and intact.
     fn read_downloaded(&self, name: &str) -> Option<Bytes> {
         let downloads = self.downloads.as_ref()?;
@@ -405,8 +455,7 @@ impl Target for Objects {
                 return Ok(plain);
             }
         }
-        let download = |objects: Self, pulse| objects.download(self.path_of(name), pulse);
-        let downloaded = self.call(STALL_TIMEOUT, download).await;
+        let downloaded = self.download_or_blame(name).await;
         let name = name.to_owned();
         match downloaded {
             Ok(packed) => self.compute(move |it| it.unpack_download(&name, &packed)).await,
@@ -425,32 +474,11 @@ impl Target for Objects {
     }
 
     async fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, Error> {
-        let list = |objects: Self, pulse: Pulse| {
-            let folder = self.path_of(folder);
-            let offset = (!after.is_empty()).then(|| folder.clone().join(after));
-            async move {
-                let mut listing = match &offset {
-                    None => objects.store.list(Some(&folder)),
-                    Some(offset) => objects.store.list_with_offset(Some(&folder), offset),
-                };
-                let (start, mut names) = (format!("{folder}/"), Vec::new());
-                while let Some(object) = listing.next().await {
-                    pulse.beat();
-                    names.extend(object?.location.as_ref().strip_prefix(&start).map(str::to_owned));
-                }
-                Ok(names)
-            }
-        };
-        self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
+        self.list_names(folder, after, Wanted::Objects).await
     }
 
     async fn folders(&self) -> Result<Vec<String>, Error> {
-        let list = |objects: Self, _| async move {
-            let listed = objects.store.list_with_delimiter(Some(&objects.prefix)).await?;
-            let folders = listed.common_prefixes.iter().filter_map(Path::filename);
-            Ok(folders.map(str::to_owned).collect())
-        };
-        self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
+        self.list_names("", "", Wanted::Folders).await
     }
 
     async fn remove(&self, names: Vec<String>) -> Result<(), Error> {

@@ -61,7 +61,9 @@ impl Patience {
         let History { has_connected, has_succeeded, last_message } = &*self.history;
         match fault.cause {
             Cause::Unreachable => {}
-            Cause::Stalled | Cause::Transient => has_connected.store(true, Ordering::Relaxed),
+            Cause::Stalled | Cause::Transient | Cause::Internal => {
+                has_connected.store(true, Ordering::Relaxed);
+            }
             // Credentials that have worked are being rotated, unless they cannot change.
             Cause::Credentials
                 if has_succeeded.load(Ordering::Relaxed)
