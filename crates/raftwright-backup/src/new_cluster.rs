@@ -2,14 +2,14 @@
 //!
 //! A backup is the cluster's *own* if it shares a member's address with the cluster. Only an own
 //! backup is ever restored. An own backup is ignored only if the setting names its ID, so a setting
-//! that is left in place cannot ignore the backup that the new cluster goes on to write.
+//! that is left in place cannot ignore a backup that is written later.
 //!
 //! | the target contains | `wait` | `restore` | `start-empty` |
 //! |---|---|---|---|
 //! | nothing | empty | empty | empty |
 //! | only backups of other clusters | wait | wait | empty |
 //! | one current own backup | wait | restore | wait, unless it is named |
-//! | several | wait | wait, unless one is named | wait, unless all are named |
+//! | several | wait | wait, unless all are named | wait, unless all are named |
 //!
 //! A backup whose members cannot be read, for example because it has another key, may be an own
 //! backup. It is never restored, but counts as one of several.
@@ -24,16 +24,16 @@ const SETTING: &str = "--if-backup-exists (RAFT_IF_BACKUP_EXISTS)";
 
 /// What a new cluster does if its backup target already contains a backup.
 ///
-/// It is parsed from `wait`, `restore`, `restore:ID`, `start-empty` or `start-empty:ID,ID`.
+/// It is parsed from `wait`, `restore`, `restore:ID,ID`, `start-empty` or `start-empty:ID,ID`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum IfBackupExists {
     /// Do not create the cluster, and report what the operator can do.
     #[default]
     Wait,
-    /// Restore the latest state of the backup that has the same members. If there are several, an ID
-    /// selects one of them, or the backup that has since replaced it.
-    Restore(Option<String>),
+    /// Restore the latest state of the backup that has the same members. If there are several, the
+    /// IDs must name them all. The first is restored, or the backup that has since replaced it.
+    Restore(Vec<String>),
     /// Start without data beside the backups of other clusters, and beside the backups with these
     /// IDs. Any other backup with the same members makes the cluster wait.
     StartEmpty(Vec<String>),
@@ -54,7 +54,7 @@ impl FromStr for IfBackupExists {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (word, mut ids) = match text.split_once(':') {
+        let (word, ids) = match text.split_once(':') {
             Some((word, ids)) => (word, Vec::from_iter(ids.split(',').map(str::to_owned))),
             None => (text, Vec::new()),
         };
@@ -63,7 +63,7 @@ impl FromStr for IfBackupExists {
         }
         match (word, ids.len()) {
             ("wait", 0) => Ok(Self::Wait),
-            ("restore", 0 | 1) => Ok(Self::Restore(ids.pop())),
+            ("restore", _) => Ok(Self::Restore(ids)),
             ("start-empty", _) => Ok(Self::StartEmpty(ids)),
             _ => Err("expected wait, restore, restore:ID, start-empty or start-empty:ID".into()),
         }
@@ -94,14 +94,23 @@ pub fn plan_first_start<'a>(
         {
             FirstStart::Empty
         }
-        (IfBackupExists::Restore(None), [only]) if is_own(only) => FirstStart::Restore(only),
-        (IfBackupExists::Restore(Some(id)), _) => match newest_successor(all, id) {
-            Some(backup) if is_own(backup) => FirstStart::Restore(backup),
-            _ => FirstStart::Wait(format!(
-                "no readable backup with the ID {id} and this cluster's members, and {}",
-                describe_choices(all, &candidates)
-            )),
-        },
+        (IfBackupExists::Restore(ids), [only]) if ids.is_empty() && is_own(only) => {
+            FirstStart::Restore(only)
+        }
+        (IfBackupExists::Restore(ids), _) if !ids.is_empty() => {
+            let choices = describe_choices(all, &candidates);
+            let Some(backup) = newest_successor(all, &ids[0]).filter(|it| is_own(it)) else {
+                return FirstStart::Wait(format!(
+                    "no readable backup with the ID {} and this cluster's members, and {choices}",
+                    ids[0]
+                ));
+            };
+            if candidates.iter().all(|it| it.id == backup.id || ids[1..].contains(&it.id)) {
+                FirstStart::Restore(backup)
+            } else {
+                FirstStart::Wait(choices)
+            }
+        }
         _ => FirstStart::Wait(describe_choices(all, &candidates)),
     }
 }
@@ -159,7 +168,7 @@ fn describe_choices(all: &[BackupSummary], candidates: &[&BackupSummary]) -> Str
         ),
         _ => format!(
             "several backups that could be this cluster's: {}; set {SETTING} on all members to \
-             restore:ID, or {start_empty}",
+             restore:{ids} with the backup to restore first, or {start_empty}",
             list(candidates)
         ),
     }
@@ -229,7 +238,8 @@ mod tests {
         for rival in [locked, backup('c', "x", [3, 4])] {
             let several = [own.clone(), rival];
             assert_eq!(plans(&several), ["wait"; 3]);
-            assert_eq!(plan(&several, "restore", "a"), "a");
+            assert_eq!(plan(&several, "restore", "a"), "wait", "it was left in place");
+            assert_eq!(plan(&several, "restore", "ac"), "a");
             assert_eq!(plan(&several, "start-empty", "a"), "wait", "it was left in place");
             assert_eq!(plan(&several, "start-empty", "ac"), "empty");
         }
@@ -251,8 +261,7 @@ mod tests {
 
     #[test]
     fn a_mistyped_setting_is_rejected() {
-        let two = format!("restore:{0},{0}", id('a'));
-        for text in ["", "yes", "restore:", "start-empty:7", &two] {
+        for text in ["", "yes", "restore:", "start-empty:7", &format!("wait:{}", id('a'))] {
             assert!(text.parse::<IfBackupExists>().is_err(), "{text}");
         }
     }

@@ -82,12 +82,12 @@ fn a_server_that_lost_its_volume_waits_until_it_is_told_what_to_do() {
     backed.lose_volumes();
 
     // The setting was left in place, and does not cover the new backup.
-    for setting in [&*advice, "start-empty", "restore"] {
+    for setting in [&*advice, "start-empty", "restore", &format!("restore:{first}")] {
         backed.start(0, setting);
         assert!(backed.wait_log(0, "several backups").contains(&second));
         backed.cluster.kill_all();
     }
-    backed.start(0, &format!("restore:{second}"));
+    backed.start(0, &format!("restore:{second},{first}"));
     assert_eq!(backed.messages(), ["new"]);
 }
 
