@@ -15,9 +15,10 @@
 //! If an entry may lie on either side of the requested date, the search fails and names both
 //! candidates.
 //!
-//! The search compares the clocks in all manifests, in the last log object, and in the log objects
-//! that a binary search for the date reads. It can overlook only an excursion that does not touch
-//! the date, and such an excursion does not change the result.
+//! The search compares the clocks in all manifests, in the first and the last log object, and in the
+//! log objects that binary searches for the date and for the start of each term read. It therefore
+//! sees every leader's clock. It can overlook only an excursion that does not touch the date, and
+//! such an excursion does not change the result.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -136,9 +137,25 @@ pub(crate) async fn find_stop(
             }
             between.get(between.len() / 2).copied()
         };
-        let Some(&range) = next else { return split.decide(survey, &estimates, date) };
-        visited.insert(range);
-        readings.extend(read_clocks(survey, range).await?);
+
+        let mut next = BTreeSet::from_iter(next.copied());
+        let mut known =
+            Vec::from_iter(entries(&estimates).map(|it| (it.reading.index, it.reading.term)));
+        known.sort_unstable();
+        if let Some(&(first, _)) = known.first() {
+            next.extend(unread(Index(0), first).first().copied());
+        }
+        for pair in known.windows(2).filter(|pair| pair[0].1 != pair[1].1) {
+            let between = unread(pair[0].0, pair[1].0);
+            next.extend(between.get(between.len() / 2).copied());
+        }
+        if next.is_empty() {
+            return split.decide(survey, &estimates, date);
+        }
+        for range in next {
+            visited.insert(range);
+            readings.extend(read_clocks(survey, range).await?);
+        }
     }
 }
 
