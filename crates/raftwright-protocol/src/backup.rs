@@ -194,7 +194,8 @@ pub struct Abandoned {
     /// Name of the foreign object.
     #[prost(string, tag = "2")]
     pub object: String,
-    /// Whether the object is valid, which means that a copy of this cluster wrote it.
+    /// Whether the object is valid, which means that a copy of this cluster wrote it, or that this
+    /// cluster has lost entries.
     #[prost(bool, tag = "3")]
     pub is_from_copy: bool,
     /// Cluster time at which the backup was left, in milliseconds.
@@ -345,6 +346,10 @@ pub struct BackupState {
     /// missing key does not turn encryption off after a restore or after a time without a backup.
     #[prost(bool, tag = "7")]
     pub was_encrypted: bool,
+    /// If this cluster was recovered from a surviving member and has not started its own backup yet,
+    /// the last index that the member had. The previous backup may have more.
+    #[prost(uint64, optional, tag = "8")]
+    pub recovered_at: Option<u64>,
 }
 
 impl BackupState {
@@ -409,6 +414,7 @@ impl BackupState {
             BackupChange::Start(start) => {
                 self.end_backup(time_ms);
                 self.current = Some(start);
+                self.recovered_at = None;
             }
             BackupChange::AddWriter { tag, .. } => {
                 self.end_tenure(at.index);
@@ -456,7 +462,8 @@ impl BackupState {
     #[must_use]
     pub fn for_new_cluster(&self) -> Self {
         let previous = self.id().or(self.previous);
-        Self { previous, was_encrypted: self.was_encrypted, ..Self::default() }
+        let Self { was_encrypted, recovered_at, .. } = *self;
+        Self { previous, was_encrypted, recovered_at, ..Self::default() }
     }
 
     fn ends_tenure(&self, at: LogId) -> bool {

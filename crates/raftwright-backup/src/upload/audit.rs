@@ -104,6 +104,7 @@ impl<M: Member> Upload<'_, M> {
                 schedule.scrub_at_ms = self.member.now_ms() + self.settings.audit_ms;
             }
             let warning = self.describe_foreign_objects(&inventory).await?;
+            let warning = warning.or_else(|| self.describe_repeated_repairs(schedule));
             let intact = self.report_audit(&inventory, warning);
 
             // Delete first, because a full target needs the space for the checkpoint. Report a
@@ -155,6 +156,18 @@ impl<M: Member> Upload<'_, M> {
         schedule.repair_at_ms = now_ms + schedule.repair_pause_ms;
         schedule.repaired_objects = bad_objects;
         false
+    }
+
+    /// Returns a warning if several repairs were needed recently. Each repair is brief, so a target
+    /// that keeps corrupting objects would otherwise look healthy most of the time.
+    fn describe_repeated_repairs(&self, schedule: &Schedule) -> Option<String> {
+        let ends_ms = schedule.repair_at_ms + REPAIR_AUDITS_MAX * self.settings.audit_ms;
+        let is_repeated = schedule.repair_pause_ms > self.settings.retry_ms();
+        (is_repeated && self.member.now_ms() < ends_ms).then(|| {
+            "objects have repeatedly gone missing or become corrupt, and were replaced; find out \
+             what deletes or changes objects in the backup target"
+                .into()
+        })
     }
 
     /// Publishes the result of an audit. Returns the checkpoints from which a restore can reach the
@@ -226,10 +239,12 @@ impl<M: Member> Upload<'_, M> {
             if !folder.checkpoints().await?.is_empty() {
                 return Ok(Some(if left.is_from_copy {
                     format!(
-                        "the object {object} was written by a copy of this cluster, or before this \
-                         cluster was reset to an earlier state, so uploads have moved to the folder \
-                         {}; give any copy its own backup target, then move or delete the folder \
-                         {name}, because until then a restore must be told which of the two to use",
+                        "the object {object} has changes that this cluster lacks: it was written by \
+                         a copy of this cluster, or before this cluster was reset or recovered to \
+                         an earlier state, so uploads have moved to the folder {}; give any copy its \
+                         own backup target, and restore backup {name} if you need its changes; then \
+                         move or delete that folder, because until then a restore must be told \
+                         which of the two to use",
                         self.folder.id
                     )
                 } else {
@@ -259,11 +274,13 @@ impl<M: Member> Upload<'_, M> {
     }
 
     /// Returns `true` if a new checkpoint should not wait for the regular interval, because one of
-    /// the two newest may be wrong, or because the log after them is too long.
+    /// the two newest may be wrong, or because the log after them is too long. New servers recognize
+    /// their backup by the addresses in its newest manifest, so those must be current too.
     fn is_checkpoint_urgent(&self, checkpoints: &Checkpoints) -> bool {
         let view = self.view();
         let limit = self.settings.checkpoint_bytes.max(checkpoints.newer_bytes / LOG_SHARE);
         checkpoints.older_index < view.outvoted_at
+            || checkpoints.newer_index < view.membership_at
             || (self.log_bytes.get() >= limit && view.last_change > checkpoints.newer_index)
     }
 

@@ -40,6 +40,9 @@ impl<M: Member> Upload<'_, M> {
             None => self.view().applied,
         };
         self.advance(end);
+        // A backup counts as superseded by its restore until it grows. If the operator has gone back
+        // to this cluster, show that at once, even if no client writes.
+        self.must_reach.set(Index(self.writer.get().since));
     }
 
     /// Uploads new entries once per interval. Returns only if the member has stopped.
@@ -104,8 +107,8 @@ impl<M: Member> Upload<'_, M> {
         self.member.set_needs(BackupNeeds::default());
     }
 
-    /// Entries that do not change the state, such as a new leader's first entry, are uploaded only
-    /// with the next real change. An idle cluster therefore uploads nothing.
+    /// Entries that do not change the state, such as lease keep-alives, are uploaded only with the
+    /// next real change. An idle cluster therefore uploads nothing between elections.
     fn has_entries_to_upload(&self, view: &BackupView) -> bool {
         let uploaded = self.uploaded.get();
         uploaded < view.last_change.max(self.must_reach.get())

@@ -48,8 +48,8 @@ use raftwright_server::replica::{BackupNeeds, BackupView};
 
 use self::inventory::{Catalog, Foreign};
 use crate::folder::Folder;
-use crate::names::folder_name;
-use crate::{Error, Target};
+use crate::names::{EntryRange, folder_name};
+use crate::{Error, Target, backup_ids, or_unusable};
 
 /// The longest interval at which the uploader polls the member's state, in milliseconds.
 const POLL_MS_MAX: u64 = 250;
@@ -73,6 +73,9 @@ pub trait Member {
 
     /// Returns the fingerprint of this member's encryption key, or an empty string if it has none.
     fn key(&self) -> String;
+
+    /// Returns `true` if this member was explicitly told not to encrypt.
+    fn is_plain_text_wanted(&self) -> bool;
 
     /// Returns the intervals and sizes to use for `config`, which are normally [`Settings::new`].
     fn settings(&self, config: &BackupConfig) -> Settings;
@@ -355,8 +358,9 @@ impl<'a, M: Member> Upload<'a, M> {
         self.change_needs(|needs| needs.log_after = Some(Index(0)));
         self.report(|_| {});
         let Some(id) = self.id else {
-            let replaces = self.retry(async || self.find_predecessor().await).await?;
-            return self.start_backup(replaces, None).await;
+            self.retry(async || self.check_plain_text().await).await?;
+            let (replaces, abandoned) = self.retry(async || self.find_predecessor().await).await?;
+            return self.start_backup(replaces, abandoned).await;
         };
 
         self.commit(BackupChange::AddWriter { id, tag: self.member.random() as u32 }).await?;
@@ -390,12 +394,44 @@ impl<'a, M: Member> Upload<'a, M> {
         }
     }
 
-    /// Returns the backup that this cluster wrote before its configuration changed, or that it was
-    /// restored from.
-    async fn find_predecessor(&self) -> Result<Option<Predecessor>, Error> {
-        let Some(id) = self.view().state.previous else { return Ok(None) };
-        let end = Folder { target: self.folder.target, id: &folder_name(id) }.end().await?;
-        Ok(Some(Predecessor { id, end: end.0 }))
+    /// Fails if the new backup would be unencrypted beside an encrypted one, unless that is wanted.
+    /// A cluster that was restored from an etcd snapshot, or started empty, cannot remember that its
+    /// predecessor had a key.
+    async fn check_plain_text(&self) -> Result<(), Error> {
+        let has_key = self.view().state.config.as_ref().is_some_and(|it| !it.key.is_empty());
+        if has_key || self.member.is_plain_text_wanted() {
+            return Ok(());
+        }
+        for id in &backup_ids(self.folder.target).await? {
+            let folder = Folder { target: self.folder.target, id };
+            if let Some(newest) = folder.checkpoints().await?.pop()
+                && let Err(Error::OtherKey { .. }) = or_unusable(folder.manifest(newest).await)?
+            {
+                return Err(Error::Local(format!(
+                    "backup {id} in the same target is encrypted, so nothing is uploaded \
+                     unencrypted; start all voters with --backup-key FILE, or with --backup-key none"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Examines the backup that this cluster wrote before its configuration changed, or that it was
+    /// restored from. The new backup replaces it, unless it has entries that a recovery has lost.
+    async fn find_predecessor(&self) -> Result<(Option<Predecessor>, Option<Abandoned>), Error> {
+        let BackupView { state, time_ms, .. } = self.view();
+        let Some(id) = state.previous else { return Ok((None, None)) };
+        let folder = Folder { target: self.folder.target, id: &folder_name(id) };
+        let last = folder.list::<EntryRange>("").await?.names.pop();
+        let end = last.map_or(0, |range| range.last.0);
+        if let Some(last) = last.filter(|_| state.recovered_at.is_some_and(|at| at < end)) {
+            let object = folder.name_of(&last);
+            return Ok((
+                None,
+                Some(Abandoned { id, object, is_from_copy: true, time_ms, repeats: 0 }),
+            ));
+        }
+        Ok((Some(Predecessor { id, end }), None))
     }
 
     /// Leaves a backup that contains a foreign object, and starts a new one.

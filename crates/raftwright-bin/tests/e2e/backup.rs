@@ -287,6 +287,46 @@ fn a_cluster_that_was_put_back_begins_another_backup() {
     assert_eq!(messages, ["first", "original"]);
 }
 
+#[test]
+fn going_back_to_the_old_directory_undoes_a_restore() {
+    let mut backed = Backed::running();
+    let original = backed.back_up("original");
+    backed.cluster.kill_all();
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    backed.copy(&dir, "copy");
+    backed.destroy();
+    backed.messages_after_restore("");
+    backed.back_up("restored");
+    backed.destroy();
+    fs::rename(backed.cluster.test_dir.join("copy"), dir).expect("renamed");
+
+    backed.start();
+    let current = [original, "current".into()];
+    wait_until("the backup is in use again", || backed.states().contains(&current));
+}
+
+#[test]
+fn a_recovery_does_not_supersede_a_backup_that_has_more() {
+    let mut backed = Backed::running();
+    backed.cluster.kill_all();
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    backed.copy(&dir, "copy");
+    backed.start();
+    let complete = backed.back_up("later");
+    backed.destroy();
+    fs::rename(backed.cluster.test_dir.join("copy"), &dir).expect("renamed");
+
+    backed.run(&format!("backup recover {} --force-new-cluster --yes", dir.display())).exits(0);
+    backed.start();
+    backed.back_up("recovered");
+    let why = backed.run("why").exits(3).out;
+    assert!(
+        why.contains("has changes that this cluster lacks") && why.contains(&complete),
+        "{why}"
+    );
+    assert!(backed.states().contains(&[complete, "current".into()]));
+}
+
 /// Each copy writes without seeing the other's objects, as when both upload at the same moment.
 #[test]
 fn a_restore_does_not_choose_between_two_copies_of_a_cluster() {

@@ -139,6 +139,31 @@ fn encryption_ends_only_on_request() {
 }
 
 #[test]
+fn a_cluster_that_has_forgotten_its_key_uploads_nothing() {
+    let mut members = Members::start(&[ENCRYPTED]);
+    let id = status(&members.cluster)["id"].as_str().expect("an ID").to_owned();
+    members.cluster.kill_all();
+    fs::remove_dir_all(members.cluster.servers[0].dir()).expect("removed");
+    members.restart(0, &format!("--backup shop --if-backup-exists start-empty:{id}"));
+    members.wait_for_finding("in the same target is encrypted");
+    assert_eq!(members.backups_in("shop"), 1);
+
+    members.restart(0, "--backup shop --backup-key none");
+    assert_eq!(members.back_up("plain")["config"]["key"], "");
+}
+
+#[test]
+fn the_backup_lists_the_current_members() {
+    let members = Members::start(&["--backup shop"; 2]);
+    wait_until("it has a spare", || status(&members.cluster)["verified"]["has_spare"] == true);
+    let removed = members.cluster.servers[1 - members.cluster.leader()].address();
+    members.run(&format!("member remove {removed}")).exits(0);
+    wait_until("the member is gone", || {
+        !members.run("backup ls shop").exits(0).out.contains(&removed)
+    });
+}
+
+#[test]
 fn keep_alives_are_no_changes_but_an_expiry_is() {
     let mut members = Members::start(&["--backup shop"]);
     let port = members.http[0];

@@ -291,7 +291,8 @@ impl Selection {
     fn explain(&self, failure: Failure, may_salvage: bool) -> Problem {
         let list = format!("raft backup ls {} shows what can be restored", self.target);
         let offer = |point: &Point| {
-            format!("{}; to use it: --to-index {}", describe_point(point), point.at.index)
+            let (index, id) = (point.at.index, self.backup.id());
+            format!("{}; to use it: --to-index {index} --backup-id {id}", describe_point(point))
         };
         let last_good = match failure.last_good_point() {
             Some(point) => format!("The last good point is {}", offer(&point)),

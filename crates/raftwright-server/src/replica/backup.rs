@@ -44,6 +44,8 @@ pub struct BackupView {
     /// Index of the last entry that may have changed the state machine or the users. Lease
     /// keep-alives and backup entries do not count, except for the entry that turned the backup on.
     pub last_change: Index,
+    /// Index of the last applied entry that completed a change of the members or their addresses.
+    pub membership_at: Index,
     /// Digest of the log up to the last applied entry.
     pub digest: u64,
     /// [Revision](crate::StateMachine::revision) of the state after the last applied entry.
@@ -124,6 +126,7 @@ impl Replica {
             state: self.backup_state(),
             applied: self.machine.applied(),
             last_change: self.machine.changed_at,
+            membership_at: self.machine.final_membership().0,
             digest: self.machine.digest().value,
             revision: self.machine.revision,
             outvoted_at: self.machine.outvoted_at,
@@ -274,6 +277,13 @@ impl Replica {
 }
 
 impl Machine {
+    /// Records that a new cluster is recovered from this state for lack of a newer one. Unlike after
+    /// a restore, the new cluster's backup must not replace a backup that has later entries.
+    pub fn mark_as_survivor(&mut self) {
+        let applied = self.applied().0;
+        Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(applied);
+    }
+
     /// Updates the state of the backup for the entry `at`, which is about to be applied.
     pub(super) fn note_entry_for_backup(&mut self, at: LogId, payload: &Payload) {
         if self.backup.config.is_none() {

@@ -75,7 +75,7 @@ impl Builder {
         let at = inspection.last();
         let machine = self.offline_machine(state, initial_membership(old));
         let applied = apply_whole_log(&inspection, &snapshots, machine);
-        let (machine, notices) = applied.map_err(|error| {
+        let (mut machine, notices) = applied.map_err(|error| {
             // A command that fails because it reads a corrupt file is not a bug in the command.
             if snapshots.state_files().damage().is_some() {
                 return Failure::from_error(FailureClass::Damaged, error);
@@ -115,6 +115,7 @@ impl Builder {
         };
 
         let new = NewCluster::from_members(&initial_members, at, dir);
+        machine.mark_as_survivor();
         let mut restore = Restore::new(new, initial_members, machine);
         restore.survivor = Some(survivor);
         restore.old_dir = Some(OldDir {

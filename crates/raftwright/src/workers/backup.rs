@@ -68,6 +68,8 @@ struct LocalMember {
     opened: Mutex<Option<(BackupConfig, Objects)>>,
     /// Whether the last takeover check has failed.
     is_check_failing: AtomicBool,
+    /// The index up to which this member has seen the log in the backup.
+    uploaded: AtomicU64,
     log: LogReader,
     snapshots: Snapshots,
     reactor: UnboundedSender<ReactorEvent>,
@@ -104,6 +106,7 @@ impl NodeBackup {
             shown: Mutex::default(),
             opened: Mutex::default(),
             is_check_failing: AtomicBool::new(false),
+            uploaded: AtomicU64::new(0),
             log: log.clone(),
             snapshots: snapshots.clone(),
             reactor: reactor.clone(),
@@ -237,6 +240,15 @@ impl LocalMember {
             () = upload(self) => {}
             () = stop_timeout => self.report(None),
         }
+        let verified = self.state().and_then(|state| state.verified).map_or(0, |it| it.index);
+        let uploaded = self.uploaded.load(Ordering::Relaxed).max(verified);
+        if let Some(view) = self.last_view().filter(|view| uploaded < view.last_change.0) {
+            self.state.tell(&Notice::Warning(format!(
+                "this member stops before the backup has the changes up to entry {}; the next \
+                 leader uploads them",
+                view.last_change
+            )));
+        }
     }
 }
 
@@ -260,6 +272,10 @@ impl Member for LocalMember {
         self.state.target.key.as_ref().map(BackupKey::fingerprint).unwrap_or_default()
     }
 
+    fn is_plain_text_wanted(&self) -> bool {
+        self.state.target.is_plain_text_wanted
+    }
+
     fn settings(&self, config: &BackupConfig) -> Settings {
         Settings::new(config)
     }
@@ -278,6 +294,7 @@ impl Member for LocalMember {
     }
 
     fn set_needs(&self, needs: BackupNeeds) {
+        self.uploaded.fetch_max(needs.log_after.map_or(0, |it| it.0), Ordering::Relaxed);
         // The run of the server may have finished by now.
         let _sent = self.reactor.send(ReactorEvent::BackupNeeds(needs));
     }

@@ -247,7 +247,7 @@ const FAULTS: &[Fault] = &[
     Fault {
         name: "corrupt backup objects",
         // The kind depends on whether a checkpoint is intact at that moment.
-        kinds: &["backup_repair", "backup", "backup_unverified"],
+        kinds: &["backup_repair", "backup_warning", "backup"],
         prepare: Lab::add_backup,
         inject: |lab| {
             lab.move_leader(VICTIM);

@@ -56,13 +56,17 @@ pub(crate) struct VerifyArgs {
     /// TMPDIR, or /var/tmp]
     #[arg(long, value_name = "DIR")]
     temp_dir: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
 }
 
 pub(super) fn run(mut args: VerifyArgs, context: &Context) -> Result<(), Problem> {
     let output = &context.output;
     let target = args.point.access.open(&args.target, output)?.keep_downloads(false);
     // Ask the cluster first, so that everything it has verified is in the backup that is read.
-    let cluster = args.endpoints.take().map(|it| ask_cluster(it, context)).transpose()?;
+    let credentials = std::mem::take(&mut args.credentials);
+    let cluster =
+        args.endpoints.take().map(|it| ask_cluster(it, credentials, context)).transpose()?;
     match (&cluster, &args.point.backup_id) {
         (Some(cluster), _) => args.point.backup_id = Some(cluster.id.clone()),
         (None, Some(id)) => warn_if_superseded(&target, id, output)?,
@@ -128,10 +132,14 @@ pub(super) fn run(mut args: VerifyArgs, context: &Context) -> Result<(), Problem
 }
 
 /// Returns the state of the backup of a running cluster.
-fn ask_cluster(endpoints: Endpoints, context: &Context) -> Result<BackupStatus, Problem> {
+fn ask_cluster(
+    endpoints: Endpoints,
+    credentials: CredentialArgs,
+    context: &Context,
+) -> Result<BackupStatus, Problem> {
     let timeout = or_variable(None, "RAFT_TIMEOUT", duration)?;
     let servers = EndpointArgs { endpoints: Some(endpoints), timeout };
-    let config = ClientArgs { servers, credentials: CredentialArgs::default() }.load(context)?;
+    let config = ClientArgs { servers, credentials }.load(context)?;
     let client = config.client(&context.output)?;
     // This request needs a leader. A member without one would report an outdated state.
     config.wait(client.members(), READ)?;

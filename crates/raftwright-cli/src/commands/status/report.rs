@@ -301,11 +301,18 @@ impl StatusReport {
         };
         let endpoints = self.route.endpoints_option(survivor);
         let add = others.iter().map(|other| format!("`raft member add '{other}' {endpoints}`"));
-        let steps = format!(
+        let mut steps = format!(
             "stop {survivor}, {recover}, start it again, then add the other servers with empty \
              directories: {}",
             add.collect::<Vec<_>>().join(", ")
         );
+        if !recovery.backup.is_empty() {
+            steps = format!(
+                "restore the backup if `raft backup verify '{}'` reaches a later entry than \
+                 {survivor} has. Otherwise {steps}",
+                recovery.backup
+            );
+        }
 
         let start = how_to_start(start_first);
         if recovery.can_regain_quorum {

@@ -87,6 +87,9 @@ pub struct Recovery {
     pub state_machine: String,
     /// The other voters, which have to be added to the new cluster.
     pub others: Vec<String>,
+    /// The target of the continuous backup, which may have more than the survivor. Empty if the
+    /// cluster has no backup.
+    pub backup: String,
 }
 
 impl Finding {

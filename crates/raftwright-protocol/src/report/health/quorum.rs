@@ -226,7 +226,9 @@ impl Diagnosis {
         if !can_regain_quorum && without_data == 0 {
             return None;
         }
+        let backup = status.stats.backup.as_ref().and_then(|backup| backup.config.as_ref());
         Some(Remedy::Recover(Box::new(Recovery {
+            backup: backup.map(|config| config.target.clone()).unwrap_or_default(),
             start_first: self.silent_voters(),
             can_regain_quorum,
             without_data,
