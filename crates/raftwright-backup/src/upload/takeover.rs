@@ -31,8 +31,11 @@ pub(super) async fn check_regularly(member: &impl Member) -> Infallible {
                 Ok(()) => settings.audit_ms,
                 Err(_) => settings.audit_ms.min(RETRY_PAUSES * settings.retry_ms()),
             };
-            (checked, due_ms) = (Some(subject(&state)), member.now_ms() + pause_ms);
-            member.report_check(result.map_err(|error| error.to_string()));
+            // Repeat a check of a state that is out of date by now.
+            if member.state().is_some_and(|now| subject(&now) == subject(&state)) {
+                (checked, due_ms) = (Some(subject(&state)), member.now_ms() + pause_ms);
+                member.report_check(result.map_err(|error| error.to_string()));
+            }
         }
         member.sleep(poll_ms(member)).await;
     }

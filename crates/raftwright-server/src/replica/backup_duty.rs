@@ -49,6 +49,8 @@ pub(super) struct BackupDuty {
     error: String,
     /// The cluster's configuration, to which `own.check` refers.
     config: Option<BackupConfig>,
+    /// Whether the backup had a verified point when `own.check` was last revised.
+    has_point: bool,
     /// The latest report of each peer that is connected to this member.
     peers: BTreeMap<NodeId, Candidate>,
     /// The connected peers that have yet to be sent this member's latest report.
@@ -248,6 +250,14 @@ impl Replica {
     /// Forgets the result of this member's check if the cluster now has another target or key.
     fn follow_backup_config(&mut self) {
         let (duty, config) = (&mut self.backup_duty, &self.machine.backup.config);
+        // Only a check that looks for a verified checkpoint shows that the member sees the same
+        // storage as the others. A member that is replaying its log may have passed without one.
+        let had_point =
+            std::mem::replace(&mut duty.has_point, self.machine.backup.verified.is_some());
+        if duty.has_point && !had_point && matches!(duty.own.check, Check::Passed(_)) {
+            duty.own.check = Check::Pending;
+            duty.uninformed.clone_from(&self.peers.linked);
+        }
         if duty.config == *config {
             return;
         }
