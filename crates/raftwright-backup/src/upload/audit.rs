@@ -259,8 +259,8 @@ impl<M: Member> Upload<'_, M> {
         }
         Ok(inventory.stray.as_ref().map(|object| {
             format!(
-                "this cluster did not write the object {}, and ignores it; find out who else \
-                 writes to the backup target, and delete the object",
+                "this cluster did not write the object {} as it is now, and ignores it; find out \
+                 who else writes to the backup target, and delete the object",
                 object.escape_debug()
             )
         }))

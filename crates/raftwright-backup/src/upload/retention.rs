@@ -98,7 +98,13 @@ impl<M: Member> Upload<'_, M> {
 
         let mut later: Option<(CheckpointNumber, Manifest)> = None;
         for number in old.into_keys().rev() {
-            let Ok(manifest) = or_unusable(self.folder.manifest(number).await)? else { continue };
+            let Ok(manifest) = or_unusable(self.folder.manifest(number).await)? else {
+                // The verified point must not rest on this checkpoint until the next audit.
+                if let Some(bases) = &mut self.catalog.borrow_mut().bases {
+                    bases.retain(|base| base.checkpoint != number.0);
+                }
+                continue;
+            };
             if self.folder.check_complete(&manifest, &inventory.chunks).is_err() {
                 continue;
             }

@@ -301,9 +301,12 @@ impl Bucket {
 
     /// Deletes the planted objects, and all backups except `folder`, as an operator would.
     pub(super) fn clean_up(&mut self, folder: &str) {
-        let is_planted =
-            |name: &str| self.tampered.get(name).is_some_and(|it| it.original.is_none());
-        let names = self.objects.keys().filter(|it| folder_of(it) != folder || is_planted(it));
+        // A corrupt manifest whose successor is gone cannot be told from a planted one.
+        let is_stray = |name: &str| {
+            let tampering = self.tampered.get(name);
+            tampering.is_some_and(|it| it.original.is_none() || name.contains("/checkpoints/"))
+        };
+        let names = self.objects.keys().filter(|it| folder_of(it) != folder || is_stray(it));
         for name in Vec::from_iter(names.cloned()) {
             self.tamper(&name, None, false);
         }
