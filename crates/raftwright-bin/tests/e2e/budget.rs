@@ -236,3 +236,26 @@ fn a_flood_of_renewals_does_not_end_its_connection() {
     client.frame(PING, 0, 0, &[0; 8]);
     client.wait_for(PING);
 }
+
+#[test]
+fn the_memory_of_values_that_were_read_from_disk_is_reused() {
+    const RESIDENT: &str = "process_resident_memory_bytes";
+    let mut cluster = Cluster::new(1);
+    let port = cluster.add_http_addresses()[0];
+    cluster.servers[0].add_arguments(&["--client-memory", "16MiB", "--cache", "1MiB"]);
+    cluster.start_all();
+    cluster.leader();
+    fill(port);
+
+    let before = metric(port, RESIDENT);
+    let read = |client: usize| {
+        let mut connection = Http2::open(port, WIDE);
+        for number in client..client + 40 {
+            let range = field(1, format!("big/{}", number % 8));
+            assert!(connection.ask("KV/Range", &range).len() > 500_000);
+        }
+    };
+    std::thread::scope(|scope| (0..16).for_each(|client| _ = scope.spawn(move || read(client))));
+    let growth = metric(port, RESIDENT).saturating_sub(before);
+    assert!(growth < 3 * BUDGET, "{} MiB", growth >> 20);
+}
