@@ -15,7 +15,7 @@ pub(crate) const RENEWALS_MAX: usize = 64;
 
 /// Maximum number of disk reads of one connection that may be running on a reader thread or waiting
 /// for one. All connections share the same 32 reader threads.
-const DISK_READS_MAX: usize = 8;
+pub(crate) const DISK_READS_MAX: usize = 8;
 
 /// The memory accounts, work meters and concurrency limits of one connection.
 #[derive(Debug)]

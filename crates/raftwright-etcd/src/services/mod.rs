@@ -176,6 +176,8 @@ pub struct Shared {
     learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
     /// Limits the number of snapshots that are sent concurrently.
     pub(crate) snapshots: Arc<Semaphore>,
+    /// Limits the number of reads that wait for the disk. See [`view::disk_reads_max`].
+    disk_reads: Arc<Semaphore>,
     /// Large responses in progress, which expire if their clients stop reading.
     pub(crate) long_responses: LongResponses,
     /// The views of the store that long reads use.
@@ -236,6 +238,7 @@ impl Etcd {
         connect: impl Fn(Address) -> io::Result<Client> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let node = node.with_timeout(REQUEST_TIMEOUT).without_request_tokens();
+        let disk_reads = view::disk_reads_max(node.budget().bytes_max(), options.limits);
         let shared = Arc::new(Shared {
             own: node.urgent(),
             connect: Box::new(connect),
@@ -258,6 +261,7 @@ impl Etcd {
             has_vote: AtomicBool::new(false),
             learner_cache: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            disk_reads: Arc::new(Semaphore::new(disk_reads)),
             long_responses: LongResponses::default(),
             sources: Sources::default(),
             call_counts: CallCounts::default(),

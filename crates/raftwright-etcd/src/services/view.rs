@@ -32,9 +32,11 @@ use raftwright_store::{
     Refusal, Store,
 };
 
+use crate::caller::DISK_READS_MAX;
 use crate::locked;
 use crate::message::CHUNK_BYTES;
 use crate::services::Etcd;
+use crate::services::request_limits::RequestLimits;
 use crate::sort::{Head, Sort};
 use crate::source::Source;
 use crate::status::Status;
@@ -103,6 +105,14 @@ pub(crate) struct HistoryBounds {
 /// cache.
 pub(crate) const fn mode_for(work: usize) -> ReadMode {
     if work > CACHED_WORK_MAX { ReadMode::Streaming } else { ReadMode::Blocking }
+}
+
+/// Returns how many reads may use the disk at once, for a client memory budget of `budget` bytes.
+///
+/// Each of them briefly holds a page and a copy of a record in it. Both may be as large as a
+/// request, even if the read returns little, as for a compare or a sort by value.
+pub(super) fn disk_reads_max(budget: usize, limits: RequestLimits) -> usize {
+    (budget / (2 * limits.message_bytes())).max(DISK_READS_MAX)
 }
 
 /// Returns the work units that it took to read `batch`.
@@ -184,11 +194,12 @@ impl Etcd {
         let view = Arc::clone(view);
         let from_disk = async {
             self.throttle(DISK_WORK).await;
-            let permit = Arc::clone(&self.caller.disk_reads).acquire_owned().await;
+            let of_connection = Arc::clone(&self.caller.disk_reads).acquire_owned().await;
+            let of_server = Arc::clone(&self.disk_reads).acquire_owned().await;
             let work = move || {
-                // Hold the permit inside the closure, because the read occupies its thread even if
+                // Hold the permits inside the closure, because the read occupies its thread even if
                 // the call is canceled.
-                let _permit = permit;
+                let _permits = (of_connection, of_server);
                 read(&view, mode)
             };
             self.node.run_blocking(work).await
