@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use http_body_util::BodyExt;
@@ -16,13 +17,13 @@ use raftwright_etcd::messages::range_request::{SortOrder, SortTarget};
 use raftwright_etcd::messages::request_op::Request;
 use raftwright_etcd::messages::response_op::Response;
 use raftwright_etcd::messages::{
-    DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{Api, ApiOptions, Client, Etcd};
 use raftwright_store::{COMMANDS_VERSION, Storage, StorageOptions, Store};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const BUDGET: usize = 2 << 20;
@@ -225,4 +226,51 @@ async fn a_large_json_response_is_streamed() {
         assert_eq!(json[list].as_array().map(Vec::len), Some(KEYS), "{}", json["error"]);
         assert_eq!(json[count], KEYS.to_string());
     }
+}
+
+#[tokio::test]
+async fn concurrent_writes_wait_for_the_memory_to_return_large_values() {
+    let server = &Server::start().await;
+    // The smaller values fit into the result of a command.
+    for bytes in [60_000, 200_000] {
+        let value = |number: usize| Bytes::from(vec![number as u8; bytes]);
+        for number in 0..40 {
+            server.txn([put(key(number), value(number))]).await;
+        }
+        let swap = async |number: usize| {
+            let request = PutRequest { key: key(number), prev_kv: true, ..Default::default() };
+            let response: PutResponse = server.call("Put", &request).await;
+            assert!(response.prev_kv.is_some_and(|kv| kv.value == value(number)));
+        };
+        let swap_as_json = async |number: usize| {
+            let request = json!({ "key": BASE64_STANDARD.encode(key(number)), "prev_kv": true });
+            let json = server.post("/v3/kv/put", "text/plain", request.to_string().into()).await;
+            let json: Value = serde_json::from_slice(&json).expect("JSON");
+            let old = BASE64_STANDARD.encode(value(number));
+            assert!(json["prev_kv"]["value"] == old, "{}", json["error"]);
+        };
+        join_all((0..30).map(swap)).await;
+        join_all((30..40).map(swap_as_json)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_returns_large_values_as_it_saw_them() {
+    let server = Server::start().await;
+    let value = |byte: u8| Bytes::from(vec![byte; 100_000]);
+    for number in 0..30 {
+        server.txn([put(key(number), value(0))]).await;
+    }
+    let get =
+        |number| Request::RequestRange(RangeRequest { key: key(number), ..Default::default() });
+    let delete = DeleteRangeRequest { key: key(2), range_end: key(4), prev_kv: false };
+    let changes = [get(1), put(key(1), value(1)), Request::RequestDeleteRange(delete)];
+    let responses = server.txn(changes.into_iter().chain((0..30).map(get))).await;
+
+    let seen = responses.into_iter().filter_map(|response| match response {
+        Response::ResponseRange(range) => Some(range.kvs.first().map(|kv| kv.value.clone())),
+        _ => None,
+    });
+    let first = [Some(0), Some(0), Some(1), None, None];
+    assert!(seen.eq(first.into_iter().chain([Some(0); 26]).map(|byte| byte.map(value))));
 }

@@ -33,7 +33,7 @@ impl ItemCounts {
             _ => 0,
         };
         let keys = Keys::prefix(Vec::new());
-        let range = Range { keys, revision: 0, limit: 0, only: Only::Count };
+        let range = Range { only: Only::Count, ..Range::of(keys) };
         let (keys, revision) = match ask(Query::Range(range)) {
             Ok(Answer::Range { revision, found }) => (found.count, revision),
             _ => (0, 0),

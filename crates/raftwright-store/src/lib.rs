@@ -84,7 +84,7 @@ pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
-    NESTING_MAX, OPS_MAX, Only, Op, Range, Txn,
+    NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,

@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raftwright_server::disk_budget::Space;
 use raftwright_server::{Admission, FileStorage, Maintenance, NotAdmitted};
-use raftwright_store::{Command, Keys, Op, Range, ReadMode, StorageOptions, Txn};
+use raftwright_store::{
+    Command, Keys, Only, Op, Range, ReadMode, SMALL_READS_BYTES_MAX, StorageOptions, Txn,
+};
 
 use support::chance::Chance;
 use support::member::Member;
@@ -226,6 +228,30 @@ fn garbage_in_reused_files_is_found_without_counters() {
     member.settle();
     let stats = member.store.file_stats();
     assert!(stats.dead_bytes < stats.value_log_bytes * 2 / 5, "{stats:?}");
+}
+
+#[test]
+fn a_transaction_loads_no_large_records_for_reads_that_omit_them() {
+    let mut member = new_member(1, StorageOptions { cache_bytes: 0, ..OPTIONS });
+    member.apply(&put_jobs(0..10, 100_000));
+    member.apply(&put_jobs(10..20, 20_000));
+    member.checkpoint();
+    let mut run = |only: Only, reads: Vec<Keys>| {
+        let get = |keys| Op::Get(Range { only, omits_large: true, ..Range::of(keys) });
+        let before = member.store.file_stats().cache_misses;
+        let bytes = member.apply(&txn(reads.into_iter().map(get))).len() as u64;
+        (bytes, member.store.file_stats().cache_misses - before)
+    };
+    let each = |numbers: std::ops::Range<u64>| numbers.map(job).map(Keys::One).collect();
+
+    let (bytes, pages) = run(Only::All, each(0..10));
+    assert!(
+        bytes < 200 && pages == run(Only::Count, each(0..10)).1,
+        "{bytes} bytes, {pages} pages"
+    );
+    for reads in [each(10..20), vec![Keys::From(job(10)); 5]] {
+        assert!((60_000..SMALL_READS_BYTES_MAX).contains(&run(Only::All, reads).0));
+    }
 }
 
 /// A member on a volume that holds only the store's files.

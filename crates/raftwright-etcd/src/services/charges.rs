@@ -108,6 +108,23 @@ impl Etcd {
         self.charge(items * LISTED_BYTES)
     }
 
+    /// Returns `true` if the response to a write may keep `bytes` of records, and need not be
+    /// dropped for that.
+    pub(crate) fn has_room_for_result(&self, bytes: usize) -> bool {
+        // The other half is for the rest of the response.
+        bytes <= GUARANTEED_BYTES_MAX / 2 || self.try_reserve(bytes).is_ok()
+    }
+
+    /// Reserves memory for a response whose records have yet to be read. Such a response holds
+    /// little memory so far, so it can wait like [`Self::reserve`].
+    pub(crate) async fn reserve_response(
+        &self,
+        kind: Kind,
+        bytes: usize,
+    ) -> Result<Charge, Status> {
+        Box::pin(self.reserve(bytes)).await.map_err(|error| no_room_for(kind, error))
+    }
+
     /// Reserves memory for a response.
     ///
     /// If the connection is over its budget, this fails for the response to a read and for a large
@@ -140,7 +157,7 @@ impl Etcd {
 }
 
 /// Returns the error for a response that does not fit into the connection's memory budget.
-pub(crate) fn no_room_for(kind: Kind, error: OverBudget) -> Status {
+fn no_room_for(kind: Kind, error: OverBudget) -> Status {
     if kind != Kind::Write {
         return error.into();
     }

@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use crate::locked;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::services::Etcd;
-use crate::services::charges::no_room_for;
 use crate::services::view::{ITEM_BYTES, mode_for, work_of};
 use crate::status::{Code, Status};
 use crate::unread::Unread;
@@ -155,6 +154,7 @@ pub(crate) async fn read_whole(etcd: &Etcd, mut message: Message) -> Result<Mess
     let mut bytes = Vec::with_capacity(message.len());
     while message.len() > 0 {
         batches.load(etcd, &mut message).await?;
+        etcd.long_responses.note_progress();
         let chunk = message.next_chunk();
         etcd.throttle(chunk.remaining()).await;
         bytes.put(chunk);
@@ -197,8 +197,7 @@ pub(crate) async fn read_chunks(
     let buffer_bytes = batches.bytes_max + CHUNKS_IN_FLIGHT * message.chunk_bytes_max();
     let unread_bytes = message.unread_len() + (message.items() - message.read_items()) * ITEM_BYTES;
     let bytes = buffer_bytes.min(unread_bytes) + message.working_bytes();
-    let buffer = Box::pin(etcd.reserve(bytes)).await;
-    let buffer = buffer.map_err(|error| no_room_for(message.kind, error))?;
+    let buffer = etcd.reserve_response(message.kind, bytes).await?;
     charge.set(charge.bytes() + bytes);
     drop(buffer);
 

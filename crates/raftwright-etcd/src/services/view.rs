@@ -130,11 +130,11 @@ impl Etcd {
         self.view_from(consistency, |store| Ok(store.read_view(oldest_wanted))).await
     }
 
-    /// Returns a view that has all acknowledged writes, and can read every revision from `oldest`
-    /// on. A large write may cause a compaction at once, so this also uses the compacted history
-    /// that this member holds for its watchers.
+    /// Returns a view that has all writes whose results this member has received, and can read
+    /// every revision from `oldest` on. A large write may cause a compaction at once, so this also
+    /// uses the compacted history that this member holds for its watchers.
     pub(crate) async fn view_of_own_write(&self, oldest: u64) -> Result<View<'_>, Status> {
-        self.view_from(Consistency::Linearizable, |store| store.changes_view(oldest)).await
+        self.view_from(Consistency::Local, |store| store.changes_view(oldest)).await
     }
 
     async fn view_from(

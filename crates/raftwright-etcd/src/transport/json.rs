@@ -209,7 +209,10 @@ async fn convert(
     kind: MessageDescriptor,
     around: [&'static str; 2],
 ) -> Result<Chunk, Status> {
-    let mut charge = etcd.charge_response(&message, conversion_bytes(&message))?;
+    let mut charge = match message.unread_len() {
+        0 => etcd.charge_response(&message, conversion_bytes(&message))?,
+        _ => etcd.reserve_response(message.kind, conversion_bytes(&message)).await?,
+    };
     let piece = message.piece;
     let message = read_whole(etcd, message).await?;
     etcd.throttle(BYTE_WORK * message.len()).await;

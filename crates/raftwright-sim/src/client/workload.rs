@@ -177,6 +177,7 @@ impl Cluster {
             revision: pick(random, [0, 1, 1]) * (newest + 2).saturating_sub(random.below(30)),
             limit: pick(random, [0, 0, 2]),
             only: pick(random, [Only::All, Only::All, Only::Keys, Only::Count]),
+            omits_large: false,
         };
         let consistency = pick(random, [Linearizable, Linearizable, Local]);
         read(&Query::Range(range), consistency)

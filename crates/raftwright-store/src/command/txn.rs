@@ -44,6 +44,12 @@ pub const LARGE_OPS_MAX: usize = 128 * 1024;
 pub const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of bytes that one transaction may put, including [`crate::RECORD_BYTES`] per key.
 pub const CHANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum size in bytes of the records that the reads with [`Range::omits_large`] return, in total
+/// for one transaction.
+pub const SMALL_READS_BYTES_MAX: u64 = 64 * 1024;
+
+/// The bit for [`Range::omits_large`] in the byte that encodes [`Range::only`].
+const OMITS_LARGE: u8 = 0x80;
 
 /// A single key or a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +73,12 @@ pub struct Range {
     pub limit: u64,
     /// Which parts of the records to return.
     pub only: Only,
+    /// Whether the read stops before a record that exceeds [`SMALL_READS_BYTES_MAX`], even if that
+    /// is its first record. It then sets [`Found::more`], and does not load the record.
+    ///
+    /// Use this in a transaction if the rest can be read from the history afterward. Otherwise,
+    /// every member loads the records, and stores them in the client's session.
+    pub omits_large: bool,
 }
 
 /// Selects what a range read returns: whole records, only the keys, or only the number of keys.
@@ -214,7 +226,7 @@ impl Range {
     /// Creates a request for these keys and their values at the current revision.
     #[must_use]
     pub const fn of(keys: Keys) -> Self {
-        Self { keys, revision: 0, limit: 0, only: Only::All }
+        Self { keys, revision: 0, limit: 0, only: Only::All, omits_large: false }
     }
 
     /// Returns the request for the next page if the size limit of a response has cut `found` short,
@@ -239,22 +251,24 @@ impl Range {
             Keys::From(_) => Keys::From(next),
         };
         let revision = if self.revision == 0 { revision } else { self.revision };
-        Some(Self { keys, revision, limit, only: self.only })
+        Some(Self { keys, revision, limit, ..*self })
     }
 
     pub(crate) fn encode(&self, to: &mut Vec<u8>) {
         self.keys.encode(to);
         to.put_u64_le(self.revision);
         to.put_u64_le(self.limit);
-        to.put_u8(self.only as u8);
+        to.put_u8(self.only as u8 | if self.omits_large { OMITS_LARGE } else { 0 });
     }
 
     pub(crate) fn decode(from: &mut Reader) -> Result<Self, Refusal> {
         let keys = Keys::decode(from)?;
         let revision = from.u64()?;
         let limit = from.u64()?;
-        let only = from.one_of(&[Only::All, Only::Keys, Only::Count])?;
-        Ok(Self { keys, revision, limit, only })
+        let byte = from.u8()?;
+        let only = [Only::All, Only::Keys, Only::Count].get(usize::from(byte & !OMITS_LARGE));
+        let only = *only.ok_or(Refusal::Malformed)?;
+        Ok(Self { keys, revision, limit, only, omits_large: byte & OMITS_LARGE != 0 })
     }
 }
 

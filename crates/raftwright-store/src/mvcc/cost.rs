@@ -17,7 +17,7 @@ use raftwright_server::NotAdmitted;
 use raftwright_server::server::UNIT_BYTES;
 
 use crate::command::compare::{Compare, Test};
-use crate::command::txn::{Keys, Only, Op, Range, Txn};
+use crate::command::txn::{Keys, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn};
 use crate::command::{Command, TXN_FORMAT, parse_single_put};
 
 use crate::lsm::ReadMode;
@@ -122,6 +122,7 @@ impl MvccMap {
     /// now. Range reads stop counting at about [`READ_BYTES_MAX`].
     fn add_read_bytes(&self, txn: &Txn, bytes: &mut u64) {
         for op in txn.success.iter().chain(&txn.failure) {
+            let before = *bytes;
             match op {
                 Op::Get(Range { keys: Keys::One(key), .. }) => {
                     *bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
@@ -142,6 +143,9 @@ impl MvccMap {
                 }
                 Op::Txn(txn) => self.add_read_bytes(txn, bytes),
                 _ => {}
+            }
+            if let Op::Get(Range { omits_large: true, .. }) = op {
+                *bytes = SMALL_READS_BYTES_MAX.clamp(before, *bytes);
             }
         }
     }
@@ -218,6 +222,8 @@ impl MvccMap {
         let present = self.layers.estimate_count(&range.keys);
         match range {
             Range { revision: 0, only: Only::Count, .. } => 0,
+            // All of these reads together stop after few keys.
+            Range { revision: 0, omits_large: true, .. } => 0,
             Range { revision: 0, limit: 0, .. } => present,
             Range { revision: 0, limit, .. } => present.min(*limit),
             Range { revision, .. } => {

@@ -7,7 +7,7 @@ use raftwright_server::Answering;
 use crate::command::answer::{ANSWER_BYTES_MAX, Answer, Found};
 use crate::command::refusal::Refusal;
 use crate::command::txn::{
-    CHANGE_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX, Only, Range, Txn,
+    CHANGE_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX, Only, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 
 use crate::lsm::{ReadMode, Revision};
@@ -34,18 +34,20 @@ pub(crate) struct Budget {
     bytes: u64,
     /// While this is `true`, the next record is accepted even if it exceeds `bytes`.
     is_unused: bool,
+    /// The part of `bytes` that is left for reads with [`Range::omits_large`].
+    small_bytes: u64,
 }
 
 impl Budget {
     pub(crate) const fn new(bytes: u64) -> Self {
-        Self { bytes, is_unused: true }
+        Self { bytes, is_unused: true, small_bytes: SMALL_READS_BYTES_MAX }
     }
 
     /// Returns the budget that all reads in a transaction share.
     pub(crate) fn of_txn(txn: &Txn) -> Self {
         // A large transaction needs the rest of the response frame for its operation results, so
         // even its first record must not exceed the budget.
-        let large = Self { bytes: LARGE_ANSWER_BYTES_MAX, is_unused: false };
+        let large = Self { is_unused: false, ..Self::new(LARGE_ANSWER_BYTES_MAX) };
         if txn.is_large() { large } else { Self::new(ANSWER_BYTES_MAX) }
     }
 
@@ -60,6 +62,15 @@ impl Budget {
             self.bytes = self.bytes.saturating_sub(bytes);
         }
         fits
+    }
+
+    /// Like [`Self::try_spend`], but for a record of `range`, which may have a lower limit.
+    fn try_spend_for(&mut self, range: &Range, record_bytes: u64) -> bool {
+        if range.omits_large {
+            let Some(left) = self.small_bytes.checked_sub(record_bytes) else { return false };
+            self.small_bytes = left;
+        }
+        self.try_spend(record_bytes)
     }
 }
 
@@ -223,7 +234,7 @@ impl Layers {
             Only::All => version.size(),
         };
         let is_full = range.limit != 0 && found.records.len() as u64 >= range.limit;
-        found.more = is_full || !budget.try_spend(bytes);
+        found.more = is_full || !budget.try_spend_for(range, bytes);
         if !found.more {
             let record = if range.only == Only::All {
                 self.record(version, mode)?

@@ -115,7 +115,7 @@ impl Chance {
     pub fn range(&mut self, revision: u64) -> Range {
         let only = [Only::All, Only::Keys, Only::Count][self.below(3) as usize];
         let limit = [0, 0, 1, 3][self.below(4) as usize];
-        Range { keys: self.some_keys(), revision, limit, only }
+        Range { revision, limit, only, ..Range::of(self.some_keys()) }
     }
 
     /// Returns a valid transaction. Most contain a single put or delete.

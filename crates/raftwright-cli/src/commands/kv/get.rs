@@ -61,6 +61,7 @@ impl GetArgs {
             revision: self.rev.unwrap_or(0),
             limit: self.limit.unwrap_or(0),
             only: if self.keys_only { Only::Keys } else { Only::All },
+            omits_large: false,
         };
         let config = &self.client.load(context)?;
         let output = &context.output;

@@ -1,9 +1,10 @@
 //! Returns ranges of any size from a transaction that writes.
 //!
-//! The result of a command is built in memory on every member, and is stored in the client's
-//! session. So if a transaction's reads are large, the command only counts their keys. The member
-//! that received the request then streams the records from its history. It does the same for a
-//! read that the store has truncated, because the range grew in the meantime.
+//! The result of a command is built in memory on every member, again at each replay, and is stored
+//! in the client's session. So the command returns records only [while they are
+//! small](raftwright_store::Range::omits_large). If that truncates a read, the member that received
+//! the request streams the records from its history, like those of any large range. It does the
+//! same if the connection has no memory for the result, because that way the response can wait.
 //!
 //! The history has no state for the middle of a transaction. But a transaction changes each key at
 //! most once, so a read has seen each key either as it was before the transaction, or as it is
@@ -14,15 +15,9 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use raftwright_store::{
-    BATCH_BYTES, BATCH_KEYS, Command, Done, Found, Keys, Only, Op, Range, ReadError, ReadMode,
-    ReadView, Store, Txn,
-};
-use tokio::time::timeout;
+use raftwright_store::{Command, Done, Found, Keys, Only, Op, Range, Txn};
 
 use crate::messages::request_op::Request;
 use crate::messages::{RangeRequest, RequestOp};
@@ -30,12 +25,6 @@ use crate::services::kv::range::{Selected, range_of, selection_of};
 use crate::services::kv::txn::{has_changed, request_of};
 use crate::services::kv::{KvService, TxnOutcome, keys_of};
 use crate::status::{Code, Status};
-
-/// A transaction that reads at most this many single keys is not measured. Kubernetes reads one.
-const UNMEASURED_KEYS_MAX: usize = 2;
-
-/// How long a write waits for the measurement, which needs this member's state and its disk.
-const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Work units for each earlier change that a read is compared with.
 const CHANGE_WORK: usize = 64;
@@ -59,50 +48,36 @@ impl KvService<'_> {
         mut txn: Txn,
         branches: [&[RequestOp]; 2],
     ) -> Result<TxnOutcome, Status> {
-        let (mut keys, mut has_range) = (0, false);
-        visit_reads(&mut txn, &mut |range| match range.keys {
-            Keys::One(_) => keys += 1,
-            _ => has_range = true,
+        omit_large_records(&mut txn);
+        let mut outcome = self.run(Command::Txn(txn)).await?;
+        let operations = branches[usize::from(!outcome.succeeded)];
+
+        let (mut bytes, mut has_more) = (0, false);
+        visit_results(outcome.results.0.as_mut_slice(), &mut |found| {
+            bytes += found.records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
+            has_more |= found.more;
         });
-        if !has_range && keys <= UNMEASURED_KEYS_MAX {
-            let outcome = self.run(Command::Txn(txn)).await?;
-            if !outcome.results.0.as_slice().iter().any(has_more) {
-                return Ok(outcome);
-            }
-            return Box::pin(self.complete(outcome, branches, false)).await;
+        // A read also has more records if it has reached the limit that the client asked for.
+        let is_partial = |step: &Step| matches!(step, Step::PartialRead(_));
+        let is_truncated = has_more && steps_of(operations, &outcome)?.iter().any(is_partial);
+        if !is_truncated && self.etcd.has_room_for_result(bytes) {
+            return Ok(outcome);
         }
-
-        let only_counts = Box::pin(self.has_large_reads(&mut txn)).await;
-        if only_counts {
-            visit_reads(&mut txn, &mut |range| range.only = Only::Count);
-        }
-        let outcome = self.run(Command::Txn(txn)).await?;
-        Box::pin(self.complete(outcome, branches, only_counts)).await
+        Box::pin(self.read_again(outcome, operations)).await
     }
 
-    /// Returns `true` if the reads of `txn` would be large in this member's current state.
-    async fn has_large_reads(&self, txn: &mut Txn) -> bool {
-        let mut reads = Vec::new();
-        visit_reads(txn, &mut |range| reads.push(range.clone()));
-        let measure = async {
-            let view = Arc::new(self.etcd.read_own(Store::newest_view).await?);
-            let read = move |view: &ReadView, mode| are_large(&reads, view, mode);
-            Ok::<_, Status>(self.etcd.read_view(&view, read).await?)
-        };
-        // A member that cannot read still forwards writes. The store then limits the result.
-        matches!(timeout(MEASURE_TIMEOUT, measure).await, Ok(Ok(true)))
-    }
-
-    /// Adds the results of the reads whose records the command has not returned.
-    async fn complete(
+    /// Replaces the records in the result of `operations` with those from the history.
+    async fn read_again(
         &self,
         mut outcome: TxnOutcome,
-        branches: [&[RequestOp]; 2],
-        only_counts: bool,
+        operations: &[RequestOp],
     ) -> Result<TxnOutcome, Status> {
+        // These records are not charged, so the response must not keep them while it waits.
+        visit_results(outcome.results.0.as_mut_slice(), &mut |found| {
+            (found.records, found.more) = (Vec::new(), true);
+        });
+        let steps = steps_of(operations, &outcome)?;
         let done = outcome.results.0.as_slice();
-        let mut steps = Vec::new();
-        add_steps(branches[usize::from(!outcome.succeeded)], done, only_counts, &mut steps)?;
         let before = outcome.revision - u64::from(done.iter().any(has_changed));
         let read = self.read_history(steps, before, outcome.revision).await;
         outcome.results.1 = read.map_err(|status| {
@@ -154,49 +129,37 @@ impl KvService<'_> {
     }
 }
 
-/// Calls `visit` for each read that returns records, in both branches.
-fn visit_reads(txn: &mut Txn, visit: &mut impl FnMut(&mut Range)) {
+/// Sets [`Range::omits_large`] for each read in both branches.
+fn omit_large_records(txn: &mut Txn) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {
-            Op::Get(range) if range.only != Only::Count => visit(range),
-            Op::Txn(txn) => visit_reads(txn, visit),
+            Op::Get(range) => range.omits_large = true,
+            Op::Txn(txn) => omit_large_records(txn),
             _ => {}
         }
     }
 }
 
-/// Returns `true` if `reads` together exceed one batch at the newest revision. Reads no values.
-fn are_large(reads: &[Range], view: &ReadView, mode: ReadMode) -> Result<bool, ReadError> {
-    let (mut bytes, mut keys) = (0, 0);
-    for range in reads {
-        let batch = view.read(&Range { revision: 0, only: Only::Keys, ..range.clone() }, mode)?;
-        bytes += batch.bytes;
-        if range.only == Only::All {
-            bytes += batch.value_lengths.iter().sum::<usize>() as u64;
-        }
-        keys += batch.visited;
-        if batch.is_full || bytes > BATCH_BYTES || keys >= BATCH_KEYS {
-            return Ok(true);
+/// Calls `visit` for the result of each read.
+fn visit_results(results: &mut [Done], visit: &mut impl FnMut(&mut Found)) {
+    for done in results {
+        match done {
+            Done::Got(found) => visit(found),
+            Done::Txn { done, .. } => visit_results(done, visit),
+            Done::Put | Done::Deleted(_) => {}
         }
     }
-    Ok(false)
 }
 
-fn has_more(done: &Done) -> bool {
-    match done {
-        Done::Got(found) => found.more,
-        Done::Txn { done, .. } => done.iter().any(has_more),
-        Done::Put | Done::Deleted(_) => false,
-    }
+/// Returns the steps of `operations`, which are the branch that led to `outcome`.
+fn steps_of(operations: &[RequestOp], outcome: &TxnOutcome) -> Result<Vec<Step>, Status> {
+    let mut steps = Vec::new();
+    add_steps(operations, outcome.results.0.as_slice(), &mut steps)?;
+    Ok(steps)
 }
 
 /// Appends the steps of the operations that ran. `done` are their results from the store.
-fn add_steps(
-    operations: &[RequestOp],
-    done: &[Done],
-    only_counts: bool,
-    steps: &mut Vec<Step>,
-) -> Result<(), Status> {
+fn add_steps(operations: &[RequestOp], done: &[Done], steps: &mut Vec<Step>) -> Result<(), Status> {
     let mut done = done.iter();
     for operation in operations {
         let previous = |key: &Bytes, range_end: &Bytes| RangeRequest {
@@ -217,7 +180,7 @@ fn add_steps(
             Request::RequestTxn(txn) => {
                 if let Some(Done::Txn { succeeded, done }) = done.next() {
                     let branch = if *succeeded { &txn.success } else { &txn.failure };
-                    add_steps(branch, done, only_counts, steps)?;
+                    add_steps(branch, done, steps)?;
                 }
                 continue;
             }
@@ -225,7 +188,7 @@ fn add_steps(
         if let Some(request) = read
             && let Some(Done::Got(found)) = done.next()
         {
-            let is_whole = is_whole(&range_of(&request)?, found, only_counts);
+            let is_whole = is_whole(&range_of(&request)?, found);
             steps.push(if is_whole { Step::WholeRead } else { Step::PartialRead(request) });
         }
         if let Some(keys) = change
@@ -238,12 +201,12 @@ fn add_steps(
 }
 
 /// Returns `true` if `found` has all records that `range` asks for.
-fn is_whole(range: &Range, found: &Found, only_counts: bool) -> bool {
+fn is_whole(range: &Range, found: &Found) -> bool {
     if range.only == Only::Count || found.count == 0 {
         return true;
     }
     let has_limit = range.limit > 0 && found.records.len() as u64 == range.limit;
-    !only_counts && (!found.more || has_limit)
+    !found.more || has_limit
 }
 
 fn bounds_of(keys: &Keys) -> Bounds {
@@ -257,12 +220,19 @@ fn bounds_of(keys: &Keys) -> Bounds {
 /// Splits `range` into the parts within `changed`, which are read at the revision `after`, and the
 /// other parts, which are read at `before`. `changed` must be sorted.
 fn split(range: &Range, changed: &[Bounds], before: u64, after: u64) -> VecDeque<Range> {
+    if let Keys::One(key) = &range.keys {
+        // A lookup is much cheaper than a scan.
+        let has_key =
+            |(first, end): &Bounds| first <= key && end.as_ref().is_none_or(|end| key < end);
+        let revision = if changed.iter().any(has_key) { after } else { before };
+        return [Range { revision, ..range.clone() }].into();
+    }
     let part = |first: Bytes, end: Option<Bytes>, revision| {
         let keys = match end {
             Some(end) => Keys::Between(first, end),
             None => Keys::From(first),
         };
-        Range { keys, revision, limit: 0, only: range.only }
+        Range { keys, revision, ..*range }
     };
     let (mut at, end) = bounds_of(&range.keys);
     let is_inside = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);

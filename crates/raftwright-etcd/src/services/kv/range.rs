@@ -83,7 +83,7 @@ pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     // The limit applies after sorting and filtering, so such a request has to read all records.
     let limit = if needs_selection(request) { 0 } else { request.limit.max(0).cast_unsigned() };
     let revision = request.revision.max(0).cast_unsigned();
-    Ok(Range { keys, revision, limit, only })
+    Ok(Range { revision, limit, only, ..Range::of(keys) })
 }
 
 /// Returns the revision that a request reads, or [`NEWEST_ONLY`] if it reads the latest revision.
