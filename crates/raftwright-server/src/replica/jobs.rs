@@ -42,6 +42,8 @@ pub struct MachineJob {
     number: u64,
     machine: Box<Machine>,
     entries: Vec<Entry>,
+    /// The job applies no further entries once their responses take this many bytes.
+    apply_bytes_max: u64,
     reads: Vec<(ReadNumber, PendingRead)>,
     /// Position at which to commit the database or copy the state. If set, `entries` is empty.
     snapshot: Option<Snapshot>,
@@ -63,6 +65,8 @@ pub struct MachineResult {
     number: u64,
     machine: Box<Machine>,
     applied: Vec<AppliedEntry>,
+    /// The entries that are left for the next job.
+    unapplied: Vec<Entry>,
     /// Output lines that have not been printed before, with the index of the entry that produced
     /// them.
     lines: Vec<(Index, Vec<Show>)>,
@@ -139,8 +143,9 @@ impl MachineJob {
             reads.push((number, read, result));
         }
 
-        let Self { number, machine, .. } = self;
-        MachineResult { number, machine, applied, lines, reads, frozen, halt }
+        let Self { number, machine, mut entries, .. } = self;
+        let unapplied = entries.split_off(applied.len());
+        MachineResult { number, machine, applied, unapplied, lines, reads, frozen, halt }
     }
 
     /// Restores the database from a pending snapshot, if there is one, and applies the entries.
@@ -150,7 +155,7 @@ impl MachineJob {
         applied: &mut Vec<AppliedEntry>,
         lines: &mut Vec<(Index, Vec<Show>)>,
     ) -> Result<(), Halt> {
-        let Self { machine, entries, .. } = self;
+        let Self { machine, entries, apply_bytes_max, .. } = self;
         let unloaded = machine.unloaded.take();
         let work = || {
             if let Some(file) = &unloaded {
@@ -158,7 +163,7 @@ impl MachineJob {
                     Halt::StateMachine(why.to_string(), Some(ErrorSource::new(why)))
                 })?;
             }
-            machine.apply_entries(entries, applied, lines)?;
+            machine.apply_entries(entries, *apply_bytes_max, applied, lines)?;
             machine.refresh();
             Ok(())
         };
@@ -379,6 +384,7 @@ impl Replica {
             number,
             machine,
             entries,
+            apply_bytes_max: self.limits.apply_bytes_max,
             reads,
             snapshot,
             wants_file: self.persistence() != Persistence::Database
@@ -417,7 +423,8 @@ impl Replica {
     /// Panics if `result` does not belong to this replica's running job.
     pub fn finish_job(&mut self, now: Time, result: MachineResult, ready: &mut Ready) {
         self.clock.advance(now);
-        let MachineResult { number, machine, applied, lines, reads, frozen, halt } = result;
+        let MachineResult { number, machine, applied, unapplied, lines, reads, frozen, halt } =
+            result;
         assert!(
             self.jobs.is_working && self.jobs.last_number == number,
             "received the result of job {number}, which is not the running job"
@@ -441,6 +448,7 @@ impl Replica {
 
         let before = self.machine.applied();
         self.jobs.placeholder = Some(std::mem::replace(&mut self.machine, machine));
+        self.log.put_back(unapplied);
         self.finish_entries(now, applied);
         self.note_refusals(now, Asked::Write);
         // Do not print the output of entries at or after a divergence.

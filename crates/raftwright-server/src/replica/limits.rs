@@ -39,7 +39,8 @@ pub struct Limits {
     /// Maximum number of committed entries that are not applied yet. Above it, the leader rejects
     /// writes as busy.
     pub unapplied_entries_max: u64,
-    /// Approximate limit on the bytes of entries that one job of the state machine applies.
+    /// Approximate limit on the bytes of entries that one job of the state machine applies, and
+    /// also on the bytes of their responses.
     pub apply_bytes_max: u64,
     /// Maximum size of a query in bytes.
     pub query_bytes_max: u64,

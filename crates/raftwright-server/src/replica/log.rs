@@ -144,7 +144,7 @@ impl ReplicaLog {
             return Some((request, chunk));
         }
         self.for_machine = None;
-        self.ahead = chunk.entries.into();
+        self.ahead.extend(chunk.entries);
         None
     }
 
@@ -190,6 +190,14 @@ impl ReplicaLog {
             entries.push(entry);
         }
         entries
+    }
+
+    /// Takes back the last of the [entries to apply](Self::entries_to_apply), which a job has left
+    /// unapplied.
+    pub(super) fn put_back(&mut self, entries: Vec<Entry>) {
+        for entry in entries.into_iter().rev() {
+            self.ahead.push_front(entry);
+        }
     }
 
     /// Returns the committed entry at `index` if it is in memory. Committed entries never change,

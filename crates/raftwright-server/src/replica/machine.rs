@@ -27,7 +27,9 @@ use raftwright_protocol::report::files::FileStats;
 use raftwright_protocol::stats::Usage;
 use raftwright_protocol::verification::{Verdict, Verification};
 use raftwright_protocol::wire::{LogDigest, decode_membership, decode_users};
-use raftwright_protocol::{Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId};
+use raftwright_protocol::{
+    Answer, CANNOT_REPAIR_ADVICE, Reason, Refusal, RequestName, UserId, WriteResult,
+};
 
 use super::backup::AWAITED_NONCE;
 use super::commit_record::Database;
@@ -617,22 +619,37 @@ impl Machine {
 
     /// Applies the next log entries. Appends the result of each entry to `applied`, and its output
     /// to `lines`.
+    ///
+    /// Stops early once the responses take `bytes_max`, because a small command can have a large
+    /// response.
     pub(super) fn apply_entries(
         &mut self,
         entries: &[Entry],
+        bytes_max: u64,
         applied: &mut Vec<AppliedEntry>,
         lines: &mut Vec<(Index, Vec<Show>)>,
     ) -> Result<(), Halt> {
         self.prefetch(entries);
+        let mut bytes = 0;
         for entry in entries {
             let Entry { index, term, .. } = *entry;
             let mut output = Output::new(index > self.shown);
             let answer = self.apply_entry(entry, &mut output)?;
+            if let Some(
+                Answer::Written { response, .. }
+                | Answer::WriteResult(WriteResult::Applied { response, .. }),
+            ) = &answer
+            {
+                bytes += response.len() as u64;
+            }
             applied.push(AppliedEntry { index, term, answer, digest: self.digest });
             let shown = output.into_lines();
             if !shown.is_empty() {
                 self.suppress_output_until(index);
                 lines.push((index, shown));
+            }
+            if bytes >= bytes_max {
+                break;
             }
         }
         Ok(())

@@ -163,6 +163,8 @@ pub(super) struct PendingRead {
     until: Time,
     /// Whether the connection was closed while the read was unconfirmed.
     is_abandoned: bool,
+    /// The read must not run before this index is applied.
+    index: Index,
 }
 
 impl PendingRead {
@@ -180,7 +182,8 @@ impl PendingRead {
         machine: &Machine,
         bytes_left: &mut u64,
     ) -> ReadResult {
-        if *bytes_left == 0 {
+        // The job may have stopped before its last entry.
+        if *bytes_left == 0 || machine.applied() < self.index {
             return ReadResult::Postponed;
         }
         // A restored state must not be read until the first leader has bumped its revision.
@@ -274,7 +277,7 @@ impl Queries {
     ) {
         let within = request.wait.map_or(0, |wait| wait.within.min(WAIT_MS_MAX));
         let until = now + u64::from(within);
-        let read = PendingRead { origin, request, until, is_abandoned: false };
+        let read = PendingRead { origin, request, until, is_abandoned: false, index: AT_ONCE };
         if let Err(reason) = self.check_limits(&read, limits) {
             return ready.refuse(origin, Outcome::NotApplied, reason);
         }
@@ -349,7 +352,7 @@ impl Queries {
                     continue;
                 }
                 (None, ReadResult::Postponed) => {
-                    self.confirmed.insert((AT_ONCE, number), read);
+                    self.confirmed.insert((read.index, number), read);
                     continue;
                 }
             };
@@ -441,7 +444,7 @@ impl Queries {
         if read.is_abandoned {
             self.subtract_read_bytes(&read);
         } else {
-            self.confirmed.insert((index, number), read);
+            self.confirmed.insert((index, number), PendingRead { index, ..read });
         }
     }
 

@@ -3,9 +3,10 @@
 
 use raftwright_core::{Index, LogId};
 use raftwright_log::Kind;
+use raftwright_protocol::Consistency;
 use raftwright_server::replica::Limits;
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, N2, read, told, write};
 
 #[test]
 fn lines_at_or_below_the_shown_mark_are_not_shown_again() {
@@ -45,6 +46,30 @@ fn entries_beyond_the_budget_are_applied_in_the_next_calls() {
     for applied in 1..=3 {
         assert_eq!(fixture.replica.applied_index(), Index(applied));
         assert_eq!(fixture.replica.is_behind(), applied < 3);
+        fixture.step(vec![]);
+    }
+}
+
+#[test]
+fn a_job_stops_after_large_responses_and_a_read_waits_for_the_rest() {
+    let mut fixture = Fixture::leading();
+    let session = fixture.session();
+    let start = fixture.replica.applied_index().0;
+    for sequence in 1..=5 {
+        fixture.ask(write(session, sequence, b"verbose"));
+    }
+    fixture.persisted();
+
+    // The read arrives after the commit, and is confirmed while the first job is still running.
+    fixture.is_slow = true;
+    fixture.matched(N2, start + 5);
+    let reader = fixture.ask(read(Consistency::Linearizable));
+    fixture.confirmed(N2, start + 5, 1);
+    for applied in [2, 4, 5] {
+        fixture.finish_job();
+        assert_eq!(fixture.replica.applied_index(), Index(start + applied));
+        let expected = told(5, start + 5, false).filter(|_| applied == 5);
+        assert_eq!(fixture.answer(reader), expected);
         fixture.step(vec![]);
     }
 }

@@ -26,6 +26,7 @@ pub(crate) const N2: NodeId = NodeId(2);
 pub(crate) const N3: NodeId = NodeId(3);
 
 /// A state machine that counts commands. It responds with the current count, and also prints it.
+/// The command `verbose` has a large response instead.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -42,7 +43,7 @@ impl StateMachine for Counter {
         self.0 += 1;
         let text = Bytes::from(self.0.to_string());
         entry.output.show(|| Show::Text(text.clone()));
-        Ok(text)
+        Ok(if entry.command == "verbose" { vec![0; 600_000].into() } else { text })
     }
 
     fn needed_version(command: &Bytes) -> u32 {

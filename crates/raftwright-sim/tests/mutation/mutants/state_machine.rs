@@ -28,10 +28,10 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "similar to etcd 741",
         caught_by: "linearizability",
         edits: &[Edit {
-            file: JOBS,
-            find: "self.queries.take_ready(applied, answer_bytes_max)",
-            replace: "self.queries.take_ready(if MUTATED { Index(u64::MAX) } else { applied }, \
-                    answer_bytes_max)",
+            file: "raftwright-server/src/replica/queries.rs",
+            find: "self.confirmed.insert((index, number), PendingRead { index, ..read });",
+            replace: "let index = if MUTATED { AT_ONCE } else { index };
+            self.confirmed.insert((index, number), PendingRead { index, ..read });",
         }],
     },
     Mutant {
