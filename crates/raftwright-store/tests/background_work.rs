@@ -254,6 +254,21 @@ fn a_transaction_loads_no_large_records_for_reads_that_omit_them() {
     }
 }
 
+#[test]
+fn a_deletion_of_long_keys_is_flushed_in_parts() {
+    let mut member = new_member(1, OPTIONS);
+    for number in 0..200 {
+        let key = [&job(number)[..], &[b'x'; 10_000]].concat();
+        member.apply(&txn([Op::Put(key.into(), Bytes::new())]));
+    }
+    member.checkpoint();
+
+    // A single flush of all tombstones would fail, and would leave all of them in memory.
+    member.disk.set_free(Some(3_000_000));
+    member.apply(&txn([Op::Delete(Keys::ALL)]));
+    assert!(member.store.newest_view().memtable_bytes() < 1_800_000);
+}
+
 /// A member on a volume that holds only the store's files.
 struct OnVolume(Member);
 

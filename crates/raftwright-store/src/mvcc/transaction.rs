@@ -24,13 +24,14 @@ use crate::command::txn::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
 use crate::lsm::ReadMode;
 
+use super::flusher::Flusher;
 use super::layers::{NEWEST, Version};
 use super::read::Budget;
 use super::record::NO_LEASE;
 use super::{MvccMap, RECORD_BYTES, Record, RecordMeta};
 
 /// Number of keys that a range deletion visits before it checks whether the memtable must be
-/// flushed.
+/// flushed. It checks earlier if the keys are so long that they fill a memtable.
 const DELETED_AT_ONCE: usize = 1024;
 
 /// The result of a check. The outer error is a failure to read a file, and the inner error rejects
@@ -229,6 +230,7 @@ impl MvccMap {
         let deletion = |version: Version<'_>| {
             (Record::deleted(version.key(), revision), version.as_replaced())
         };
+        let bytes_max = self.flusher.as_ref().map_or(u64::MAX, Flusher::memtable_bytes);
         let mut count = 0;
         let mut rest = Some(keys.clone());
         while let Some(keys) = rest.take() {
@@ -238,8 +240,14 @@ impl MvccMap {
                 deletions.extend(self.layers.get(key, NEWEST, ReadMode::Blocking)?.map(deletion));
             } else if self.layers.count(&keys, NEWEST, ReadMode::Blocking)? > 0 {
                 let mut scan = self.layers.scan(&keys, NEWEST, ReadMode::Blocking)?;
+                let mut bytes = 0;
                 for step in scan.by_ref().take(DELETED_AT_ONCE) {
-                    deletions.extend(step?.map(deletion));
+                    let Some(version) = step? else { continue };
+                    bytes += version.key().len() as u64;
+                    deletions.push(deletion(version));
+                    if bytes >= bytes_max {
+                        break;
+                    }
                 }
                 rest = scan.next_key().map(|next| keys.starting_at(Bytes::copy_from_slice(next)));
             }
