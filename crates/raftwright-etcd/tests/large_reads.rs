@@ -257,7 +257,7 @@ async fn concurrent_writes_wait_for_the_memory_to_return_large_values() {
 #[tokio::test]
 async fn a_transaction_returns_large_values_as_it_saw_them() {
     let server = Server::start().await;
-    let value = |byte: u8| Bytes::from(vec![byte; 100_000]);
+    let value = |byte: u8| Bytes::from(vec![byte; 70_000]);
     for number in 0..30 {
         server.txn([put(key(number), value(0))]).await;
     }

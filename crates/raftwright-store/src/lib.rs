@@ -636,6 +636,10 @@ impl FileStorage for Store {
     fn adds_data(command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| adds_data(&command))
     }
+
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        self.map.copied_bytes(command)
+    }
 }
 
 impl Authorization for Store {

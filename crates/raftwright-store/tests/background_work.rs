@@ -269,6 +269,20 @@ fn a_deletion_of_long_keys_is_flushed_in_parts() {
     assert!(member.store.newest_view().memtable_bytes() < 1_800_000);
 }
 
+#[test]
+fn a_put_that_keeps_its_value_needs_space_for_that_value() {
+    let keep = |number| Op::Update { key: job(number), value: None, lease: Some(0) };
+    for (cache_bytes, expected) in [(1 << 20, 200_000..201_000), (0, 200_000..2_000_000)] {
+        let mut member = new_member(1, StorageOptions { cache_bytes, ..OPTIONS });
+        member.apply(&put_jobs(0..10, 100_000));
+        member.apply(&put_jobs(10..1000, 1));
+        member.checkpoint();
+        first_keys(&member, Keys::ALL, 2);
+        assert!(expected.contains(&member.store.copied_bytes(&txn([keep(0), keep(1)]))));
+        assert_eq!(member.store.copied_bytes(&put_jobs(0..2, 1)), 0);
+    }
+}
+
 /// A member on a volume that holds only the store's files.
 struct OnVolume(Member);
 

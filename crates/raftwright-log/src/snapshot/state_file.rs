@@ -187,8 +187,8 @@ impl StateFiles {
         Ok(StateFileWriter { stream, file, scratch: self.scratch.clone() })
     }
 
-    /// Returns the free disk space as last measured by the server, without doing any I/O. The space
-    /// is unknown before the first measurement.
+    /// Returns the free disk space as last measured by the server, minus what was written to state
+    /// files since. This does no I/O. The space is unknown before the first measurement.
     #[must_use]
     pub fn free_space(&self) -> Space {
         *locked(&self.store.free_space)
@@ -227,6 +227,9 @@ impl StateFileWriter {
         let id = &mut self.file.id;
         id.bytes += bytes.len() as u64;
         id.checksum = crc32c::crc32c_append(id.checksum, bytes);
+        if let Space::Bytes(free) = &mut *locked(&self.file.store.free_space) {
+            *free = free.saturating_sub(bytes.len() as u64);
+        }
         self.stream.append(bytes)
     }
 

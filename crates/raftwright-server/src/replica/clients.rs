@@ -381,20 +381,22 @@ impl Replica {
     pub(super) fn queue_request(&mut self, queued: QueuedRequest) {
         match self.admit_request(&queued) {
             Err(reason) => self.ready.refuse(queued.origin, Outcome::NotApplied, reason),
-            Ok(()) => self.proposals.queue(queued),
+            Ok(copied_bytes) => self.proposals.queue_copying(queued, copied_bytes),
         }
     }
 
     /// Checks whether a request may be appended to the log, and returns the reason if it may not.
+    /// Otherwise, returns its [copied bytes](crate::FileStorage::copied_bytes).
     ///
     /// If this member is out of disk space but a quorum of the others is not, this also schedules a
     /// leadership transfer.
-    pub(super) fn admit_request(&mut self, queued: &QueuedRequest) -> Result<(), Reason> {
+    pub(super) fn admit_request(&mut self, queued: &QueuedRequest) -> Result<u64, Reason> {
         let size = queued.command.len() as u64;
         let limit = self.limits.command_bytes_max;
         if size > limit {
             return Err(Reason::TooLarge { limit, size });
         }
+        let mut copied_bytes = 0;
         if queued.has_command() {
             let cannot_repair = self.file_repair.keeps_failing();
             match self.machine.admit(&queued.command, self.proposals.bytes(), cannot_repair) {
@@ -404,19 +406,18 @@ impl Replica {
                 Err(Reason::Busy { .. }) if queued.origin.is_urgent() => {}
                 Err(reason) => return Err(reason),
             }
+            copied_bytes = self.machine.apply.copied_bytes(&queued.command);
         }
 
+        self.check_file_space(queued, copied_bytes)?;
         let required_bytes = self.required_log_bytes(queued);
         if !self.space.has_room(required_bytes, &self.raft) {
-            return match self.schedule_transfer_for_space(required_bytes) {
-                Some(successor) => Err(self.handing_over(successor)),
-                None => Err(Reason::DiskFull),
-            };
+            return Err(self.lack_of_space(required_bytes));
         }
         if let Some(what) = self.overload() {
             return Err(Reason::Busy { what: what.into() });
         }
-        Ok(())
+        Ok(copied_bytes)
     }
 
     /// Returns `true` if this member is the leader and can append entries. It cannot while it is
@@ -465,23 +466,17 @@ impl Replica {
         if queued.ends_session() {
             bytes + self.proposals.bytes()
         } else {
-            self.log_bytes_to_admit(bytes) + self.bytes_to_leave_free(queued)
+            self.log_bytes_to_admit(bytes)
         }
     }
 
-    /// Returns the disk space, in bytes, that must remain free for the state machine's files after
-    /// this request.
-    ///
-    /// Only commands that add data have to respect this reserve. On a full disk, clients can
-    /// therefore still delete data, and the state machine has room to reclaim the space.
-    fn bytes_to_leave_free(&self, queued: &QueuedRequest) -> u64 {
-        let reserved = self.bytes_reserved_for_files();
-        let needed = self.log_bytes_to_admit(queued.encoded_bytes() as u64) + reserved;
-        // Check the space first, because `adds_data` has to decode the command.
-        let must_leave = !self.space.has_room(needed, &self.raft)
-            && queued.has_command()
-            && self.machine.apply.adds_data(&queued.command);
-        if must_leave { reserved } else { 0 }
+    /// Returns the rejection for a request that needs `bytes` of free space on this member and on a
+    /// quorum. Schedules a leadership transfer if that would help.
+    pub(super) fn lack_of_space(&mut self, bytes: u64) -> Reason {
+        match self.schedule_transfer_for_space(bytes) {
+            Some(successor) => self.handing_over(successor),
+            None => Reason::DiskFull,
+        }
     }
 
     /// Returns the free disk space, in bytes, that is required to admit an entry: the sum of its

@@ -10,9 +10,14 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use raftwright_core::{Input, NodeId, Raft, Time, WriteId};
 use raftwright_log::disk_budget::{DiskBudget, DiskUsage, Space};
+use raftwright_log::{Chunk, Entry};
+use raftwright_protocol::Reason;
+use raftwright_protocol::payload::Payload;
 
 use super::Replica;
 use super::peers::Peers;
+use super::proposals::QueuedRequest;
+use crate::state_machine::Persistence;
 
 /// Disk space that a follower reserves for writing its term and vote, in bytes. This is enough for
 /// a few dozen votes, so the members can elect a leader even if all their disks are full.
@@ -113,6 +118,98 @@ impl Replica {
     /// log then retains no entries that a snapshot covers.
     pub(super) fn is_short_of_space(&self) -> bool {
         self.snapshots.log_bytes > self.disk_budget().log_for_peers
+    }
+
+    /// Checks that the state machine's files have room for the data of a request and of all pending
+    /// ones, and that their reserve then remains. If a flush ever lacked space, no checkpoint could
+    /// be written, and no space would be freed again.
+    ///
+    /// Only commands that add data are checked. On a full disk, clients can therefore still delete
+    /// data, and the state machine has room to reclaim the space.
+    pub(super) fn check_file_space(
+        &mut self,
+        queued: &QueuedRequest,
+        copied_bytes: u64,
+    ) -> Result<(), Reason> {
+        if self.persistence() != Persistence::Files || !queued.has_command() {
+            return Ok(());
+        }
+        // The data is written twice: first to the log, and then to the files.
+        let (bytes, pending) = (queued.encoded_bytes() as u64, self.proposals.bytes());
+        let for_files = bytes + pending + copied_bytes + self.proposals.copied_bytes();
+        let for_log = self.log_bytes_to_admit(bytes);
+        let with_spares = for_log + for_files + self.bytes_reserved_for_files();
+        // During a burst, the log can have more spare segments than the reserve allows for.
+        let without_spares = bytes + pending + for_files + self.machine.file_needs.reserved_bytes;
+        let fits = |more: u64, less: u64| {
+            self.space.has_room((with_spares + more).saturating_sub(less), &self.raft)
+                && self.machine.free_file_bytes() >= (without_spares + more).saturating_sub(less)
+        };
+        // Check the space first, because `adds_data` has to decode the command.
+        if fits(self.garbage_margin(), 0) || !self.machine.apply.adds_data(&queued.command) {
+            return Ok(());
+        }
+
+        // The pending commands may only replace data, so their space is not known to be used up.
+        let expendable = self.machine.file_needs.expendable_bytes;
+        let freed = self.reclaimable_bytes().map_or(0, |bytes| bytes + expendable);
+        let unsettled = 2 * pending + self.proposals.copied_bytes() + freed;
+        let may_fit = fits(0, unsettled) && self.space.has_room(for_log - pending, &self.raft);
+        // A member that admits nothing runs no jobs, so its state machine would not see the shortage.
+        self.file_scheduler.needs_refresh = true;
+        if may_fit {
+            let what = "the disk is nearly full, and space is being reclaimed";
+            return Err(Reason::Busy { what: what.into() });
+        }
+        // The other members report their space including their spare segments. A successor must
+        // have more than this member by what is missing, or leadership could move in a circle.
+        let missing = without_spares.saturating_sub(self.machine.free_file_bytes());
+        let beyond_own = if missing > 0 { self.space.own_free.saturating_add(missing) } else { 0 };
+        Err(self.lack_of_space(with_spares.max(beyond_own)))
+    }
+
+    /// Returns how many bytes beyond the reserve stay free while garbage is being reclaimed.
+    ///
+    /// A burst of writes causes what the reserve does not cover: the log grows in whole segments, a
+    /// snapshot transfer keeps replaced files, and a follower does not know the copied bytes of
+    /// its entries. The margin disappears with the garbage, so it never causes a rejection.
+    fn garbage_margin(&self) -> u64 {
+        let garbage =
+            self.reclaimable_bytes().map_or(0, |_| self.machine.file_needs.reclaimable_bytes);
+        garbage.min(2 * self.limits.command_bytes_max)
+    }
+
+    /// Returns `true` if this follower should drop the leader's entries for now, because their data
+    /// could use up the reserve of its files before it has reclaimed its garbage. The leader waits
+    /// only for the space of a quorum.
+    ///
+    /// The follower waits only for work that needs no further entries. Otherwise, it might never
+    /// receive the deletion that frees its disk.
+    pub(super) fn awaits_file_space(&mut self, received: &Chunk) -> bool {
+        if self.persistence() != Persistence::Files || self.has_stopped_applying() {
+            return false;
+        }
+        let Some(reclaimable) = self.reclaimable_bytes() else { return false };
+        if received.entries.is_empty() || reclaimable == 0 && !self.is_behind() {
+            return false;
+        }
+
+        let free = self.space.own_free.min(self.machine.free_file_bytes());
+        // With the smaller margin, the leader usually waits before its followers have to.
+        let needed = self.machine.file_needs.reserved_bytes + self.garbage_margin() / 2;
+        let fits = |unapplied: u64| free >= needed + 2 * (unapplied + byte_count(&received.bytes));
+        let whole_log = self.snapshots.log_bytes + self.log.buffer.bytes();
+        if fits(whole_log) {
+            return false;
+        }
+        let (first, last) = (self.machine.applied().next(), self.raft.last_log_id().index);
+        let unapplied = self.log.buffer.slice(first, last).map_or(whole_log, |it| byte_count(&it));
+        let adds_data = |entry: &Entry| match Payload::decode(entry.kind, &entry.payload) {
+            Ok(Payload::Command { bytes, .. }) => self.machine.apply.adds_data(&bytes),
+            // Applying an invalid entry reports the error.
+            Ok(_) | Err(_) => false,
+        };
+        !fits(unapplied) && received.entries.iter().any(adds_data)
     }
 
     /// Schedules a leadership transfer to the voter with the most free space, if this member cannot

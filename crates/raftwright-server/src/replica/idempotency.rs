@@ -52,7 +52,10 @@ impl Replica {
                 serde_json::to_vec(reason).expect("a reason serializes to JSON").into();
             admitted = self.admit_request(&queued);
         }
-        let Err(reason) = admitted else { return self.proposals.queue(queued) };
+        let reason = match admitted {
+            Ok(copied_bytes) => return self.proposals.queue_copying(queued, copied_bytes),
+            Err(reason) => reason,
+        };
 
         // No entry can be appended, for example because the disk is full. A duplicate can still be
         // answered if the first response is already stored, because that response is committed.

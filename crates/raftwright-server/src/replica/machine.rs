@@ -199,6 +199,12 @@ impl Machine {
         }
     }
 
+    /// Returns the disk space that the state machine's files can still use. It does not include the
+    /// log's preallocated segments.
+    pub(super) fn free_file_bytes(&self) -> u64 {
+        self.files.as_ref().map_or(u64::MAX, |files| files.free_space().as_limit())
+    }
+
     /// Returns a description of the corruption that was found in the state machine's files, if any.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
@@ -443,6 +449,7 @@ impl Machine {
         self.outvoted_at = other.outvoted_at;
         self.revision = other.revision;
         self.file_needs.reserved_bytes = other.file_needs.reserved_bytes;
+        self.file_needs.reclaimable_bytes = other.file_needs.reclaimable_bytes;
         self.file_stats = other.file_stats;
     }
 

@@ -19,12 +19,15 @@ use super::{Origin, Ready};
 /// Client requests that this leader has admitted and not answered yet.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Admitted requests that will be proposed at the end of the step.
-    batch: Vec<QueuedRequest>,
+    /// Admitted requests that will be proposed at the end of the step, each with its
+    /// [copied bytes](crate::FileStorage::copied_bytes).
+    batch: Vec<(QueuedRequest, u64)>,
     /// Proposed requests that wait for their entries to be applied, in index order.
     pending: VecDeque<PendingProposal>,
     /// Encoded size of all requests in `batch` and `pending`, in bytes.
     pending_bytes: u64,
+    /// Copied bytes of all requests in `batch` and `pending`.
+    copied_bytes: u64,
 }
 
 /// A client's request that is admitted and will be proposed with the current batch.
@@ -70,6 +73,7 @@ struct PendingProposal {
     term: Term,
     origin: Origin,
     bytes: u64,
+    copied_bytes: u64,
 }
 
 /// The bytes that precede the client's command in a log entry. Stored inline to avoid an
@@ -86,6 +90,11 @@ impl Proposals {
         self.pending_bytes
     }
 
+    /// Returns how many bytes of existing data the queued and pending requests may write again.
+    pub(super) const fn copied_bytes(&self) -> u64 {
+        self.copied_bytes
+    }
+
     /// Returns `true` if a client waits for an entry to be applied.
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
@@ -93,13 +102,21 @@ impl Proposals {
 
     /// Adds an admitted request to the batch.
     pub(super) fn queue(&mut self, queued: QueuedRequest) {
+        self.queue_copying(queued, 0);
+    }
+
+    /// Like [`Self::queue`], for a request that may write `copied_bytes` of existing data again.
+    pub(super) fn queue_copying(&mut self, queued: QueuedRequest, copied_bytes: u64) {
         self.pending_bytes += queued.encoded_bytes() as u64;
-        self.batch.push(queued);
+        self.copied_bytes += copied_bytes;
+        self.batch.push((queued, copied_bytes));
     }
 
     /// Returns the encoded size of each entry in the batch.
     pub(super) fn batch_sizes(&self) -> impl Iterator<Item = u32> {
-        self.batch.iter().map(|queued| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
+        self.batch
+            .iter()
+            .map(|(queued, _)| u32::try_from(queued.encoded_bytes()).unwrap_or(u32::MAX))
     }
 
     /// Appends the batch to the log buffer after the Raft core has accepted it, starting at
@@ -107,7 +124,7 @@ impl Proposals {
     pub(super) fn record_proposal(&mut self, first: LogId, count: u64, log: &mut ReplicaLog) {
         assert_eq!(count, self.batch.len() as u64, "the core must append the whole batch");
         log.buffer.truncate_from(first.index);
-        for (offset, queued) in self.batch.drain(..).enumerate() {
+        for (offset, (queued, copied_bytes)) in self.batch.drain(..).enumerate() {
             let index =
                 log.buffer.append(first.term, queued.kind, &[&queued.header, &queued.command]);
             assert_eq!(
@@ -118,13 +135,14 @@ impl Proposals {
             let term = first.term;
             let origin = queued.origin;
             let bytes = queued.encoded_bytes() as u64;
-            self.pending.push_back(PendingProposal { index, term, origin, bytes });
+            self.pending.push_back(PendingProposal { index, term, origin, bytes, copied_bytes });
         }
     }
 
     /// Rejects all requests in a batch that the Raft core did not accept.
     pub(super) fn refuse_batch(&mut self, reason: &Reason, ready: &mut Ready) {
-        for queued in self.batch.drain(..) {
+        for (queued, copied_bytes) in self.batch.drain(..) {
+            self.copied_bytes -= copied_bytes;
             self.pending_bytes -= queued.encoded_bytes() as u64;
             ready.refuse(queued.origin, Outcome::NotApplied, reason.clone());
         }
@@ -141,6 +159,7 @@ impl Proposals {
         let Some(waiting) = self.pending.pop_front_if(|pending| pending.index <= index) else {
             return;
         };
+        self.copied_bytes -= waiting.copied_bytes;
         self.pending_bytes -= waiting.bytes;
         if waiting.origin.connection == Origin::NOBODY.connection {
             return;
@@ -159,6 +178,7 @@ impl Proposals {
     /// because their entries may still be committed.
     pub(super) fn fail_pending_requests(&mut self, ready: &mut Ready) {
         for pending in self.pending.drain(..) {
+            self.copied_bytes -= pending.copied_bytes;
             self.pending_bytes -= pending.bytes;
             ready.refuse(pending.origin, Outcome::Unknown, Reason::LeaderLost);
         }

@@ -117,7 +117,8 @@ impl Replica {
     pub(super) fn admit_entries(&mut self, now: Time, from: NodeId, received: &Chunk) -> bool {
         let bytes = byte_count(&received.bytes);
         let free = self.space.own_free;
-        let has_space = self.space.has_space_for_entries(bytes);
+        let has_space =
+            self.space.has_space_for_entries(bytes) && !self.awaits_file_space(received);
         if !has_space {
             self.note_refusal(now, RefusedItem::Entries { from, bytes, free });
         }

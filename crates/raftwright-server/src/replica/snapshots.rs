@@ -151,7 +151,7 @@ pub(super) struct ReplicaSnapshots {
     /// Whether the disk was [short of space](Replica::is_short_of_space) at the last step.
     was_short_of_space: bool,
     /// Last entry of the snapshot that is being written.
-    writing: Option<LogId>,
+    pub(super) writing: Option<LogId>,
     /// Commit index at startup. Log growth triggers no snapshot before this index is applied,
     /// because the snapshot would slow down the replay and free little of the log.
     replay_end: Index,

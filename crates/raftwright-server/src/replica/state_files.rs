@@ -69,6 +69,8 @@ pub(super) struct FileScheduler {
     random: Random,
     /// Earliest time for the next step of background work. `None` while a step is running.
     work_at: Option<Time>,
+    /// Whether the last step of background work has failed.
+    has_work_failed: bool,
     /// Earliest time for the next step of the scrub. `None` while a step is running.
     scrub_at: Option<Time>,
     /// Number of scrub steps that may still follow the shortest pause.
@@ -93,6 +95,7 @@ impl FileScheduler {
             // The Raft core uses `seed` itself.
             random: Random::new(!seed),
             work_at: Some(now),
+            has_work_failed: false,
             scrub_at: Some(now + SCRUB_PAUSE_MIN_MS),
             first_scrub_steps: FIRST_SCRUB_STEPS,
             last_step: Time(0),
@@ -159,6 +162,19 @@ impl Replica {
     /// work.
     pub(super) const fn bytes_reserved_for_files(&self) -> u64 {
         reserve_with_spares(self.machine.file_needs.reserved_bytes, self.limits.reserved_log_bytes)
+    }
+
+    /// Returns the disk space, in bytes, that background work and the next checkpoint are about to
+    /// free. Returns `None` while either of them has failed and waits for a retry.
+    pub(super) fn reclaimable_bytes(&self) -> Option<u64> {
+        let FileScheduler { has_work_failed, work_at, last_step, .. } = self.file_scheduler;
+        let awaits_retry = |at: Option<Time>| at.is_some_and(|at| at > last_step);
+        if has_work_failed && awaits_retry(work_at) || awaits_retry(self.snapshots.file_due_at()) {
+            return None;
+        }
+        let needs = &self.machine.file_needs;
+        let compacts_log = needs.wants_checkpoint || self.snapshots.writing.is_some();
+        Some(needs.reclaimable_bytes + if compacts_log { self.snapshots.log_bytes } else { 0 })
     }
 
     /// Returns `true` if the state machine wants a checkpoint, and neither the rate limit nor the
@@ -245,6 +261,7 @@ impl Replica {
     /// Handles a finished step of background work, and schedules the next.
     pub fn handle_files_maintained(&mut self, now: Time, has_failed: bool) {
         self.begin_call(now);
+        self.file_scheduler.has_work_failed = has_failed;
         self.file_scheduler.work_at = Some(if has_failed { now + RETRY_MS } else { now });
         self.file_scheduler.needs_refresh = true;
     }

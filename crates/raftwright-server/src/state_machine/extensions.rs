@@ -245,6 +245,7 @@ pub struct Extensions<M: StateMachine> {
     pub(super) file_stats: fn(&M) -> FileStats,
     pub(super) prefetch: fn(&M, &Bytes),
     pub(super) adds_data: fn(&M::Command) -> bool,
+    pub(super) copied_bytes: fn(&M, &Bytes) -> u64,
 }
 
 type Checkpoint<M> = fn(&mut M) -> io::Result<Box<dyn Snapshot>>;
@@ -287,6 +288,7 @@ impl<M: StateMachine> Extensions<M> {
         file_stats: |_| FileStats::default(),
         prefetch: |_, _| {},
         adds_data: |_| true,
+        copied_bytes: |_, _| 0,
         checks_checkpoints: false,
     };
 
@@ -374,6 +376,7 @@ impl<M: StateMachine> Extensions<M> {
             file_stats: M::file_stats,
             prefetch: M::prefetch,
             adds_data: M::adds_data,
+            copied_bytes: M::copied_bytes,
             checks_checkpoints: M::CHECKS_CHECKPOINTS,
             ..self
         }

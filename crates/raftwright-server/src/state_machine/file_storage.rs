@@ -94,6 +94,13 @@ pub trait FileStorage: StateMachine {
     /// Returns `true` if the command may add data. Such a command must leave
     /// [`FileNeeds::reserved_bytes`] of disk space free.
     fn adds_data(command: &Self::Command) -> bool;
+
+    /// Returns how many bytes of existing data the encoded command may write again. The leader
+    /// requires disk space for them, in addition to the size of the command. Must be fast.
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        let _ = command;
+        0
+    }
 }
 
 /// What a [`FileStorage`] state machine currently needs from its server.
@@ -108,6 +115,12 @@ pub struct FileNeeds {
     /// Disk space to keep free, in bytes. Checkpoints and background work need this space to write
     /// new files before old files can be deleted.
     pub reserved_bytes: u64,
+    /// Disk space that this member is about to free without any further command, in bytes. A
+    /// command that lacks only this space waits for it.
+    pub reclaimable_bytes: u64,
+    /// Disk space that the [leader's own commands](super::Maintenance::leader_proposal) will free
+    /// in addition, in bytes.
+    pub expendable_bytes: u64,
     /// Background work that is ready to run, if any.
     pub work: Option<Arc<dyn FileWork>>,
 }

@@ -126,6 +126,10 @@ pub trait DynStateMachine: Send {
     /// Returns `true` if the command may add data.
     fn adds_data(&self, command: &Bytes) -> bool;
 
+    /// Returns how many bytes of existing data the command may write again. Returns 0 while the
+    /// state is being modified, when [`Self::admits`] rejects the command anyway.
+    fn copied_bytes(&self, command: &Bytes) -> u64;
+
     /// Replaces the state with that of a snapshot. `files` contains the files that the snapshot
     /// lists.
     ///
@@ -498,6 +502,10 @@ impl<M: StateMachine> DynStateMachine for Hosted<M> {
     fn adds_data(&self, command: &Bytes) -> bool {
         let Ok(command) = M::Command::decode(command) else { return true };
         (M::EXTENSIONS.adds_data)(&command)
+    }
+
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        self.state.try_read().map_or(0, |state| (M::EXTENSIONS.copied_bytes)(&state, command))
     }
 
     fn restore(&mut self, from: &mut dyn Read, files: Vec<ListedFile>) -> io::Result<()> {

@@ -458,6 +458,10 @@ impl FileStorage for ObservedStore {
         <Store as FileStorage>::adds_data(command)
     }
 
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        lock(&self.state).store.copied_bytes(command)
+    }
+
     fn open_checkpoint(
         &self,
         from: &mut dyn Read,

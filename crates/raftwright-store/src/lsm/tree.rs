@@ -440,6 +440,14 @@ impl FileWork for LsmTree {
 }
 
 impl FileStatus {
+    /// Returns the disk space that background work and checkpoints will free once a flush has
+    /// reported that only `needed_bytes` are live.
+    pub(crate) fn reclaimable_bytes(&self, needed_bytes: u64) -> u64 {
+        let dead_bytes = self.record_bytes.saturating_sub(needed_bytes);
+        let excess = self.goal.map_or(0, |goal| goal.excess_bytes(dead_bytes, self.record_bytes));
+        excess + if self.has_space_to_free { self.replaced_bytes } else { 0 }
+    }
+
     /// Returns `true` if no value-log GC is under way, but one would be due if a flush reported
     /// that only `needed_bytes` are live.
     pub(crate) fn would_need_gc(&self, needed_bytes: u64) -> bool {

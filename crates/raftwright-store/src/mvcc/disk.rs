@@ -5,8 +5,9 @@
 //!
 //! 1. Keys and history take half of the space, so the leader compacts the oldest history.
 //! 2. The free space approaches the reserve, so the LSM tree tolerates less and less garbage.
-//! 3. Only the reserve is left, so the leader rejects commands that add data. The reserve is enough
-//!    to delete keys and to reclaim their space, after which writes resume.
+//! 3. Only the reserve is left. Commands that add data wait while space is being reclaimed, and are
+//!    rejected otherwise. The reserve is enough to delete keys and to reclaim their space, after
+//!    which writes resume.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,9 +18,10 @@ use raftwright_server::{FileNeeds, FileStats, FileWork, NotAdmitted};
 use super::MvccMap;
 use super::cost::txn_in;
 use super::flusher::Flusher;
+use super::layers::NEWEST;
 use crate::command::parse_single_put;
-use crate::lsm::FileStatus;
-use crate::{Keys, Op, Txn};
+use crate::lsm::{FileStatus, ReadMode};
+use crate::{CHANGE_BYTES_MAX, Keys, Op, Txn};
 
 /// A tombstone stores its key in the value log and in the index, whose inner pages repeat a very
 /// long key twice more.
@@ -47,6 +49,24 @@ impl MvccMap {
         // The margin is for the last admitted writes, which use up space and add keys.
         let for_deletion = limit.min(deletion_bytes + deletion_bytes / 16);
         flusher.waiting_bytes() + work_bytes + for_deletion
+    }
+
+    /// Returns the size of the values that a command keeps while it changes their keys' leases.
+    /// Each of them is written again as a part of the new record.
+    pub(crate) fn copied_bytes(&self, command: &Bytes) -> u64 {
+        let Some(txn) = txn_in(command) else { return 0 };
+        let bytes_max = self.bytes.min(CHANGE_BYTES_MAX as u64);
+        let mut bytes = 0;
+        visit_ops(&txn, &mut |op| {
+            if let Op::Update { key, value: None, .. } = op {
+                bytes += match self.layers.get(key, NEWEST, ReadMode::Fast) {
+                    Ok(version) => version.map_or(0, |version| version.size()),
+                    // The size is not in memory, so assume the worst.
+                    Err(_) => bytes_max,
+                };
+            }
+        });
+        bytes.min(bytes_max)
     }
 
     /// Keeps tombstones out of the space that is needed to reclaim space. If they could not be
@@ -125,13 +145,22 @@ impl MvccMap {
         let has_garbage = known < self.released_through
             && self.released_through >= self.oldest
             && status.would_need_gc(self.bytes + self.history_bytes);
+        let wants_checkpoint = flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
+            || status.has_space_to_free
+            || status.has_defragmented
+            || status.defragments_through.is_some_and(is_awaited)
+            || has_garbage;
+        // Commands wait for this space, so report it only while something is being done about it.
+        let is_reclaiming = wants_checkpoint
+            || status.has_work
+            || flusher.is_flushing()
+            || self.released_through < self.oldest;
+        let reclaimable_bytes = status.reclaimable_bytes(self.bytes + self.history_bytes);
         FileNeeds {
-            wants_checkpoint: flusher.bytes_since_checkpoint >= flusher.memtable_bytes()
-                || status.has_space_to_free
-                || status.has_defragmented
-                || status.defragments_through.is_some_and(is_awaited)
-                || has_garbage,
+            wants_checkpoint,
             reserved_bytes: self.reserved_bytes(),
+            reclaimable_bytes: if is_reclaiming { reclaimable_bytes } else { 0 },
+            expendable_bytes: self.history_bytes.saturating_sub(self.history_room_on_disk()),
             work: status.has_work.then(|| Arc::clone(&flusher.tree) as Arc<dyn FileWork>),
         }
     }

@@ -117,6 +117,10 @@ impl Flusher {
         self.tree.storage.fitted_options().memtable_bytes
     }
 
+    pub(super) const fn is_flushing(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
     /// Returns the memory used by the changes that have not been written to a file yet, in bytes.
     pub(super) fn waiting_bytes(&self) -> u64 {
         let queued = self.queued.iter().filter(|flush| flush.result.get().is_none());

@@ -331,7 +331,12 @@ impl FileStorage for InFiles {
     }
 
     fn file_needs(&self) -> FileNeeds {
-        FileNeeds { reserved_bytes: self.0 * MIB, wants_checkpoint: self.2, work: None }
+        FileNeeds {
+            reserved_bytes: self.0 * MIB,
+            reclaimable_bytes: if self.0 == "copy".len() as u64 { 4 * MIB } else { 0 },
+            wants_checkpoint: self.2,
+            ..FileNeeds::default()
+        }
     }
 
     fn file_stats(&self) -> FileStats {
@@ -346,8 +351,12 @@ impl FileStorage for InFiles {
         self.1.lock().unwrap().push(command.clone());
     }
 
-    fn adds_data(_: &Bytes) -> bool {
-        false
+    fn adds_data(command: &Bytes) -> bool {
+        command == "copy"
+    }
+
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        if command == "copy" { 10 * MIB } else { 0 }
     }
 }
 
@@ -401,6 +410,49 @@ impl FileLeader {
         self.fixture.step(vec![written]);
         self.fixture.compaction().expect("a compaction of the log")
     }
+}
+
+#[test]
+fn a_write_waits_for_pending_writes_and_for_reclaimed_space_before_it_is_rejected() {
+    let FileLeader { mut fixture, session, .. } = FileLeader::new();
+    let mut sequence = 0;
+    let mut copy = |fixture: &mut Fixture, free: u64| {
+        fixture.step(vec![call(move |replica, now| replica.set_log_space(now, free * MIB, 0))]);
+        sequence += 1;
+        let origin = fixture.ask(write(session, sequence, b"copy"));
+        fixture.answer(origin).map(|_| fixture.refusal(origin).reason)
+    };
+    assert_eq!([copy(&mut fixture, 30), copy(&mut fixture, 30)], [None, None]);
+    assert!(matches!(copy(&mut fixture, 30), Some(Reason::Busy { .. })));
+    fixture.persisted();
+    fixture.matched(N2, fixture.replica.raft().last_log_id().index.0);
+
+    // The write needs 3 MiB for the log and 10 MiB for the files. The reserve is 6.5 MiB, and 4 MiB
+    // are being reclaimed.
+    assert_eq!(copy(&mut fixture, 15), Some(Reason::DiskFull));
+    for free in [16, 23] {
+        assert!(matches!(copy(&mut fixture, free), Some(Reason::Busy { .. })));
+    }
+    fixture.step(vec![call(|replica, now| replica.handle_files_maintained(now, true))]);
+    assert_eq!(copy(&mut fixture, 19), Some(Reason::DiskFull));
+    assert_eq!(copy(&mut fixture, 20), None);
+}
+
+#[test]
+fn a_follower_drops_entries_that_add_data_only_while_it_reclaims_the_space_for_them() {
+    let machine =
+        Machine::new(Box::new(Hosted::new(InFiles::default)), Index(0), initial_members());
+    let mut fixture = Fixture::of(machine, Limits::default());
+    fixture.step(vec![call(|replica, now| replica.set_log_space(now, 3 * MIB, 0))]);
+    let mut accepts = |command: &[u8]| {
+        let last = fixture.replica.raft().last_log_id();
+        let payload = [&[0; 40][..], command].concat();
+        fixture.follow(last, &[(Kind::COMMAND, &payload)], last.index.0 + 1);
+        fixture.persisted();
+        fixture.replica.raft().last_log_id() != last
+    };
+    assert!(accepts(b"copy") && !accepts(b"copy"));
+    assert!(accepts(b"a deletion") && accepts(b"copy"));
 }
 
 #[test]
