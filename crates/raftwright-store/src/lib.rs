@@ -84,7 +84,7 @@ pub use command::outline::{outline, verb_and_key};
 pub use command::refusal::Refusal;
 pub use command::txn::{
     CHANGE_BYTES_MAX, COMMAND_OPS_MAX, KEY_BYTES_MAX, Keys, LARGE_OPS_MAX, NESTED_OPS_MAX,
-    NESTING_MAX, OPS_MAX, Only, Op, Range, Txn,
+    NESTING_MAX, OPS_MAX, Only, Op, Range, SMALL_READS_BYTES_MAX, Txn,
 };
 pub use command::{
     COMMANDS_VERSION, Command, LEASE_FORMAT, MESSAGE_FORMAT, RENEWED_MAX, TXN_FORMAT, message,
@@ -635,6 +635,10 @@ impl FileStorage for Store {
 
     fn adds_data(command: &Bytes) -> bool {
         Command::decode(command).is_ok_and(|command| adds_data(&command))
+    }
+
+    fn copied_bytes(&self, command: &Bytes) -> u64 {
+        self.map.copied_bytes(command)
     }
 }
 
