@@ -268,7 +268,10 @@ async fn a_transaction_returns_large_values_as_it_saw_them() {
     let responses = server.txn(changes.into_iter().chain((0..30).map(get))).await;
 
     let seen = responses.into_iter().filter_map(|response| match response {
-        Response::ResponseRange(range) => Some(range.kvs.first().map(|kv| kv.value.clone())),
+        Response::ResponseRange(range) => {
+            assert!(!range.more, "the read of a single key is complete");
+            Some(range.kvs.first().map(|kv| kv.value.clone()))
+        }
         _ => None,
     });
     let first = [Some(0), Some(0), Some(1), None, None];

@@ -103,6 +103,8 @@ async fn answer_within_limits(
         Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
         None => answer.await?,
     };
+    // Release the request's memory. Otherwise the responses of a connection could wait for each other.
+    drop(reader);
 
     let is_framed = call.row().shape == Shape::Pieces;
     if !is_framed && message.len() > i32::MAX as usize {

@@ -291,7 +291,7 @@ pub(super) async fn answer(
     let mut reader = BodyReader::new(&etcd, body);
     let limits = etcd.options.limits;
     let json = read_body(&head.headers, &mut reader, limits.json_bytes()).await?;
-    let _converted = etcd.charge(VALUE_BYTES * limits.check_json(&json)?)?;
+    let converted = etcd.charge(VALUE_BYTES * limits.check_json(&json)?)?;
     etcd.throttle(BYTE_WORK * json.len()).await;
 
     let bytes = json.len();
@@ -308,6 +308,8 @@ pub(super) async fn answer(
         Method::Observe => observe(Arc::clone(&etcd), from_json(&json, request, limits)?)?.boxed(),
         _ => {
             let message = etcd.call(method, from_json(&json, request, limits)?, recording).await?;
+            // The response may have to wait for the memory that the requests hold.
+            drop((reader, json, converted));
             let list = match method {
                 Method::Range => Some("kvs"),
                 Method::DeleteRange => Some("prev_kvs"),

@@ -1,7 +1,9 @@
 //! Reads request bodies and splits them into gRPC messages. All bytes that are read are charged to
 //! the connection's memory budget.
 
+use std::error::Error;
 use std::io::Read;
+use std::iter::successors;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -75,11 +77,12 @@ impl BodyReader {
             // waiting.
             self.rest = Bytes::new();
             let Some(next) = self.body.next().await else { return Ok(false) };
-            self.rest =
-                next.map_err(|error| match error.into_inner().downcast::<OverBudget>() {
-                    Ok(over) => Status::from(*over),
-                    Err(_) => Status::incomplete(),
-                })?;
+            self.rest = next.map_err(|error| {
+                // Each layer of the body wraps the error once more.
+                let mut causes = successors(error.source(), |&cause| cause.source());
+                let over = causes.find_map(|cause| cause.downcast_ref::<OverBudget>());
+                over.map_or_else(Status::incomplete, |over| Status::from(*over))
+            })?;
         }
         Ok(true)
     }

@@ -74,7 +74,8 @@ impl KvService<'_> {
     ) -> Result<TxnOutcome, Status> {
         // These records are not charged, so the response must not keep them while it waits.
         visit_results(outcome.results.0.as_mut_slice(), &mut |found| {
-            (found.records, found.more) = (Vec::new(), true);
+            found.more |= !found.records.is_empty();
+            found.records = Vec::new();
         });
         let steps = steps_of(operations, &outcome)?;
         let done = outcome.results.0.as_slice();
