@@ -41,6 +41,10 @@ const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
 /// arrival order.
 const GRACE_PER_PERMIT: Duration = Duration::from_millis(1);
 
+/// The shortest grace period. With a small pool, clients that connect together would otherwise
+/// displace each other before their first requests arrive.
+const GRACE_MIN: Duration = Duration::from_millis(128);
+
 /// An IP address gets another client permit only if it holds fewer than `MACHINE_SHARE * free`
 /// permits, where `free` is the number of free permits. This keeps one machine from taking them
 /// all.
@@ -171,7 +175,7 @@ impl Budget {
         // Reuse one future across timeouts, to keep its place in the queue. The semaphore is never
         // closed.
         let mut permit = Box::pin(Arc::clone(&self.unauthenticated_permits).acquire_owned());
-        let grace = GRACE_PER_PERMIT * self.unauthenticated_max as u32;
+        let grace = GRACE_MIN.max(GRACE_PER_PERMIT * self.unauthenticated_max as u32);
         loop {
             let retry_at = lock(&self.connections).displace_oldest(Instant::now(), grace);
             if let Ok(permit) = timeout_at(retry_at, &mut permit).await {
