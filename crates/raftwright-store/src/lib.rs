@@ -729,6 +729,6 @@ impl Maintenance for Store {
     }
 
     fn is_keep_alive(command: &Bytes) -> bool {
-        Command::is_renewal(command)
+        Command::is_keep_alive(command)
     }
 }

@@ -132,9 +132,10 @@ impl Command {
         }
     }
 
-    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`]. Does not decode the whole command.
-    pub(crate) fn is_renewal(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[LEASE_FORMAT, 1])
+    /// Returns `true` if `bytes` encodes [`Self::RenewLeases`] or a standby's [`Step::Seen`]. Does
+    /// not decode the whole command.
+    pub(crate) fn is_keep_alive(bytes: &[u8]) -> bool {
+        matches!(bytes, [LEASE_FORMAT | STANDBY_FORMAT, 1, ..])
     }
 
     /// Decodes a command that [`encode_numbers`] has encoded.
