@@ -219,6 +219,15 @@ fn odd_names_and_old_formats_do_not_prevent_a_restore() {
 }
 
 #[test]
+fn the_error_page_of_a_proxy_is_not_an_empty_target() {
+    let mut backed = Backed::new("");
+    backed.s3.set_faults(|_| Some(Fault::Error(200, "Maintenance")));
+    let command = backed.s3.connect(backed.cluster.servers[0].command());
+    let server = backed.cluster.servers[0].start_as(command, &backed.cluster.test_dir);
+    server.wait_err("is not a listing of an S3 bucket");
+}
+
+#[test]
 fn a_listing_that_stalls_is_reported_as_a_failure() {
     let mut backed = Backed::running("");
     backed.cluster.kill_all();

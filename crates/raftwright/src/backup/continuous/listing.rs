@@ -1,21 +1,23 @@
 //! Lists a directory or an S3 prefix, whatever names it contains.
 //!
 //! The listings of `object_store` fail as a whole on a single name that is not one of its paths,
-//! such as `a//b` or a name that is not UTF-8. Such a stray file must not prevent a restore.
+//! such as `a//b` or a name that is not UTF-8. Such a stray file must not prevent a restore. They also
+//! take any XML or HTML document for an empty listing, such as the error page of a proxy.
 
 use std::io::ErrorKind::{NotADirectory, NotFound};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use object_store::aws::AmazonS3;
-use object_store::list::{PaginatedListOptions, PaginatedListStore};
-use object_store::path::Error::{BadSegment, EmptySegment};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
+};
 
-use super::fault::Fault;
 use super::objects::Pulse;
 
-/// The largest page that S3 returns.
-const PAGE_KEYS: usize = 1000;
+/// Stands for a part of a name that `object_store` would reject.
+const INVALID_PART: &str = "(invalid)";
 
 /// What a listing returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,50 +27,70 @@ pub(super) enum Wanted {
     Folders,
 }
 
-/// Lists the names that sort after `after`, relative to `folder`.
-pub(super) async fn list_bucket(
-    s3: &AmazonS3,
-    folder: &str,
-    after: &str,
-    wanted: Wanted,
-    pulse: &Pulse,
-) -> Result<Vec<String>, Fault> {
-    let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-    let mut options = PaginatedListOptions {
-        offset: (!after.is_empty()).then(|| format!("{prefix}{after}")),
-        delimiter: (wanted == Wanted::Folders).then(|| "/".into()),
-        ..PaginatedListOptions::default()
-    };
-    let (mut keys, mut page_keys) = (Vec::new(), PAGE_KEYS);
-    loop {
-        options.max_keys = Some(page_keys);
-        let page = s3.list_paginated(Some(&prefix), options.clone()).await;
-        pulse.beat();
-        match page {
-            Ok(page) => {
-                let objects = page.result.objects.into_iter().map(|object| object.location);
-                keys.extend(objects.filter(|_| wanted == Wanted::Objects).map(String::from));
-                keys.extend(page.result.common_prefixes.into_iter().map(String::from));
-                options.page_token = page.page_token;
-                if options.page_token.is_none() {
-                    break;
-                }
-                page_keys = PAGE_KEYS.min(2 * page_keys);
-            }
-            // Shrink the page until it consists of the invalid name, and then continue after it.
-            Err(object_store::Error::InvalidPath { .. }) if page_keys > 1 => page_keys /= 2,
-            Err(object_store::Error::InvalidPath {
-                source: EmptySegment { path } | BadSegment { path, .. },
-            }) if options.offset.as_ref().is_none_or(|offset| *offset < path) => {
-                let is_folder = wanted == Wanted::Folders && path.ends_with('/');
-                let last = if is_folder { format!("{path}{}", char::MAX) } else { path.clone() };
-                (options.offset, options.page_token) = (Some(last), None);
-                keys.push(path);
-            }
-            Err(error) => return Err(error.into()),
-        }
+/// Creates HTTP clients that check S3's listings before `object_store` parses them.
+#[derive(Debug)]
+pub(super) struct CheckListings;
+
+#[derive(Debug)]
+struct CheckingClient(HttpClient);
+
+impl HttpConnector for CheckListings {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(CheckingClient(ReqwestConnector::default().connect(options)?)))
     }
-    Ok(keys.iter().filter_map(|key| key.strip_prefix(&prefix)).map(str::to_owned).collect())
+}
+
+#[async_trait::async_trait]
+impl HttpService for CheckingClient {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|it| it.contains("list-type=2"));
+        let response = self.0.execute(request).await?;
+        if !is_listing || !response.status().is_success() {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let body = body.bytes().await?;
+        let xml = String::from_utf8_lossy(&body);
+        let is_cut_off =
+            xml.contains("<IsTruncated>true<") && !xml.contains("<NextContinuationToken>");
+        if !xml.contains("<ListBucketResult") || is_cut_off {
+            let why = io::Error::other("the response is not a listing of an S3 bucket");
+            return Err(HttpError::new(HttpErrorKind::Decode, why));
+        }
+        Ok(HttpResponse::from_parts(head, with_valid_names(&xml).into()))
+    }
+}
+
+/// Replaces the invalid parts of the names in an S3 listing.
+fn with_valid_names(xml: &str) -> String {
+    let mut result = String::with_capacity(xml.len());
+    // Each piece is a tag and the text after it.
+    for piece in xml.split_inclusive('<') {
+        let tagged = piece.strip_suffix('<').and_then(|piece| piece.split_once('>'));
+        let Some((tag @ ("Key" | "Prefix"), name)) = tagged.filter(|it| !it.1.is_empty()) else {
+            result.push_str(piece);
+            continue;
+        };
+        let (name, slash) = name.strip_suffix('/').map_or((name, ""), |name| (name, "/"));
+        let parts = name.split('/').map(|part| if is_valid(part) { part } else { INVALID_PART });
+        result.extend([tag, ">", &Vec::from_iter(parts).join("/"), slash, "<"]);
+    }
+    result
+}
+
+/// Returns `true` if `object_store` accepts this part of a name, which is escaped for XML.
+fn is_valid(part: &str) -> bool {
+    let is_control = |reference: &str| {
+        let number = reference.split(';').next().unwrap_or_default();
+        let code = match number.strip_prefix('x') {
+            Some(digits) => u32::from_str_radix(digits, 16),
+            None => number.parse(),
+        };
+        !code.is_ok_and(|code| char::from_u32(code).is_some_and(|it| !it.is_ascii_control()))
+    };
+    !matches!(part.trim(), "" | "." | "..")
+        && !part.contains(|it: char| it.is_ascii_control())
+        && !part.split("&#").skip(1).any(is_control)
 }
 
 /// Lists the names in `dir` that sort after `after`. A directory that does not exist is empty.
@@ -78,7 +100,9 @@ pub(super) fn list_directory(
     wanted: Wanted,
     pulse: &Pulse,
 ) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(dir) {
+    // With a trailing slash, a link would not look like one.
+    let dir = PathBuf::from_iter(dir);
+    let entries = match fs::read_dir(&dir) {
         // A link that leads nowhere probably points to a volume that is not mounted.
         Err(error) if dir.ancestors().any(|it| it.is_symlink() && !it.exists()) => {
             return Err(io::Error::other(format!("cannot follow a symbolic link: {error}")));
@@ -131,6 +155,13 @@ mod tests {
         let link = temp.path().join("link");
         assert!(list(&link.join("below")).unwrap().is_empty());
         std::os::unix::fs::symlink("nowhere", &link).unwrap();
-        assert!(list(&link.join("below")).is_err());
+        assert!(list(&link.join("below")).is_err() && list(&link.join("")).is_err());
+    }
+
+    #[test]
+    fn only_the_invalid_parts_of_names_are_replaced() {
+        let xml = "<Prefix></Prefix><Key>it&#39;s//a&#x9;/../b</Key><Prefix>a//</Prefix><S>//</S>";
+        let expected = "<Prefix></Prefix><Key>it&#39;s/?/?/?/b</Key><Prefix>a/?/</Prefix><S>//</S>";
+        assert_eq!(with_valid_names(xml), expected.replace('?', INVALID_PART));
     }
 }

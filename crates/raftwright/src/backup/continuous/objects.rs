@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use super::credentials::{CredentialsFile, variable};
 use super::downloads::Downloads;
 use super::fault::{Cause, Fault};
-use super::listing::{Wanted, list_bucket, list_directory};
+use super::listing::{CheckListings, Wanted, list_directory};
 use super::packing::{OBJECT_BYTES_MAX, pack, too_large, unpack};
 use super::{BackupTarget, Location};
 use crate::observe::{Observed, add, count};
@@ -58,8 +58,6 @@ const DELETE_BATCH: usize = 250;
 pub(crate) struct Objects {
     target: Arc<BackupTarget>,
     store: Arc<dyn ObjectStore>,
-    /// The same as `store`, if the target is a bucket.
-    s3: Option<AmazonS3>,
     /// The path of the target in `store`.
     prefix: Path,
     runtime: Handle,
@@ -105,6 +103,7 @@ pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_retry(retry)
+        .with_http_connector(CheckListings)
         // The client's default of 30 s would end slow requests that are making progress.
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h");
 
@@ -130,11 +129,8 @@ pub(super) fn connect_to_s3(bucket: &str) -> object_store::Result<AmazonS3> {
 
 impl Objects {
     pub(crate) fn open(target: &BackupTarget, runtime: &Handle) -> io::Result<Self> {
-        let mut s3 = None;
         let (store, prefix): (Arc<dyn ObjectStore>, _) = match &target.location {
-            Location::S3 { bucket, prefix } => {
-                (Arc::new(s3.insert(connect_to_s3(bucket)?).clone()), prefix.clone())
-            }
+            Location::S3 { bucket, prefix } => (Arc::new(connect_to_s3(bucket)?), prefix.clone()),
             // The directory need not exist yet.
             Location::Directory(dir) => {
                 let path =
@@ -145,7 +141,6 @@ impl Objects {
         Ok(Self {
             target: Arc::new(target.clone()),
             store,
-            s3,
             prefix,
             runtime: runtime.clone(),
             counts: Arc::default(),
@@ -376,8 +371,22 @@ impl Objects {
                     let list = move || list_directory(&dir, &after, wanted, &pulse);
                     return Ok(spawn_blocking(list).await??);
                 }
-                let s3 = objects.s3.as_ref().expect("the target is a bucket");
-                list_bucket(s3, objects.path_of(&folder).as_ref(), &after, wanted, &pulse).await
+                let folder = objects.path_of(&folder);
+                if wanted == Wanted::Folders {
+                    let listed = objects.store.list_with_delimiter(Some(&folder)).await?;
+                    let folders = listed.common_prefixes.iter().filter_map(Path::filename);
+                    return Ok(folders.map(str::to_owned).collect());
+                }
+                let mut listing = match &*after {
+                    "" => objects.store.list(Some(&folder)),
+                    _ => objects.store.list_with_offset(Some(&folder), &folder.clone().join(after)),
+                };
+                let (start, mut names) = (format!("{folder}/"), Vec::new());
+                while let Some(object) = listing.next().await {
+                    pulse.beat();
+                    names.extend(object?.location.as_ref().strip_prefix(&start).map(str::to_owned));
+                }
+                Ok(names)
             }
         };
         self.call(STALL_TIMEOUT, list).await.map_err(|fault| self.failure(&fault))
