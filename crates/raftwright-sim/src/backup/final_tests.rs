@@ -109,7 +109,11 @@ impl Cluster {
     fn await_healed_backup(&mut self) {
         let limit = HEALING_TIMEOUTS * self.world.settings.t;
         let (store, sizes) = (Rc::clone(&self.backup().store), self.backup().sizes.clone());
-        let quiet_ms = sizes.checkpoint_ms + 2 * sizes.audit_ms + sizes.interval_ms;
+        let mut quiet_ms = sizes.checkpoint_ms + 2 * sizes.audit_ms + sizes.interval_ms;
+        if store.borrow().forbids_deletions {
+            // Each of the two copies is uploaded again as often as every fourth checkpoint interval.
+            quiet_ms = sizes.checkpoint_ms;
+        }
         let mut last_upload = (0, Time(0));
         self.expect_within(limit, "backup rests", |cluster| {
             // A configuration that was proposed during the faults may be committed only now.
