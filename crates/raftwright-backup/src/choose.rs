@@ -142,9 +142,11 @@ impl BackupSummary {
     /// also what a drill looks like, and the cluster of `old` may merely be idle.
     fn takes_place_of(&self, old: &Self) -> bool {
         // The members are unknown if `old` has another key, which is the case after a key change.
-        old.members.is_empty()
-            || self.cluster == old.cluster
-            || self.members.iter().any(|member| old.members.contains(member))
+        old.members.is_empty() || self.cluster == old.cluster || self.has_had_member_of(old)
+    }
+
+    pub(crate) fn has_had_member_of(&self, old: &Self) -> bool {
+        self.first_members.iter().chain(&self.members).any(|member| old.members.contains(member))
     }
 
     fn starts_after(&self, until: Until) -> bool {

@@ -126,7 +126,7 @@ fn successor<'a>(all: &'a [BackupSummary], old: &BackupSummary) -> Option<&'a Ba
     let end_ms = old.ranges.last()?.end().date_ms;
     all.iter().find(|new| {
         new.replaces_backup(&old.id)
-            && new.members.iter().any(|member| old.members.contains(member))
+            && new.has_had_member_of(old)
             && new.ranges.first().is_some_and(|range| end_ms < range.start().date_ms)
     })
 }
@@ -255,6 +255,9 @@ mod tests {
             let all = [old, vec![new.clone()]].concat();
             assert_eq!([plan(&all, "restore", ""), plan(&all, "restore", "a")], ["b", "b"]);
         }
+        let first_members = vec!["x".into()];
+        let moved = BackupSummary { first_members, members: vec!["p".into()], ..new.clone() };
+        assert_eq!(plan(&[backup('a', "x,y", [1, 5]), moved], "restore", ""), "wait");
         let still_in_use = backup('a', "x,y", [1, 11]);
         assert_eq!(plan(&[still_in_use, new], "restore", ""), "wait");
     }

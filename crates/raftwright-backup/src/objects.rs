@@ -104,6 +104,10 @@ pub(crate) struct Manifest {
     /// Cluster time at which the oldest chunk that this checkpoint may use was uploaded.
     #[prost(uint64, tag = "14")]
     pub(crate) base_time_ms: u64,
+    /// The `members` of the backup's first checkpoint, which show whether the cluster was restored
+    /// on the machines of its predecessor.
+    #[prost(string, repeated, tag = "15")]
+    pub(crate) first_members: Vec<String>,
 }
 
 /// A `u128` split into two halves, because protobuf has no 128-bit integer.

@@ -347,9 +347,29 @@ pub struct BackupState {
     #[prost(bool, tag = "7")]
     pub was_encrypted: bool,
     /// If this cluster was recovered from a surviving member and has not started its own backup yet,
-    /// the last index that the member had. The previous backup may have more.
-    #[prost(uint64, optional, tag = "8")]
-    pub recovered_at: Option<u64>,
+    /// the last entry that the member had. The previous backup may have more.
+    #[prost(message, optional, tag = "8")]
+    pub recovered_at: Option<LastEntry>,
+}
+
+/// The last log entry of the member from which a cluster was recovered.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct LastEntry {
+    /// Index of the entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Term of the entry.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+}
+
+impl LastEntry {
+    /// Returns `true` if a log that ends with this entry lacks the committed entry `other`. A deposed
+    /// leader's log can be long enough and still lack it.
+    #[must_use]
+    pub const fn lacks(self, other: LogId) -> bool {
+        self.index < other.index.0 || self.term < other.term.0
+    }
 }
 
 impl BackupState {

@@ -35,6 +35,8 @@ struct Schedule {
     repaired_objects: u64,
     repair_at_ms: u64,
     repair_pause_ms: u64,
+    /// When an audit last found that all objects of the backup were gone.
+    vanished_at_ms: Option<u64>,
 }
 
 /// What an audit remembers about the two newest checkpoints.
@@ -98,13 +100,16 @@ impl<M: Member> Upload<'_, M> {
                 Ok(inventory) => inventory,
                 Err(foreign) => return Ok(Err(foreign)),
             };
+            if inventory.is_emptied() {
+                schedule.vanished_at_ms = Some(self.member.now_ms());
+            }
             self.verify_checkpoints(&inventory).await?;
             if schedule.scrub_at_ms <= self.member.now_ms() {
                 self.scrub(&inventory, &mut schedule.scrub_position).await?;
                 schedule.scrub_at_ms = self.member.now_ms() + self.settings.audit_ms;
             }
             let warning = self.describe_foreign_objects(&inventory).await?;
-            let warning = warning.or_else(|| self.describe_repeated_repairs(schedule));
+            let warning = warning.or_else(|| self.describe_past_repairs(schedule));
             let intact = self.report_audit(&inventory, warning);
 
             // Delete first, because a full target needs the space for the checkpoint. Report a
@@ -158,9 +163,17 @@ impl<M: Member> Upload<'_, M> {
         false
     }
 
-    /// Returns a warning if several repairs were needed recently. Each repair is brief, so a target
-    /// that keeps corrupting objects would otherwise look healthy most of the time.
-    fn describe_repeated_repairs(&self, schedule: &Schedule) -> Option<String> {
+    /// Returns a warning if the whole backup had to be replaced, or several repairs were needed
+    /// recently. A repair is brief, so such a target would otherwise look healthy most of the time.
+    fn describe_past_repairs(&self, schedule: &Schedule) -> Option<String> {
+        let is_recent = |at_ms| self.member.now_ms() < at_ms + self.settings.checkpoint_ms;
+        if schedule.vanished_at_ms.is_some_and(is_recent) {
+            return Some(
+                "the whole backup had disappeared from its target, and was started again without \
+                 its earlier restore points; check that the target's volume is mounted"
+                    .into(),
+            );
+        }
         let ends_ms = schedule.repair_at_ms + REPAIR_AUDITS_MAX * self.settings.audit_ms;
         let is_repeated = schedule.repair_pause_ms > self.settings.retry_ms();
         (is_repeated && self.member.now_ms() < ends_ms).then(|| {

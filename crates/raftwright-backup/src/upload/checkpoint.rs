@@ -102,11 +102,29 @@ impl<M: Member> Upload<'_, M> {
         let result = self.upload_snapshot(inventory, from).await;
         self.change_needs(|needs| (needs.snapshot_from, needs.hash_from) = (None, None));
         self.report(|progress| progress.uploading = None);
+        if matches!(result, Err(Error::Full(_))) {
+            self.remove_unfinished(inventory.next_number()?).await?;
+        }
         result?;
 
         // Entries that were uploaded in the meantime count toward the next checkpoint.
         self.log_bytes.update(|sum| sum - log_bytes);
         Ok(())
+    }
+
+    /// Deletes the chunks of a checkpoint that has not fit into the target. They would otherwise
+    /// leave no room for a later checkpoint of a smaller state, and nothing else deletes them.
+    async fn remove_unfinished(&self, number: CheckpointNumber) -> Result<(), Error> {
+        let (chunks, state) = (self.folder.chunks().await?, self.view().state);
+        if self.folder.checkpoints().await?.last() >= Some(&number) {
+            return Ok(());
+        }
+        let is_left = |id: &ChunkId| id.checkpoint == number && state.is_own(id.writer, Index(0));
+        match self.folder.remove(chunks.into_iter().filter(is_left)).await {
+            // The caller reports that the target is full.
+            Err(Error::Forbidden(_)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Uploads a snapshot that includes the index `from`, followed by its manifest.
@@ -134,7 +152,10 @@ impl<M: Member> Upload<'_, M> {
         };
         let (manifest, hash) = join(self.upload_contents(&new, reader), hash).await;
 
+        let manifest = manifest?;
+        let previous = inventory.manifests().next();
         let manifest = Manifest {
+            first_members: previous.map_or(&manifest.members, |it| &it.1.first_members).clone(),
             time_ms: view.time_ms,
             date_ms: view.date_ms,
             revision: view.revision,
@@ -142,7 +163,7 @@ impl<M: Member> Upload<'_, M> {
             writer: self.writer.get(),
             replaces: view.state.current.as_ref().and_then(|current| current.replaces),
             base_time_ms: earlier.map_or(view.time_ms, |earlier| earlier.base_time_ms),
-            ..manifest?
+            ..manifest
         };
         assert!(
             manifest.chunks().all(|chunk| new.may_use(chunk.id())),

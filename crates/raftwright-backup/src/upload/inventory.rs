@@ -90,6 +90,11 @@ impl Inventory {
         self.manifests().find(|(it, _)| it.0 == number).map(|(_, manifest)| manifest)
     }
 
+    /// Returns `true` if the backup has had checkpoints, but nothing is left of them.
+    pub(super) fn is_emptied(&self) -> bool {
+        self.highest.0 > 0 && self.chunks.is_empty() && self.manifests().next().is_none()
+    }
+
     pub(super) fn next_number(&self) -> Result<CheckpointNumber, Error> {
         let next = self.highest.0.checked_add(1).map(CheckpointNumber);
         next.ok_or_else(|| Error::Local("the backup has run out of checkpoint numbers".into()))

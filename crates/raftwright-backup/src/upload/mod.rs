@@ -49,7 +49,7 @@ use raftwright_server::replica::{BackupNeeds, BackupView};
 use self::inventory::{Catalog, Foreign};
 use crate::folder::Folder;
 use crate::names::{EntryRange, folder_name};
-use crate::{Error, Target, backup_ids, or_unusable};
+use crate::{Error, Target, backup_ids, list, or_unusable};
 
 /// The longest interval at which the uploader polls the member's state, in milliseconds.
 const POLL_MS_MAX: u64 = 250;
@@ -73,9 +73,6 @@ pub trait Member {
 
     /// Returns the fingerprint of this member's encryption key, or an empty string if it has none.
     fn key(&self) -> String;
-
-    /// Returns `true` if this member was explicitly told not to encrypt.
-    fn is_plain_text_wanted(&self) -> bool;
 
     /// Returns the intervals and sizes to use for `config`, which are normally [`Settings::new`].
     fn settings(&self, config: &BackupConfig) -> Settings;
@@ -398,20 +395,25 @@ impl<'a, M: Member> Upload<'a, M> {
     /// A cluster that was restored from an etcd snapshot, or started empty, cannot remember that its
     /// predecessor had a key.
     async fn check_plain_text(&self) -> Result<(), Error> {
-        let has_key = self.view().state.config.as_ref().is_some_and(|it| !it.key.is_empty());
-        if has_key || self.member.is_plain_text_wanted() {
+        let BackupView { state, is_plain_text_wanted, .. } = self.view();
+        if is_plain_text_wanted || state.config.as_ref().is_some_and(|it| !it.key.is_empty()) {
             return Ok(());
         }
-        for id in &backup_ids(self.folder.target).await? {
+        'backups: for id in &backup_ids(self.folder.target).await? {
             let folder = Folder { target: self.folder.target, id };
-            if let Some(newest) = folder.checkpoints().await?.pop()
-                && let Err(Error::OtherKey { .. }) = or_unusable(folder.manifest(newest).await)?
-            {
-                return Err(Error::Local(format!(
-                    "backup {id} in the same target is encrypted, so nothing is uploaded \
-                     unencrypted; start all voters with --backup-key FILE, or with --backup-key none"
-                )));
+            let numbers = folder.checkpoints().await?;
+            if numbers.is_empty() {
+                continue;
             }
+            for number in numbers.into_iter().rev() {
+                if let Ok(_) | Err(Error::TooOld(_)) = or_unusable(folder.manifest(number).await)? {
+                    continue 'backups;
+                }
+            }
+            return Err(Error::Local(format!(
+                "backup {id} in the same target is encrypted or unreadable, so nothing is uploaded \
+                 unencrypted; start all voters with --backup-key FILE, or with --backup-key none"
+            )));
         }
         Ok(())
     }
@@ -424,8 +426,11 @@ impl<'a, M: Member> Upload<'a, M> {
         let folder = Folder { target: self.folder.target, id: &folder_name(id) };
         let last = folder.list::<EntryRange>("").await?.names.pop();
         let end = last.map_or(0, |range| range.last.0);
-        if let Some(last) = last.filter(|_| state.recovered_at.is_some_and(|at| at < end)) {
-            let object = folder.name_of(&last);
+        if let Some(recovered_at) = state.recovered_at
+            && let Some(range) = list(folder.target, folder.id).await?.ranges.last()
+            && recovered_at.lacks(range.end().at)
+        {
+            let object = last.map_or(folder.id.into(), |last| folder.name_of(&last));
             return Ok((
                 None,
                 Some(Abandoned { id, object, is_from_copy: true, time_ms, repeats: 0 }),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use raftwright_core::{Index, LogId, Term, Time};
 use raftwright_log::Kind;
 use raftwright_protocol::Answer;
-use raftwright_protocol::backup::{BackupChange, BackupState};
+use raftwright_protocol::backup::{BackupChange, BackupState, LastEntry};
 use raftwright_protocol::payload::Payload;
 
 use super::proposals::{EntryHeader, QueuedRequest};
@@ -66,6 +66,8 @@ pub struct BackupView {
     pub hashed: Option<(Index, Option<u64>)>,
     /// Whether the disk is nearly full. If so, the uploader must not keep an older snapshot open.
     pub lacks_space: bool,
+    /// Whether all voters were explicitly told not to encrypt the backup.
+    pub is_plain_text_wanted: bool,
 }
 
 /// What the backup uploader asks the leader to do.
@@ -136,6 +138,7 @@ impl Replica {
             snapshot: self.snapshot_to_send(),
             hashed: self.backup.hashed,
             lacks_space: self.lacks_space_for_backup(),
+            is_plain_text_wanted: self.is_plain_text_wanted(),
         })
     }
 
@@ -277,11 +280,12 @@ impl Replica {
 }
 
 impl Machine {
-    /// Records that a new cluster is recovered from this state for lack of a newer one. Unlike after
-    /// a restore, the new cluster's backup must not replace a backup that has later entries.
-    pub fn mark_as_survivor(&mut self) {
-        let applied = self.applied().0;
-        Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(applied);
+    /// Records that a new cluster is recovered from this state, which ends with the entry `at`, for
+    /// lack of a newer one. Unlike after a restore, the new cluster's backup must not replace a backup
+    /// that has later entries.
+    pub fn mark_as_survivor(&mut self, at: LogId) {
+        let last = LastEntry { index: at.index.0, term: at.term.0 };
+        Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(last);
     }
 
     /// Updates the state of the backup for the entry `at`, which is about to be applied.

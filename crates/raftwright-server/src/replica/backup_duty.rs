@@ -189,6 +189,14 @@ impl Replica {
             && (passes(&duty.own) || duty.peers.values().any(passes))
     }
 
+    /// Returns `true` if all voters were explicitly told not to encrypt.
+    pub(super) fn is_plain_text_wanted(&self) -> bool {
+        self.membership().voters.iter().all(|id| {
+            let local = self.backup_candidate(*id).map(|candidate| &candidate.local);
+            matches!(local, Some(LocalBackup::On { is_plain_text_wanted: true, .. }))
+        })
+    }
+
     /// Returns the part of the backup's status that does not come from the uploader.
     pub(super) fn backup_status(&self) -> Option<BackupStatus> {
         let (state, duty) = (&self.machine.backup, &self.backup_duty);

@@ -14,7 +14,7 @@ use std::task::{Context, Waker};
 use raftwright_backup::{Error, Member, Progress, Settings, upload};
 use raftwright_core::{Random, Time};
 use raftwright_log::{Log, LogReader, Snapshots};
-use raftwright_protocol::backup::{BackupChange, BackupConfig, BackupState, LocalBackup};
+use raftwright_protocol::backup::{BackupChange, BackupConfig, BackupState};
 use raftwright_server::replica::{BackupNeeds, BackupView, Replica};
 
 use super::Backup;
@@ -148,10 +148,6 @@ impl Member for SimulatedMember {
 
     fn key(&self) -> String {
         self.setup.local.config().map(|config| config.key.clone()).unwrap_or_default()
-    }
-
-    fn is_plain_text_wanted(&self) -> bool {
-        matches!(self.setup.local, LocalBackup::On { is_plain_text_wanted: true, .. })
     }
 
     fn settings(&self, config: &BackupConfig) -> Settings {

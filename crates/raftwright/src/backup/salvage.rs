@@ -75,8 +75,9 @@ impl Builder {
 
         let machine = self.offline_machine(state, initial_membership(&old));
         let mut progress = |entries| (source.progress)(Progress::Applying(entries));
-        let Salvage { machine, at, missing_entries, mut warnings } =
+        let Salvage { mut machine, at, missing_entries, mut warnings } =
             apply_readable_log(log.as_ref(), &snapshots, machine, &mut progress)?;
+        machine.mark_as_survivor(at);
         let (_, membership) = machine.final_membership();
         if let Some(damage) = node_damage {
             warnings.push(format!(

@@ -115,7 +115,7 @@ impl Builder {
         };
 
         let new = NewCluster::from_members(&initial_members, at, dir);
-        machine.mark_as_survivor();
+        machine.mark_as_survivor(at);
         let mut restore = Restore::new(new, initial_members, machine);
         restore.survivor = Some(survivor);
         restore.old_dir = Some(OldDir {

@@ -272,10 +272,6 @@ impl Member for LocalMember {
         self.state.target.key.as_ref().map(BackupKey::fingerprint).unwrap_or_default()
     }
 
-    fn is_plain_text_wanted(&self) -> bool {
-        self.state.target.is_plain_text_wanted
-    }
-
     fn settings(&self, config: &BackupConfig) -> Settings {
         Settings::new(config)
     }

@@ -308,8 +308,8 @@ impl StatusReport {
         );
         if !recovery.backup.is_empty() {
             steps = format!(
-                "restore the backup if `raft backup verify '{}'` reaches a later entry than \
-                 {survivor} has. Otherwise {steps}",
+                "restore the backup if `raft backup verify '{}'` shows a later revision or time \
+                 than {survivor} has committed. Otherwise {steps}",
                 recovery.backup
             );
         }

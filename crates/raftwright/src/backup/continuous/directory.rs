@@ -115,8 +115,8 @@ impl Directory {
             let taken = self.bytes_taken(pulse)?;
             if left < needed(taken + pending) {
                 let why = format!(
-                    "the backup must leave {} MiB of its volume free{}, and takes {} MiB; move \
-                     the backup to another volume, shorten the retention, or delete old backups",
+                    "the backup must leave {} MiB of its volume free{}, and takes {} MiB; enlarge \
+                     the volume, move the backup to another, shorten the retention, or delete old backups",
                     needed(taken + pending) >> 20,
                     if is_shared { " for the data directory" } else { "" },
                     taken >> 20

@@ -52,7 +52,7 @@ const SWITCHES: [&str; 5] = ["off", "none", "no", "false", "disabled"];
 pub struct BackupTarget {
     location: Location,
     pub(crate) key: Option<BackupKey>,
-    pub(crate) is_plain_text_wanted: bool,
+    is_plain_text_wanted: bool,
     retention: Duration,
     interval: Duration,
     patience: Patience,
