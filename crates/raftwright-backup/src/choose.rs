@@ -146,7 +146,7 @@ impl BackupSummary {
     }
 
     pub(crate) fn has_had_member_of(&self, old: &Self) -> bool {
-        self.first_members.iter().chain(&self.members).any(|member| old.members.contains(member))
+        self.past_members.iter().chain(&self.members).any(|member| old.members.contains(member))
     }
 
     fn starts_after(&self, until: Until) -> bool {

@@ -11,7 +11,7 @@ use raftwright_log::{Entry, decode_entries};
 
 use crate::names::{CheckpointNumber, ChunkId, EntryRange, Name, end_of_chain};
 use crate::objects::{self, LogHeader, Manifest};
-use crate::{Error, Target};
+use crate::{Error, Target, or_unusable};
 
 /// Maximum number of concurrent downloads.
 pub(crate) const DOWNLOADS: usize = 8;
@@ -104,6 +104,23 @@ impl<T: Target> Folder<'_, T> {
     /// Returns the highest index in the names of the log objects, or 0 if there are none.
     pub(crate) async fn end(&self) -> Result<Index, Error> {
         Ok(self.list::<EntryRange>("").await?.names.last().map_or(Index(0), |range| range.last))
+    }
+
+    /// Returns `true` if the backup is empty, in an older format, or readable without a key. The
+    /// target must have been opened without a key.
+    pub(crate) async fn is_unencrypted(&self) -> Result<bool, Error> {
+        let manifests = self.checkpoints().await?;
+        let mut names = Vec::from_iter(manifests.iter().rev().map(|it| self.name_of(it)));
+        names.extend(self.chunks().await?.last().map(|id| self.name_of(id)));
+        let mut is_too_old = true;
+        for name in &names {
+            let object = self.target.read(name).await.and_then(|it| objects::open(name, &it));
+            match or_unusable(object)? {
+                Ok(_) => return Ok(true),
+                Err(fault) => is_too_old &= matches!(fault, Error::TooOld(_)),
+            }
+        }
+        Ok(is_too_old)
     }
 
     /// Downloads and decodes the manifest of a checkpoint.

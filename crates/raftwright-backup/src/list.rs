@@ -44,8 +44,8 @@ pub struct BackupSummary {
     /// ID of an [unfinished](Standing::Unfinished) backup that has later changes than this current
     /// backup, and may belong to the same cluster. Only [`list_all`](crate::list_all) sets it.
     pub possible_successor: Option<String>,
-    /// Addresses of the cluster's members at the time of the first checkpoint.
-    pub(crate) first_members: Vec<String>,
+    /// Addresses of the cluster's members at the times of the earlier checkpoints.
+    pub(crate) past_members: Vec<String>,
     /// ID of the backup that this backup replaces, and the end of that backup at the time.
     pub(crate) replaces: Option<(String, u64)>,
     /// For an unfinished backup with log objects, the date of the last one, or `u64::MAX` if that
@@ -85,7 +85,7 @@ pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error
         summary.cluster = newest.cluster.into();
         summary.bytes = newest.bytes();
         summary.members.clone_from(&newest.members);
-        summary.first_members.clone_from(&newest.first_members);
+        summary.past_members.clone_from(&newest.past_members);
         summary.replaces = newest.replaces.map(|it| (format!("{:016x}", it.id), it.end));
         summary.has_wrong_dates = has_wrong_dates(&survey);
         summary.find_ranges(&mut survey, &chunks).await?;

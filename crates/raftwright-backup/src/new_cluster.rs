@@ -255,8 +255,8 @@ mod tests {
             let all = [old, vec![new.clone()]].concat();
             assert_eq!([plan(&all, "restore", ""), plan(&all, "restore", "a")], ["b", "b"]);
         }
-        let first_members = vec!["x".into()];
-        let moved = BackupSummary { first_members, members: vec!["p".into()], ..new.clone() };
+        let past_members = vec!["x".into()];
+        let moved = BackupSummary { past_members, members: vec!["p".into()], ..new.clone() };
         assert_eq!(plan(&[backup('a', "x,y", [1, 5]), moved], "restore", ""), "wait");
         let still_in_use = backup('a', "x,y", [1, 11]);
         assert_eq!(plan(&[still_in_use, new], "restore", ""), "wait");

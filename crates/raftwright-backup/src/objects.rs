@@ -53,6 +53,7 @@ pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
 /// Returns `true` if `object` is an unmodified object that was written under `name`.
 #[must_use]
 pub fn is_intact(name: &str, object: &Bytes) -> bool {
+    // The caller only decides whether to download the object again.
     open(name, object).is_ok()
 }
 
@@ -104,10 +105,10 @@ pub(crate) struct Manifest {
     /// Cluster time at which the oldest chunk that this checkpoint may use was uploaded.
     #[prost(uint64, tag = "14")]
     pub(crate) base_time_ms: u64,
-    /// The `members` of the backup's first checkpoint, which show whether the cluster was restored
+    /// The `members` of the backup's earlier checkpoints, which show whether the cluster was restored
     /// on the machines of its predecessor.
     #[prost(string, repeated, tag = "15")]
-    pub(crate) first_members: Vec<String>,
+    pub(crate) past_members: Vec<String>,
 }
 
 /// A `u128` split into two halves, because protobuf has no 128-bit integer.

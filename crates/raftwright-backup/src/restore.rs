@@ -395,6 +395,7 @@ impl<'a, T: Target> Restore<'a, T> {
             match or_unusable(self.load(*number, manifest, allows_holes).await)? {
                 Ok(Some(state)) => return Ok(state),
                 Err(fault) if !self.load_faults.contains(&fault) => self.load_faults.push(fault),
+                // The fault has been recorded before.
                 Ok(None) | Err(_) => {}
             }
         }

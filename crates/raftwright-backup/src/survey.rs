@@ -130,6 +130,7 @@ impl<'a, T: Target> Survey<'a, T> {
         range: EntryRange,
     ) -> Result<Option<(LogHeader, Vec<Entry>)>, Error> {
         let object = or_unusable(self.folder.entries(range).await)?;
+        // The fault is kept in `bad_log`.
         Ok(object.map_err(|fault| self.reject(range, fault)).ok())
     }
 

@@ -152,10 +152,9 @@ impl<M: Member> Upload<'_, M> {
         };
         let (manifest, hash) = join(self.upload_contents(&new, reader), hash).await;
 
-        let manifest = manifest?;
-        let previous = inventory.manifests().next();
+        let known = inventory.manifests().flat_map(|(_, it)| [&it.past_members, &it.members]);
         let manifest = Manifest {
-            first_members: previous.map_or(&manifest.members, |it| &it.1.first_members).clone(),
+            past_members: BTreeSet::from_iter(known.flatten().cloned()).into_iter().collect(),
             time_ms: view.time_ms,
             date_ms: view.date_ms,
             revision: view.revision,
@@ -163,7 +162,7 @@ impl<M: Member> Upload<'_, M> {
             writer: self.writer.get(),
             replaces: view.state.current.as_ref().and_then(|current| current.replaces),
             base_time_ms: earlier.map_or(view.time_ms, |earlier| earlier.base_time_ms),
-            ..manifest
+            ..manifest?
         };
         assert!(
             manifest.chunks().all(|chunk| new.may_use(chunk.id())),

@@ -298,6 +298,7 @@ impl<M: Member> Upload<'_, M> {
     /// cluster wrote any.
     async fn identify(&self, mut names: Vec<String>) -> Result<Foreign, Error> {
         for name in names.iter().rev().take(FOREIGN_READS_MAX) {
+            // An object that is not valid is reported as garbage below.
             if let Ok(object) = or_unusable(self.folder.target.read(name).await)?
                 && objects::open(name, &object).is_ok()
             {

@@ -49,7 +49,7 @@ use raftwright_server::replica::{BackupNeeds, BackupView};
 use self::inventory::{Catalog, Foreign};
 use crate::folder::Folder;
 use crate::names::{EntryRange, folder_name};
-use crate::{Error, Target, backup_ids, list, or_unusable};
+use crate::{Error, Target, backup_ids, list};
 
 /// The longest interval at which the uploader polls the member's state, in milliseconds.
 const POLL_MS_MAX: u64 = 250;
@@ -385,6 +385,7 @@ impl<'a, M: Member> Upload<'a, M> {
             self.report(|progress| progress.entries_error = result.as_ref().err().cloned());
             match result {
                 Ok(value) => return Some(value),
+                // The error was reported above.
                 Err(_) if self.member.has_stopped() => return None,
                 Err(_) => self.member.sleep(self.settings.retry_ms()).await,
             }
@@ -399,16 +400,9 @@ impl<'a, M: Member> Upload<'a, M> {
         if is_plain_text_wanted || state.config.as_ref().is_some_and(|it| !it.key.is_empty()) {
             return Ok(());
         }
-        'backups: for id in &backup_ids(self.folder.target).await? {
-            let folder = Folder { target: self.folder.target, id };
-            let numbers = folder.checkpoints().await?;
-            if numbers.is_empty() {
+        for id in &backup_ids(self.folder.target).await? {
+            if (Folder { target: self.folder.target, id }).is_unencrypted().await? {
                 continue;
-            }
-            for number in numbers.into_iter().rev() {
-                if let Ok(_) | Err(Error::TooOld(_)) = or_unusable(folder.manifest(number).await)? {
-                    continue 'backups;
-                }
             }
             return Err(Error::Local(format!(
                 "backup {id} in the same target is encrypted or unreadable, so nothing is uploaded \
@@ -426,10 +420,14 @@ impl<'a, M: Member> Upload<'a, M> {
         let folder = Folder { target: self.folder.target, id: &folder_name(id) };
         let last = folder.list::<EntryRange>("").await?.names.pop();
         let end = last.map_or(0, |range| range.last.0);
-        if let Some(recovered_at) = state.recovered_at
-            && let Some(range) = list(folder.target, folder.id).await?.ranges.last()
-            && recovered_at.lacks(range.end().at)
-        {
+        let mut has_more = false;
+        if let Some(recovered_at) = state.recovered_at {
+            // Only a readable object shows its term. Assume the worst if there is none.
+            let readable = list(folder.target, folder.id).await?.ranges.pop();
+            has_more = recovered_at.index < end
+                || readable.map_or(end > 0, |range| recovered_at.lacks(range.end().at));
+        }
+        if has_more {
             let object = last.map_or(folder.id.into(), |last| folder.name_of(&last));
             return Ok((
                 None,

@@ -284,8 +284,10 @@ impl Machine {
     /// lack of a newer one. Unlike after a restore, the new cluster's backup must not replace a backup
     /// that has later entries.
     pub fn mark_as_survivor(&mut self, at: LogId) {
-        let last = LastEntry { index: at.index.0, term: at.term.0 };
-        Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(last);
+        let new = LastEntry { index: at.index.0, term: at.term.0 };
+        // If the cluster is recovered again before its backup starts, keep the earlier loss.
+        let last = Arc::make_mut(&mut self.backup).recovered_at.get_or_insert(new);
+        *last = LastEntry { index: last.index.min(new.index), term: last.term.min(new.term) };
     }
 
     /// Updates the state of the backup for the entry `at`, which is about to be applied.

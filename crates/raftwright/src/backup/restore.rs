@@ -256,6 +256,12 @@ impl Restore {
         self.machine.edit(edit)
     }
 
+    /// Records that data was lost from the state, for example in a salvage. The new cluster's
+    /// continuous backup then does not supersede the old one, which may still have that data.
+    pub fn note_data_loss(&mut self) {
+        self.machine.mark_as_survivor(LogId::default());
+    }
+
     /// Confirms that [`Self::create`] may replace the data directory of a
     /// [survivor](Source::survivor).
     ///

@@ -168,8 +168,11 @@ fn finish(
     if meter.begun.elapsed() > LONG {
         output.write_note(&format!("writing {counts} to {}", data_dir.display()));
     }
-    let new = restore.create()?;
     let losses = list.counts.clone();
+    if restore.salvaged.is_some() && !losses.is_empty() {
+        restore.note_data_loss();
+    }
+    let new = restore.create()?;
     let object = json!({
         "directory": new.dir.display().to_string(),
         "cluster": format!("{:032x}", new.id),

@@ -278,6 +278,7 @@ impl Objects {
 
     async fn upload(self, name: String, packed: Bytes, pulse: Pulse) -> Result<(), Fault> {
         let (path, length) = (self.path_of(&name), packed.len() as u64);
+        // The space stays reserved until the upload has ended.
         let _reservation = match (self.target.location.clone(), self.writer.clone()) {
             (Location::Directory(dir), Some(node)) => {
                 Some(spawn_blocking(move || dir.reserve(&name, length, &node, &pulse)).await??)
