@@ -188,6 +188,7 @@ pub mod client {
 /// The types that appear inside [`NodeStatus`], [`MembersView`](client::MembersView) and
 /// [`ServerReport`](client::ServerReport).
 pub mod report {
+    pub use raftwright_protocol::backup::{BackupConfig, LocalBackup, VerifiedPoint};
     pub use raftwright_protocol::diagnosis::{
         AppendResult, Asked, ChangeView, PastRefusal, PeerView, ReadRefused, RefusedItem,
         RefusedRequest, RequestVote, StateAtRefusal, VoteRefusal,

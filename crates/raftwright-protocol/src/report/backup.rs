@@ -77,6 +77,7 @@ pub struct BackupStatus {
 impl BackupStatus {
     /// Returns the status that follows from the replicated state at the cluster time `time_ms`, on a
     /// server with the settings `local`.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(state: &BackupState, local: &LocalBackup, time_ms: u64) -> Self {
         Self {

@@ -48,11 +48,9 @@ use crate::{Builder, Failure, FailureClass};
 pub use continuous::{Backup, BackupKey, BackupTarget};
 pub use owner::AsOwner;
 #[cfg(feature = "backup")]
-pub use raftwright_backup::IfBackupExists;
-#[cfg(feature = "backup")]
 pub use raftwright_backup::{
-    BackupSummary, ChoiceError, Fork, HashComparison, LostEntries, Point, RestoreError,
-    RestoreReport, Standing, Until, choose_backup,
+    BackupSummary, ChoiceError, Error as BackupError, Fork, HashComparison, IfBackupExists,
+    LostEntries, Point, RestoreError, RestoreReport, Standing, Until, choose_backup,
 };
 pub use raftwright_log::ReadProgress;
 pub use restore::{Restore, open_saved};
