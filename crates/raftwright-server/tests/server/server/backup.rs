@@ -87,6 +87,8 @@ impl Cluster {
         cluster.commit(BackupChange::Start(BackupStart { id: 7, ..BackupStart::default() }));
         cluster.commit(BackupChange::AddWriter { id: 7, tag: 1 });
         cluster.verify();
+        // The members repeat their checks once there is a checkpoint to look for.
+        (0..3).for_each(|at| cluster.check(at, true));
         cluster
     }
 
@@ -282,6 +284,18 @@ fn a_new_leader_that_cannot_upload_gets_no_view_and_hands_over() {
         cluster.net.run(2 * T);
         assert!(cluster.leader() != 2 && cluster.view().is_some(), "{text}");
     }
+}
+
+#[test]
+fn a_check_from_before_the_first_verified_point_does_not_count() {
+    let mut cluster = Cluster::start(["a/k"; 3]);
+    cluster.lead(0);
+    (0..3).for_each(|at| cluster.check(at, true));
+    cluster.commit(BackupChange::Start(BackupStart { id: 7, ..BackupStart::default() }));
+    cluster.verify();
+    cluster.check(0, true);
+    cluster.lead(2);
+    assert_eq!(cluster.view(), None);
 }
 
 #[test]
