@@ -392,6 +392,12 @@ impl Replica {
         &self.raft
     }
 
+    /// Returns `true` if this member's log or state has diverged, so that it ignores Raft messages.
+    #[must_use]
+    pub const fn has_diverged(&self) -> bool {
+        self.diverged_at.is_some()
+    }
+
     /// Returns the index of the last applied entry.
     #[must_use]
     pub const fn applied_index(&self) -> Index {

@@ -347,7 +347,16 @@ impl Checkers {
             if !self.sends_false_messages(from) {
                 self.votes.message_received(host, from, message);
             }
-            self.leadership.answer_received(host, from, message, self.now);
+        }
+    }
+
+    /// Records the responses in these frames, which keep a leader in office.
+    pub(crate) fn responses_received(&mut self, host: usize, from: NodeId, frames: &[Frame]) {
+        for frame in frames {
+            if let Frame::Message(PeerMessage { content: PeerContent::Whole(message), .. }) = frame
+            {
+                self.leadership.answer_received(host, from, message, self.now);
+            }
         }
     }
 

@@ -192,6 +192,10 @@ impl Process {
                     if self.resources.store_observer.is_readable() {
                         world.checkers.messages_received(self.index, peer, &frames);
                     }
+                    // A leader whose state is hidden while it repairs a file still hears its peers.
+                    if self.server.member().is_some_and(|it| !it.replica().has_diverged()) {
+                        world.checkers.responses_received(self.index, peer, &frames);
+                    }
                 }
                 self.server.handle_frames(now, connection, frames, 0);
                 if peer.is_some() && self.peer_at(connection).is_none() {
