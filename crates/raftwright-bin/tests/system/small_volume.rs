@@ -192,7 +192,7 @@ fn a_backup_beside_the_data_leaves_room_for_it() {
         let put = Txn::put(format!("{}", number % 16), value.to_vec());
         assert!(volumes.write(put).is_some(), "refused after {number} puts");
     }
-    wait_for_error(&volumes.cluster, "move the backup to another volume");
+    wait_for_error(&volumes.cluster, "enlarge the volume");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_backup_leaves_a_fifth_of_its_volume_and_resumes_after_retention() {
         assert!(volumes.write(Txn { failure, ..Txn::default() }).is_some());
         assert_room();
     }
-    wait_for_error(cluster, "move the backup to another volume");
+    wait_for_error(cluster, "enlarge the volume");
     assert_room();
 
     volumes.cluster.servers[0].add_arguments(&["--backup-retention", "1s"]);
