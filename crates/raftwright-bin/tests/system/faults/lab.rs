@@ -92,7 +92,7 @@ impl Lab {
         if !self.backup_settings.is_empty() {
             command
                 .envs(self.backup_settings.clone())
-                .current_dir(test_dir.join(&format!("disk-{at}")));
+                .current_dir(test_dir.join(format!("disk-{at}")));
         }
         if at == VICTIM && self.has_clock_library {
             command.env("LD_PRELOAD", test_dir.join("clock.so"));
