@@ -144,7 +144,8 @@ fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
     let reports = Vec::from_iter((0..BACKUP_RUNS).map(|seed| run_plan(&plan(seed), false)));
     let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
     let wanted = "gap in the backup,objects of the backup expire,restore with a hash,restore offers the last good point,\
-        object harmed,target call late,target call lost,target call unanswered,target down,target slow,uploader's view stalls";
+        object deleted,object archived,object corrupt,objects swapped,\
+        target call late,target call lost,target call unanswered,target down,target slow,uploader's view stalls";
     let names = BTreeSet::from_iter(names.copied());
     let missed = Vec::from_iter(wanted.split(',').filter(|name| !names.contains(name)));
     assert!(missed.is_empty(), "no run reached {missed:?}");
