@@ -36,7 +36,7 @@ const RUNS: u64 = 150;
 const STANDBY_RUNS: u64 = 200;
 
 /// The number of backup runs needed to cover every kind of fault.
-const BACKUP_RUNS: u64 = 30;
+const BACKUP_RUNS: u64 = 40;
 
 /// The environment variable that marks the child process of the test
 /// `a_run_depends_only_on_its_plan`.
