@@ -169,7 +169,8 @@ fn finish(
         output.write_note(&format!("writing {counts} to {}", data_dir.display()));
     }
     let losses = list.counts.clone();
-    if restore.salvaged.is_some() && !losses.is_empty() {
+    // A salvage of the backup itself has everything that the backup has.
+    if !losses.is_empty() && findings.source.0 != "backup" {
         restore.note_data_loss();
     }
     let new = restore.create()?;
