@@ -102,6 +102,10 @@ struct SnapshotDirectory {
     names: Mutex<NonceGenerator>,
     /// The state files that were found to be corrupt, each with a description of the corruption.
     damaged: Mutex<BTreeMap<u64, String>>,
+    /// The state files that were ever found to be corrupt, and have not been downloaded again. A
+    /// file leaves `damaged` once the state does not use it, but it stays on disk as long as any
+    /// snapshot lists it, such as a received one that could not be restored.
+    not_reusable: Mutex<BTreeSet<u64>>,
     /// See [`StateFiles::free_space`].
     free_space: Mutex<Space>,
 }
@@ -362,6 +366,7 @@ impl SnapshotDirectory {
             held: Mutex::default(),
             names: Mutex::new(NonceGenerator::new(None)),
             damaged: Mutex::default(),
+            not_reusable: Mutex::default(),
             free_space: Mutex::default(),
         }
     }
@@ -373,6 +378,7 @@ impl SnapshotDirectory {
     /// Records that a state file is corrupt, and returns `error` unchanged.
     fn note_damage(&self, id: StateFileId, error: SnapshotError) -> SnapshotError {
         locked(&self.damaged).entry(id.name).or_insert_with(|| error.to_string());
+        locked(&self.not_reusable).insert(id.name);
         error
     }
 

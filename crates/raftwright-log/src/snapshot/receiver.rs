@@ -263,7 +263,11 @@ impl SnapshotReceiver {
         }
         match piece.kind {
             ExpectedKind::Main => self.plan_other_files(),
-            ExpectedKind::State(id) => self.store.rename(name, &id.file_name()),
+            ExpectedKind::State(id) => {
+                self.store.rename(name, &id.file_name())?;
+                locked(&self.store.not_reusable).remove(&id.name);
+                Ok(())
+            }
         }
     }
 
@@ -347,8 +351,8 @@ fn intact_state_files(
     store: &SnapshotDirectory,
 ) -> Result<impl Fn(StateFileId) -> bool + use<>, SnapshotError> {
     let names = store.full_names()?;
-    let damaged = locked(&store.damaged).clone();
-    Ok(move |id: StateFileId| names.contains(&id.file_name()) && !damaged.contains_key(&id.name))
+    let corrupt = locked(&store.not_reusable).clone();
+    Ok(move |id: StateFileId| names.contains(&id.file_name()) && !corrupt.contains(&id.name))
 }
 
 /// Returns the temporary name of a main file that is being received, such as

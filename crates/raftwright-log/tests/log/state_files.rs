@@ -153,6 +153,27 @@ fn a_transfer_uses_own_files_and_resumes_after_any_crash() {
 }
 
 #[test]
+fn a_transfer_does_not_reuse_a_corrupt_file_of_a_snapshot_that_was_never_installed() {
+    let leader = snapshots_on(&MemDisk::default(), 1);
+    let files = [file(&leader, 1, 0..0)];
+    let disk = MemDisk::default();
+    let member = snapshots_on(&disk, 2);
+    let first = checkpoint(&leader, 9, &files);
+    catch_up(&member, &first).unwrap();
+    disk.damage(&names(&disk)[0], |bytes| bytes[100] ^= 1);
+    assert!(member.open(first.info().id).unwrap().verify().is_err());
+    // The member's own state does not use the file, so there is nothing to repair.
+    member.state_files().forget_damage_except(&[]);
+
+    for (index, downloaded) in [(10, FILE_BYTES), (11, 0)] {
+        let offered = checkpoint(&leader, index, &files);
+        let sent = catch_up(&member, &offered).unwrap();
+        assert_eq!(sent, offered.info().file_bytes as usize + downloaded);
+        assert_eq!(listed(&member.open(offered.info().id).unwrap()), [1]);
+    }
+}
+
+#[test]
 fn a_transfer_removes_what_an_abandoned_one_has_left() {
     let disk = MemDisk::default();
     let member = snapshots_on(&disk, 1);
