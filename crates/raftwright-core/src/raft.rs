@@ -166,7 +166,7 @@ impl Raft {
             Input::Compacted { through } => self.on_compacted(through),
             Input::SnapshotProgress { peer } => self.on_snapshot_progress(peer),
             Input::SnapshotSent { peer, through } => self.on_snapshot_sent(peer, through),
-            Input::SnapshotFailed { peer } => self.on_snapshot_failed(peer),
+            Input::SnapshotFailed { peer, term } => self.on_snapshot_failed(peer, term),
             Input::InstallSnapshot { from, term, snapshot } => {
                 self.on_install_snapshot(from, term, snapshot);
             }

@@ -89,7 +89,8 @@ scripts! {
         stale_leader;
     snapshots: compacted, compacted_match, configuration, confirmed_by_probe, counts_as_heard,
         crash_before_the_reset, failed, from_a_later_term, heartbeat_finds_the_rest, install,
-        joiner, never_backwards, not_yet_durable, removed, stale_term, suffix_dropped, suffix_kept;
+        joiner, never_backwards, not_yet_durable, removed, stale_sender, stale_term,
+        suffix_dropped, suffix_kept;
     transfer: basic, best, deadline, loyal_followers, no_writes_meanwhile, nobody,
         order_before_durable, order_to_a_learner, order_to_a_pre_candidate, removed_target,
         stale_order, target_catches_up_first, target_dies, target_loses, wrong_targets;

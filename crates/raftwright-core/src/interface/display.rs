@@ -70,7 +70,10 @@ impl fmt::Display for Input {
             Self::Compacted { through } => write!(f, "compacted ..{through}"),
             Self::SnapshotProgress { peer } => write!(f, "snapshot taken {peer}"),
             Self::SnapshotSent { peer, through } => write!(f, "snapshot sent {peer} ..{through}"),
-            Self::SnapshotFailed { peer } => write!(f, "snapshot failed {peer}"),
+            Self::SnapshotFailed { peer, term: None } => write!(f, "snapshot failed {peer}"),
+            Self::SnapshotFailed { peer, term: Some(term) } => {
+                write!(f, "snapshot failed {peer} term={term}")
+            }
             Self::InstallSnapshot { from, term, snapshot } => {
                 write!(f, "← {from}  snapshot term={term} ..{}", snapshot.at)
             }

@@ -152,6 +152,8 @@ pub enum Input {
     SnapshotFailed {
         /// The receiver of the snapshot.
         peer: NodeId,
+        /// The peer's term, if it rejected the snapshot because the sender's term is stale.
+        term: Option<Term>,
     },
     /// A snapshot from a leader has been received, verified and made durable (the file was fsynced
     /// and renamed, and its directory was fsynced). The core responds in the same step with

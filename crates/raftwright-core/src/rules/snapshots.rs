@@ -62,9 +62,20 @@ impl Raft {
     }
 
     /// Schedules another attempt to send a snapshot to `peer`, at the next heartbeat.
-    pub(crate) fn on_snapshot_failed(&mut self, peer: NodeId) {
+    ///
+    /// If the peer has a newer `term`, the leader steps down instead (paper, figure 13, step 1, and
+    /// section 5.1). It may have no other way to learn of that term, because a member that needs a
+    /// snapshot to replace a wrong state sends no Raft messages.
+    pub(crate) fn on_snapshot_failed(&mut self, peer: NodeId, term: Option<Term>) {
+        let own = self.term();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&peer) else { return };
+        if let Some(term) = term
+            && term > own
+            && check_term(own, term).is_ok()
+        {
+            return self.become_follower(term, None);
+        }
         progress.installing = false;
         if progress.state == ProgressState::Snapshot {
             progress.state = ProgressState::Probe;

@@ -175,13 +175,15 @@ pub(crate) enum Command {
         term: Option<u64>,
     },
     /// Reports the state of a snapshot transfer to its sender: `snapshot n1 n3 sent through=5`,
-    /// `failed`, or `taken` if the peer has received more bytes.
+    /// `failed`, `failed term=5` if the peer has that term, or `taken` if it has received more bytes.
     Snapshot {
         id: Id,
         peer: Id,
         word: String,
         #[arg(key)]
         through: Option<u64>,
+        #[arg(key)]
+        term: Option<u64>,
     },
     /// Reports that a member's state machine has applied all entries up to this index.
     Applied(Id, u64),

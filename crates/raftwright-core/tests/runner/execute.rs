@@ -287,13 +287,13 @@ fn run_input_command(cluster: &mut Cluster, command: &Command) -> Done {
         Command::Sent { id, peer: Id(peer), through, bytes } => {
             (id, Input::Sent { peer, through: Index(through), bytes: bytes.unwrap_or(0) })
         }
-        Command::Snapshot { id, peer: Id(peer), word, through } => {
+        Command::Snapshot { id, peer: Id(peer), word, through, term } => {
             let through = Index(through.unwrap_or(0));
             (
                 id,
                 match word.as_str() {
                     "sent" => Input::SnapshotSent { peer, through },
-                    "failed" => Input::SnapshotFailed { peer },
+                    "failed" => Input::SnapshotFailed { peer, term: term.map(Term) },
                     _ => Input::SnapshotProgress { peer },
                 },
             )

@@ -583,7 +583,7 @@ impl Replica {
         if let Some(commits) = &mut self.database_commits {
             commits.peer_until = until;
         }
-        self.step_core(now, Input::SnapshotFailed { peer });
+        self.step_core(now, Input::SnapshotFailed { peer, term: None });
     }
 
     /// Handles a peer's final response to the snapshot that this member sent. `through` is the last
@@ -604,9 +604,8 @@ impl Replica {
             SnapshotAnswer::NotNewer { commit_index } => {
                 Input::SnapshotSent { peer, through: *commit_index }
             }
-            SnapshotAnswer::StaleTerm { .. } | SnapshotAnswer::NoRoom(_) => {
-                Input::SnapshotFailed { peer }
-            }
+            SnapshotAnswer::StaleTerm { term } => Input::SnapshotFailed { peer, term: Some(*term) },
+            SnapshotAnswer::NoRoom(_) => Input::SnapshotFailed { peer, term: None },
             SnapshotAnswer::Useless(_) => {
                 // The snapshot file on this member's disk may be corrupt. The checks at startup did
                 // not cover the file if it was written after startup. Write a new file for the next
@@ -617,7 +616,7 @@ impl Replica {
                         self.snapshots.is_file_needed |= through != self.snapshots.last_rewritten
                     }
                 }
-                Input::SnapshotFailed { peer }
+                Input::SnapshotFailed { peer, term: None }
             }
         };
         if let Some(commits) = &mut self.database_commits {
