@@ -29,10 +29,13 @@ use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
 
-/// Messages and leases may use one third of the process's memory. The rest is headroom: small items
-/// take twice their nominal size, and a member that receives a snapshot temporarily holds two copies
-/// of its state.
+/// Messages and leases may use one third of the process's memory beyond [`BASE_MEMORY_BYTES`]. The
+/// rest is headroom: small items take twice their nominal size, and a member that receives a
+/// snapshot temporarily holds two copies of its state.
 const STATE_SHARE: u64 = 3;
+
+/// The memory that a busy member needs regardless of its limit, for its code, stacks and buffers.
+const BASE_MEMORY_BYTES: u64 = 64 << 20;
 
 /// The certificates, keys and backup target that were loaded for a [`Config`].
 struct Loaded {
@@ -147,7 +150,8 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
 /// Returns the limits of the state machine, which depend on this machine's memory.
 fn store_limits(config: &Config) -> Limits {
     let defaults = Limits::default();
-    let room = available_memory() / STATE_SHARE;
+    let memory = available_memory();
+    let room = (memory - BASE_MEMORY_BYTES.min(memory / 2)) / STATE_SHARE;
     let limits = Limits {
         memory_bytes_max: Some(room),
         text_bytes_max: config.text_log_max.unwrap_or(defaults.text_bytes_max.min(room)),
@@ -159,8 +163,8 @@ fn store_limits(config: &Config) -> Limits {
     if limits.text_bytes_max > room {
         warn!(
             target: "raft",
-            "--text-log-max is {} bytes, but messages and leases are limited to {} MiB, one third \
-             of this process's memory; writes beyond that limit are rejected",
+            "--text-log-max is {} bytes, but messages and leases are limited to {} MiB by this \
+             process's memory; writes beyond that limit are rejected",
             limits.text_bytes_max,
             room >> 20
         );

@@ -57,8 +57,7 @@ fn the_flags_of_envtest_work_in_a_directory_that_was_made_for_etcd() {
         }
         assert_eq!(http::get(metrics, "/v1/members").status, 404);
         let status = ask(client, "maintenance/status", "{}");
-        let quota = (raftwright::budget::available_memory() / 3).min(2 << 30);
-        assert_eq!(status["dbSizeQuota"], quota.to_string());
+        assert_eq!(status["dbSizeQuota"], (2_u64 << 30).to_string());
         let member = fs::metadata(dir.join("member")).expect("it exists");
         assert_eq!(member.permissions().mode() & 0o777, 0o700);
         let log = server.kill().err;
