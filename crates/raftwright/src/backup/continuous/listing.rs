@@ -51,14 +51,31 @@ impl HttpService for CheckingClient {
         let (head, body) = response.into_parts();
         let body = body.bytes().await?;
         let xml = String::from_utf8_lossy(&body);
-        let is_cut_off =
-            xml.contains("<IsTruncated>true<") && !xml.contains("<NextContinuationToken>");
-        if !xml.contains("<ListBucketResult") || is_cut_off {
-            let why = io::Error::other("the response is not a listing of an S3 bucket");
-            return Err(HttpError::new(HttpErrorKind::Decode, why));
+        if let Err(why) = check_page(&xml) {
+            return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(why)));
         }
         Ok(HttpResponse::from_parts(head, with_valid_names(&xml).into()))
     }
+}
+
+/// Fails if trusting this page of an S3 listing could hide objects.
+fn check_page(xml: &str) -> Result<(), &'static str> {
+    let token = xml.split_once("<NextContinuationToken>").and_then(|(_, it)| it.split('<').next());
+    let is_cut_off = xml.contains("<IsTruncated>true<") && token.is_none_or(str::is_empty);
+    if !xml.contains("<ListBucketResult") || is_cut_off {
+        return Err("the response is not a listing of an S3 bucket");
+    }
+    // SeaweedFS uses the last name as the token, but replaces the characters that XML forbids. The
+    // next page would then begin after all ASCII names.
+    if xml.contains("<IsTruncated>true<")
+        && token.is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER))
+    {
+        return Err(
+            "the server cannot continue its listing after a name with control characters; \
+                    delete the objects with such names",
+        );
+    }
+    Ok(())
 }
 
 /// Replaces the invalid parts of the names in an S3 listing.
@@ -156,6 +173,16 @@ mod tests {
         assert!(list(&link.join("below")).unwrap().is_empty());
         std::os::unix::fs::symlink("nowhere", &link).unwrap();
         assert!(list(&link.join("below")).is_err() && list(&link.join("")).is_err());
+    }
+
+    #[test]
+    fn a_page_that_cannot_be_continued_is_an_error() {
+        let page = |rest| check_page(&format!("<ListBucketResult><IsTruncated>{rest}"));
+        assert!(page("false</IsTruncated>").is_ok());
+        assert!(page("true</IsTruncated><NextContinuationToken>p/a</").is_ok());
+        assert!(page("true</IsTruncated>").is_err());
+        assert!(page("true</IsTruncated><NextContinuationToken></").is_err());
+        assert!(page("true</IsTruncated><NextContinuationToken>p/\u{fffd}1</").is_err());
     }
 
     #[test]
