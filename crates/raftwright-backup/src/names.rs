@@ -7,6 +7,7 @@
 //! | `ID/chunks/NUMBER-HASH-WRITER` | a chunk of data, first used by checkpoint `NUMBER` |
 //! | `ID/log/LAST-FIRST-WRITER` | the log entries from index `FIRST` to index `LAST` |
 //! | `ID/probe` | nothing; members create it to check that they may write |
+//! | `ID/disappeared` | nothing; records that a leader found the folder emptied |
 //!
 //! A listing thus shows who wrote each chunk and log object. A manifest names its [`Writer`] in its
 //! body instead, because leaders must compete for the same name.

@@ -194,10 +194,10 @@ pub struct Abandoned {
     /// Name of the foreign object.
     #[prost(string, tag = "2")]
     pub object: String,
-    /// Whether the object is valid, which means that a copy of this cluster wrote it, or that this
-    /// cluster has lost entries.
+    /// Whether the object is valid, and so has changes that this cluster lacks. A copy of this
+    /// cluster wrote it, or this cluster has lost entries in a reset or a recovery.
     #[prost(bool, tag = "3")]
-    pub is_from_copy: bool,
+    pub has_other_changes: bool,
     /// Cluster time at which the backup was left, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub time_ms: u64,

@@ -9,10 +9,10 @@ use raftwright_core::Index;
 
 use super::inventory::{Foreign, Inventory, LogStatus};
 use super::{Member, Upload};
-use crate::Error;
 use crate::folder::Folder;
 use crate::names::{end_of_chain, folder_name};
-use crate::objects::Manifest;
+use crate::objects::{self, Manifest};
+use crate::{Error, Target, or_unusable};
 
 /// A checkpoint is due once the log since the last checkpoint reaches 1/2 of that checkpoint's
 /// size, and at least `Settings::checkpoint_bytes`.
@@ -35,8 +35,6 @@ struct Schedule {
     repaired_objects: u64,
     repair_at_ms: u64,
     repair_pause_ms: u64,
-    /// When an audit last found that all objects of the backup were gone.
-    vanished_at_ms: Option<u64>,
 }
 
 /// What an audit remembers about the two newest checkpoints.
@@ -100,15 +98,13 @@ impl<M: Member> Upload<'_, M> {
                 Ok(inventory) => inventory,
                 Err(foreign) => return Ok(Err(foreign)),
             };
-            if inventory.is_emptied() {
-                schedule.vanished_at_ms = Some(self.member.now_ms());
-            }
+            let disappearance = self.check_disappearance(&inventory).await?;
             self.verify_checkpoints(&inventory).await?;
             if schedule.scrub_at_ms <= self.member.now_ms() {
                 self.scrub(&inventory, &mut schedule.scrub_position).await?;
                 schedule.scrub_at_ms = self.member.now_ms() + self.settings.audit_ms;
             }
-            let warning = self.describe_foreign_objects(&inventory).await?;
+            let warning = disappearance.or(self.describe_foreign_objects(&inventory).await?);
             let warning = warning.or_else(|| self.describe_past_repairs(schedule));
             let intact = self.report_audit(&inventory, warning);
 
@@ -163,17 +159,27 @@ impl<M: Member> Upload<'_, M> {
         false
     }
 
-    /// Returns a warning if the whole backup had to be replaced, or several repairs were needed
-    /// recently. A repair is brief, so such a target would otherwise look healthy most of the time.
-    fn describe_past_repairs(&self, schedule: &Schedule) -> Option<String> {
-        let is_recent = |at_ms| self.member.now_ms() < at_ms + self.settings.checkpoint_ms;
-        if schedule.vanished_at_ms.is_some_and(is_recent) {
-            return Some(
-                "the whole backup had disappeared from its target, and was started again without \
-                 its earlier restore points; check that the target's volume is mounted"
-                    .into(),
-            );
+    /// Returns a warning if the whole backup has ever disappeared from this folder.
+    ///
+    /// That is recorded in the folder itself. If the cause is a volume that is not mounted, the
+    /// warning thus lasts exactly as long as the backup goes to the bare mount point.
+    async fn check_disappearance(&self, inventory: &Inventory) -> Result<Option<String>, Error> {
+        let (target, name) = (self.folder.target, format!("{}/disappeared", self.folder.id));
+        if inventory.is_emptied() {
+            target.create(&name, objects::seal(&name, &[])).await?;
+        } else if let Err(Error::Missing(_)) = or_unusable(target.read(&name).await)? {
+            return Ok(None);
         }
+        Ok(Some(format!(
+            "the whole backup had disappeared from its target, and was started again without its \
+             earlier restore points; if the target's volume is not mounted, mount it; otherwise, \
+             find out what deleted the backup, and then delete the object {name}"
+        )))
+    }
+
+    /// Returns a warning if several repairs were needed recently. A repair is brief, so such a
+    /// target would otherwise look healthy most of the time.
+    fn describe_past_repairs(&self, schedule: &Schedule) -> Option<String> {
         let ends_ms = schedule.repair_at_ms + REPAIR_AUDITS_MAX * self.settings.audit_ms;
         let is_repeated = schedule.repair_pause_ms > self.settings.retry_ms();
         (is_repeated && self.member.now_ms() < ends_ms).then(|| {
@@ -244,13 +250,13 @@ impl<M: Member> Upload<'_, M> {
     ) -> Result<Option<String>, Error> {
         let view = self.view();
         if let Some(left) = view.state.current.as_ref().and_then(|it| it.abandoned.as_ref())
-            && (left.is_from_copy
+            && (left.has_other_changes
                 || view.time_ms < left.time_ms.saturating_add(self.settings.retention_ms))
         {
             let (object, name) = (&left.object, &folder_name(left.id));
             let folder = Folder { target: self.folder.target, id: name };
             if !folder.checkpoints().await?.is_empty() {
-                return Ok(Some(if left.is_from_copy {
+                return Ok(Some(if left.has_other_changes {
                     format!(
                         "the object {object} has changes that this cluster lacks: it was written by \
                          a copy of this cluster, or before this cluster was reset or recovered to \

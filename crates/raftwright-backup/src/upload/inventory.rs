@@ -34,7 +34,7 @@ pub(super) struct Inventory {
 pub(super) struct Foreign {
     pub(super) object: String,
     /// Whether the object is valid. Only a cluster that knows the backup's ID and key can write one.
-    pub(super) is_from_copy: bool,
+    pub(super) has_other_changes: bool,
 }
 
 /// What a leader knows about the objects of the backup.
@@ -302,9 +302,9 @@ impl<M: Member> Upload<'_, M> {
             if let Ok(object) = or_unusable(self.folder.target.read(name).await)?
                 && objects::open(name, &object).is_ok()
             {
-                return Ok(Foreign { object: name.clone(), is_from_copy: true });
+                return Ok(Foreign { object: name.clone(), has_other_changes: true });
             }
         }
-        Ok(Foreign { object: names.swap_remove(0), is_from_copy: false })
+        Ok(Foreign { object: names.swap_remove(0), has_other_changes: false })
     }
 }

@@ -401,12 +401,14 @@ impl<'a, M: Member> Upload<'a, M> {
             return Ok(());
         }
         for id in &backup_ids(self.folder.target).await? {
-            if (Folder { target: self.folder.target, id }).is_unencrypted().await? {
-                continue;
-            }
+            let why = match (Folder { target: self.folder.target, id }).is_unencrypted().await {
+                Ok(true) => continue,
+                Ok(false) => "is encrypted or unreadable".into(),
+                Err(error) => format!("may be encrypted, and cannot be read ({error})"),
+            };
             return Err(Error::Local(format!(
-                "backup {id} in the same target is encrypted or unreadable, so nothing is uploaded \
-                 unencrypted; start all voters with --backup-key FILE, or with --backup-key none"
+                "backup {id} in the same target {why}, so nothing is uploaded unencrypted; start \
+                 all voters with --backup-key FILE, or with --backup-key none"
             )));
         }
         Ok(())
@@ -431,7 +433,7 @@ impl<'a, M: Member> Upload<'a, M> {
             let object = last.map_or(folder.id.into(), |last| folder.name_of(&last));
             return Ok((
                 None,
-                Some(Abandoned { id, object, is_from_copy: true, time_ms, repeats: 0 }),
+                Some(Abandoned { id, object, has_other_changes: true, time_ms, repeats: 0 }),
             ));
         }
         Ok((Some(Predecessor { id, end }), None))
@@ -439,7 +441,7 @@ impl<'a, M: Member> Upload<'a, M> {
 
     /// Leaves a backup that contains a foreign object, and starts a new one.
     async fn abandon(&self, id: u64, foreign: Foreign) -> Option<()> {
-        let Foreign { object, is_from_copy } = foreign;
+        let Foreign { object, has_other_changes } = foreign;
         self.catalog.borrow_mut().is_resumed = false;
         self.change_needs(|needs| {
             (needs.log_after, needs.snapshot_from, needs.hash_from) = (None, None, None);
@@ -468,14 +470,17 @@ impl<'a, M: Member> Upload<'a, M> {
         // If a copy of the cluster exists, nobody here can tell which of the two is the original.
         // A restore must then be told which backup to use.
         let mut replaces = None;
-        if !is_from_copy {
+        if !has_other_changes {
             let end = self.retry(async || self.folder.end().await).await?;
             // An upload of this leader may still be on its way.
             replaces = Some(Predecessor { id, end: end.max(view.applied).0 });
         }
         let time_ms = self.view().time_ms;
-        self.start_backup(replaces, Some(Abandoned { id, object, is_from_copy, time_ms, repeats }))
-            .await
+        self.start_backup(
+            replaces,
+            Some(Abandoned { id, object, has_other_changes, time_ms, repeats }),
+        )
+        .await
     }
 
     /// Asks the cluster to commit a new backup ID. That ends this upload and starts another.

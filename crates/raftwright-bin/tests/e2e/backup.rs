@@ -307,24 +307,63 @@ fn going_back_to_the_old_directory_undoes_a_restore() {
 
 #[test]
 fn a_recovery_does_not_supersede_a_backup_that_has_more() {
-    let mut backed = Backed::running();
-    backed.cluster.kill_all();
-    let dir = backed.cluster.servers[0].dir().to_owned();
-    backed.copy(&dir, "copy");
-    backed.start();
-    let complete = backed.back_up("later");
-    backed.destroy();
-    fs::rename(backed.cluster.test_dir.join("copy"), &dir).expect("renamed");
+    for has_gap in [false, true] {
+        let mut backed = Backed::running();
+        backed.cluster.kill_all();
+        let dir = backed.cluster.servers[0].dir().to_owned();
+        backed.copy(&dir, "copy");
+        backed.start();
+        let complete = backed.back_up("later");
+        let earlier_objects = backed.objects(&complete, "log");
+        backed.back_up("latest");
+        backed.destroy();
+        if has_gap {
+            earlier_objects.iter().for_each(|it| fs::remove_file(it).expect("removed"));
+        }
+        fs::rename(backed.cluster.test_dir.join("copy"), &dir).expect("renamed");
 
-    backed.run(&format!("backup recover {} --force-new-cluster --yes", dir.display())).exits(0);
-    backed.start();
-    backed.back_up("recovered");
-    let why = backed.run("why").exits(3).out;
-    assert!(
-        why.contains("has changes that this cluster lacks") && why.contains(&complete),
-        "{why}"
-    );
-    assert!(backed.states().contains(&[complete, "current".into()]));
+        backed.run(&format!("backup recover {} --force-new-cluster --yes", dir.display())).exits(0);
+        backed.start();
+        backed.back_up("recovered");
+        let why = backed.run("why").exits(3).out;
+        assert!(
+            why.contains("has changes that this cluster lacks") && why.contains(&complete),
+            "{why}"
+        );
+        if has_gap {
+            backed.destroy();
+            backed.restore("").exits(2).says(["--backup-id"]);
+        } else {
+            assert!(backed.states().contains(&[complete, "current".into()]));
+        }
+    }
+}
+
+#[test]
+fn a_volume_that_is_not_mounted_is_reported_for_as_long_as_that_lasts() {
+    let mut backed = Backed::running();
+    let [target, volume, bare] =
+        ["target", "volume", "bare"].map(|name| backed.cluster.test_dir.join(name));
+    fs::create_dir(&bare).expect("created");
+    let restart = |backed: &mut Backed, swap: Option<(&Path, &Path)>| {
+        backed.cluster.kill_all();
+        if let Some((hidden, shown)) = swap {
+            fs::rename(&target, hidden).expect("renamed");
+            fs::rename(shown, &target).expect("renamed");
+        }
+        backed.start();
+        backed.back_up("restarted");
+        backed.wait_for_spare();
+        status(&backed.cluster)["warning"].as_str().expect("text").contains("not mounted")
+    };
+    assert!(restart(&mut backed, Some((&volume, &bare))), "after an unmount");
+    assert!(restart(&mut backed, None), "after a restart");
+    assert!(!restart(&mut backed, Some((&bare, &volume))), "after a mount");
+    assert!(restart(&mut backed, Some((&volume, &bare))), "after another unmount");
+
+    let id = backed.back_up("accepted");
+    fs::remove_file(target.join(id).join("disappeared")).expect("removed");
+    assert!(!restart(&mut backed, None), "after the operator has accepted the loss");
 }
 
 /// Each copy writes without seeing the other's objects, as when both upload at the same moment.

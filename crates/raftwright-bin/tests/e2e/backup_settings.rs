@@ -148,6 +148,12 @@ fn a_cluster_that_has_forgotten_its_key_uploads_nothing() {
     members.wait_for_finding("in the same target is encrypted");
     assert_eq!(members.backups_in("shop"), 1);
 
+    // The chunks show the same if the manifests are gone.
+    let manifests = members.cluster.test_dir.join(format!("shop/{id}/checkpoints"));
+    fs::remove_dir_all(manifests).expect("removed");
+    members.restart(0, "--backup shop");
+    members.wait_for_finding("in the same target is encrypted");
+
     members.restart(0, "--backup shop --backup-key none");
     assert_eq!(members.back_up("plain")["config"]["key"], "");
 }

@@ -299,12 +299,14 @@ impl Bucket {
         Some("object planted")
     }
 
-    /// Deletes the planted objects, and all backups except `folder`, as an operator would.
+    /// Deletes the planted objects, the record that the backup had disappeared, and all backups
+    /// except `folder`, as an operator would.
     pub(super) fn clean_up(&mut self, folder: &str) {
         // A corrupt manifest whose successor is gone cannot be told from a planted one.
         let is_stray = |name: &str| {
             let tampering = self.tampered.get(name);
             tampering.is_some_and(|it| it.original.is_none() || name.contains("/checkpoints/"))
+                || name.ends_with("/disappeared")
         };
         let names = self.objects.keys().filter(|it| folder_of(it) != folder || is_stray(it));
         for name in Vec::from_iter(names.cloned()) {

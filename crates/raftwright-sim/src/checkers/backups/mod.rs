@@ -100,7 +100,7 @@ impl BackupChecker {
     /// checkpoint.
     pub(crate) fn has_left_a_copy(&self, bucket: &Bucket) -> bool {
         let left = self.state.current.as_ref().and_then(|it| it.abandoned.as_ref());
-        left.filter(|left| left.is_from_copy).is_some_and(|left| {
+        left.filter(|left| left.has_other_changes).is_some_and(|left| {
             let checkpoints = format!("/{:016x}/checkpoints/0", left.id);
             bucket.objects().keys().any(|name| name.contains(&checkpoints))
         })
@@ -211,10 +211,14 @@ impl Checkers {
         if !bucket.ever_tampered.contains(&name) {
             return Err(format!("{old} was left because of {name}, which is the cluster's own"));
         }
-        if left.is_from_copy && (start.replaces.is_some() || !bucket.has_copy_in(&old)) {
+        if left.has_other_changes && (start.replaces.is_some() || !bucket.has_copy_in(&old)) {
             return Err(format!("{old} was left to a copy, but the next backup is {start:?}"));
         }
-        backups.count(if left.is_from_copy { "copy noticed" } else { "foreign object noticed" });
+        backups.count(if left.has_other_changes {
+            "copy noticed"
+        } else {
+            "foreign object noticed"
+        });
         Ok(())
     }
 

@@ -218,8 +218,8 @@ pub(super) const ALL: &[Mutant] = &[
         caught_by: "backup trusts",
         edits: &[Edit {
             file: UPLOAD,
-            find: "if !is_from_copy {",
-            replace: "if MUTATED || !is_from_copy {",
+            find: "if !has_other_changes {",
+            replace: "if MUTATED || !has_other_changes {",
         }],
     },
     Mutant {
