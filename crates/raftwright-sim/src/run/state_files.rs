@@ -235,14 +235,21 @@ impl Cluster {
 
     /// Reads the whole key-value store on each member, as a client could. If a member detects
     /// corruption in the process, waits for the cluster to recover.
+    ///
+    /// A read stops at the first corrupt file, so it is repeated after each repair.
     pub(super) fn read_all_files(&mut self) {
-        if self.world.settings.has_files {
+        const ROUNDS_MAX: u32 = 8;
+        if !self.world.settings.has_files {
+            return;
+        }
+        for _ in 0..ROUNDS_MAX {
             let serving = self.hosts.iter().filter(|host| host.member().is_some());
             let contents: Vec<StoreContents> = serving.filter_map(Host::store_contents).collect();
-            if contents.iter().flat_map(|it| &it.map).any(|map| !map.is_whole()) {
-                self.check_corruption_is_reported();
-                self.wait_for_agreement(self.recovery_timeout());
+            if contents.iter().flat_map(|it| &it.map).all(|map| map.is_whole()) {
+                return;
             }
+            self.check_corruption_is_reported();
+            self.wait_for_agreement(self.recovery_timeout());
         }
     }
 
