@@ -41,6 +41,9 @@ struct CurrentLeader {
     /// The last time at which an entry had been uncommitted for over a quarter of the election
     /// timeout.
     slow_commit_at: Time,
+    /// The last time at which the leader could keep a hung write only because of slow commits. When
+    /// that write completes, the next one may be overdue at once.
+    excused_at: Time,
     stepped_at: Time,
     /// End of the last gap between two steps that was long enough to be a process pause.
     resumed_at: Time,
@@ -137,11 +140,15 @@ impl LeadershipChecker {
         if let Some(since) = since
             && raft.commit_index() > raft.durable_index()
         {
-            let limit = if leading.slow_commit_at < since {
-                since + 3 * self.t
+            let mut limit = since + 3 * self.t;
+            if leading.slow_commit_at < since {
+                limit = limit.max(leading.excused_at + 2 * self.t);
             } else {
-                leading.slow_commit_at + 12 * self.t
-            };
+                if now > limit {
+                    leading.excused_at = now;
+                }
+                limit = leading.slow_commit_at + 12 * self.t;
+            }
             if now > limit.max(leading.resumed_at + 2 * self.t) {
                 return Err(format!(
                     "{me} is still the leader, but its disk has hung for {} ms while others commit",
