@@ -25,7 +25,7 @@ use raftwright_log::{Chunk, Log, OpenError, ReadError};
 use super::disks::position_of;
 use super::log_matching::digest_of;
 use super::{CheckResult, Checkers};
-use crate::disk::{DamageKind, DamageRecord, DamagedPart, STATE_FILE};
+use crate::disk::{DamageKind, DamageRecord, DamagedPart, STATE_FILE, SimulatedDisk};
 use crate::host::address;
 use crate::probes::Probe;
 
@@ -37,6 +37,8 @@ pub(super) struct DamageChecker {
     uncounted: BTreeSet<usize>,
     /// Hosts with a torn write that cannot be distinguished from corruption.
     ambiguous_tail: BTreeSet<usize>,
+    /// Hosts on which a crash has left a sector of the log half written.
+    half_written: BTreeSet<usize>,
     hosts: BTreeMap<usize, DiskDamage>,
     /// Whether the key-value stores keep their data in files rather than in memory. A member then
     /// keeps only its newest snapshot.
@@ -144,6 +146,11 @@ impl DamageChecker {
             {
                 return probe_for_refusal(host, what);
             }
+            OpenError::Damaged { what, .. }
+                if self.half_written.contains(&host) && what.contains("both copies of a vote") =>
+            {
+                return probe_for_refusal(host, what);
+            }
             OpenError::Damaged { file, what, .. } => (file, probe_for_refusal(host, what)?),
             OpenError::OtherIdentity { file, .. } => (file, Some(Probe::RefusedSegmentOfAnother)),
             other => return Err(format!("host {host} cannot start: {other}")),
@@ -211,9 +218,12 @@ impl DamageChecker {
 
 impl Checkers {
     /// Records that a server is about to open its log.
-    pub(crate) fn log_opens(&mut self, host: usize, can_tell_torn_writes: bool) {
-        if !can_tell_torn_writes {
+    pub(crate) fn log_opens(&mut self, host: usize, disk: &SimulatedDisk) {
+        if !disk.can_tell_torn_writes() {
             self.damage.ambiguous_tail.insert(host);
+        }
+        if disk.has_half_written_sector() {
+            self.damage.half_written.insert(host);
         }
     }
 

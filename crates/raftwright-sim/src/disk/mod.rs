@@ -302,7 +302,12 @@ impl SimulatedDisk {
     #[must_use]
     pub fn can_tell_torn_writes(&self) -> bool {
         let is_reused = self.newest_segment_header().is_some_and(|header| header[RECYCLED_AT] == 1);
-        !is_reused && !lock(&self.0).has_partial_sector
+        !is_reused && !self.has_half_written_sector()
+    }
+
+    /// Returns `true` if a crash has ever left a sector partly written.
+    pub(crate) fn has_half_written_sector(&self) -> bool {
+        lock(&self.0).has_partial_sector
     }
 
     /// Returns `true` if a crash point has stopped the process that uses this disk.

@@ -177,8 +177,7 @@ impl ProcessResources {
         me: &MemberIdentity,
         seed: u64,
     ) -> Result<(Log, Machine), OpenError> {
-        let is_decidable = self.sim_disk.can_tell_torn_writes();
-        world.checkers.log_opens(self.index, is_decidable);
+        world.checkers.log_opens(self.index, &self.sim_disk);
         let mut log = self.dir.open_log(world.settings.log_options(seed))?;
         world.checkers.log_opened(self.index, &log);
         let mut machine = match self.machine.take() {

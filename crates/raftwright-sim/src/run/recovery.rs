@@ -559,6 +559,10 @@ impl Cluster {
     /// Its peers cannot distinguish it from a copy of its data directory, so it must not follow any
     /// leader until its address has been updated in the configuration. This function checks that,
     /// and then requests the update through the host `peer`.
+    ///
+    /// If a corrupt disk has meanwhile cost the other members their quorum, they cannot commit the
+    /// update. They are then restarted with the new address in their settings, as when a majority
+    /// moves.
     fn move_one_member(&mut self, host: usize, id: NodeId, peer: usize) {
         let address = new_address(host);
         let moved = &mut self.hosts[host];
@@ -570,12 +574,24 @@ impl Cluster {
                 format!("{id} follows {leader} although its move to {address} is unconfirmed");
             self.world.checkers.fail("new address", what);
         }
+        self.world.checkers.probe(Probe::OneMoved);
+
+        let has_corruption = (0..self.hosts.len()).any(|it| self.world.checkers.is_damaged(it));
+        if has_corruption && self.current_leader().is_none() {
+            self.world.checkers.address_changed(host, address.clone());
+            let others = self.running_members().map(|(other, _)| other).filter(|it| *it != host);
+            for other in Vec::from_iter(others) {
+                self.hosts[other].cluster.push(address.parse().expect("a valid address"));
+                self.stop_server(other, false);
+                self.start_server(other);
+            }
+            return;
+        }
         let client = self.add_client_of_host(peer);
         self.submit(
             client,
             Op::Change(MemberChange::Update { member: MemberName::Id(id), address }),
         );
-        self.world.checkers.probe(Probe::OneMoved);
     }
 
     /// Cuts the power of all servers once more while writes are in flight, and checks that no
