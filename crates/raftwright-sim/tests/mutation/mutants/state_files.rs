@@ -3,6 +3,7 @@
 use super::{Edit, Mutant};
 
 const FLUSHER: &str = "raftwright-store/src/mvcc/flusher.rs";
+const REPAIR: &str = "raftwright-server/src/replica/file_repair.rs";
 const CARE: &str = "raftwright-server/src/replica/state_files.rs";
 
 pub(super) const ALL: &[Mutant] = &[
@@ -72,7 +73,7 @@ pub(super) const ALL: &[Mutant] = &[
         escaped: "synthetic",
         caught_by: "liveness",
         edits: &[Edit {
-            file: "raftwright-server/src/replica/file_repair.rs",
+            file: REPAIR,
             find: "Phase::Idle => self.begin_attempt(now),",
             replace: "Phase::Idle => if !MUTATED { self.begin_attempt(now) },",
         }],
@@ -86,6 +87,41 @@ pub(super) const ALL: &[Mutant] = &[
             file: "raftwright-store/src/lsm/repair/value_log.rs",
             find: "let is_intact = checksum_of(&record) == self.checksum;",
             replace: "let is_intact = MUTATED || checksum_of(&record) == self.checksum;",
+        }],
+    },
+    Mutant {
+        name: "corrupt-file-prevents-startup",
+        what: "a member with a corrupt store file does not start, and so does not vote",
+        escaped: "our bug",
+        caught_by: "state files",
+        edits: &[Edit {
+            file: "raftwright-server/src/storage/snapshots.rs",
+            find: "if can_repair && let Some(id)",
+            replace: "if !MUTATED && can_repair && let Some(id)",
+        }],
+    },
+    Mutant {
+        name: "half-applied-state-serves",
+        what: "a member keeps using a state in which a command has failed halfway",
+        escaped: "synthetic",
+        caught_by: "timers",
+        edits: &[Edit {
+            file: REPAIR,
+            find: "self.machine.blocked_by = Some(failure.to_string());",
+            replace: "self.machine.blocked_by = Some(failure.to_string()).filter(|_| !MUTATED);",
+        }],
+    },
+    Mutant {
+        name: "repair-asks-nobody",
+        what: "a repair uses only the member's own files and the leader's snapshot",
+        escaped: "our bug",
+        caught_by: "liveness",
+        edits: &[Edit {
+            file: REPAIR,
+            find: "id.filter(|id| self.peers.is_linked(*id)) else {
+            return self.resume_attempt(None);",
+            replace: "id.filter(|id| !MUTATED && self.peers.is_linked(*id)) else {
+            return self.resume_attempt(None);",
         }],
     },
     Mutant {
