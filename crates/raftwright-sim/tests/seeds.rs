@@ -35,7 +35,7 @@ const RUNS: u64 = 150;
 /// The number of standby runs needed to cover every kind of step and fault.
 const STANDBY_RUNS: u64 = 200;
 
-/// The number of backup runs needed to cover every kind of fault.
+/// The minimum number of backup runs.
 const BACKUP_RUNS: u64 = 40;
 
 /// The environment variable that marks the child process of the test
@@ -141,15 +141,22 @@ fn a_standby_takes_over_after_each_kind_of_step_and_fault() {
 #[test]
 fn each_point_of_a_backup_is_restored_after_each_kind_of_fault() {
     let plan = |seed| Plan { backup: true, ..Plan::of_seed(seed) };
-    let reports = Vec::from_iter((0..BACKUP_RUNS).map(|seed| run_plan(&plan(seed), false)));
-    let names = reports.iter().flat_map(|report| report.probes.keys().chain(report.kinds.keys()));
     let wanted = "gap in the backup,objects of the backup expire,restore with a hash,restore offers the last good point,\
         object deleted,object archived,object corrupt,objects swapped,\
         target call late,target call lost,target call unanswered,target down,target slow,uploader's view stalls";
-    let names = BTreeSet::from_iter(names.copied());
-    let missed = Vec::from_iter(wanted.split(',').filter(|name| !names.contains(name)));
+    let mut missed = BTreeSet::from_iter(wanted.split(','));
+    let mut hashes = Vec::new();
+    // Every change of the uploader shifts the faults, so continue until the rare ones have occurred.
+    for seed in 0..5 * BACKUP_RUNS {
+        let report = run_plan(&plan(seed), false);
+        missed.retain(|name| !report.probes.contains_key(name) && !report.kinds.contains_key(name));
+        hashes.push(report.hash);
+        if missed.is_empty() && seed + 1 >= BACKUP_RUNS {
+            break;
+        }
+    }
     assert!(missed.is_empty(), "no run reached {missed:?}");
-    assert_eq!(run_plan(&plan(1), true).hash, reports[1].hash, "a run depends only on its plan");
+    assert_eq!(run_plan(&plan(1), true).hash, hashes[1], "a run depends only on its plan");
 }
 
 #[test]
