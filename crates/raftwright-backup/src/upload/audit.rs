@@ -112,6 +112,9 @@ impl<M: Member> Upload<'_, M> {
             // failed deletion only afterward, so that the backup still gets its checkpoints.
             let mut removal = Ok(());
             if schedule.expire_at_ms <= self.member.now_ms() {
+                if let Some(foreign) = self.find_copy_in_log().await? {
+                    return Ok(Err(foreign));
+                }
                 removal = self.expire(&inventory).await;
                 if removal.is_ok() {
                     schedule.expire_at_ms = self.member.now_ms() + self.settings.checkpoint_ms;

@@ -294,6 +294,21 @@ impl<M: Member> Upload<'_, M> {
         Ok(listing)
     }
 
+    /// Looks for an object of a copy of the cluster in the whole log.
+    ///
+    /// An inventory lists only the log after the two newest checkpoints. An object that a copy has
+    /// written before them would make every restore stop there. Garbage does no harm in that place.
+    pub(super) async fn find_copy_in_log(&self) -> Result<Option<Foreign>, Error> {
+        let log = self.folder.log_after(Index(0)).await?;
+        let state = self.view().state;
+        let others = log.iter().filter(|range| !state.is_own(range.writer, range.last));
+        let names = Vec::from_iter(others.map(|range| self.folder.name_of(range)));
+        if names.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.identify(names).await?).filter(|foreign| foreign.has_other_changes))
+    }
+
     /// Reads a few of the foreign objects with these names, to find out whether a copy of the
     /// cluster wrote any.
     async fn identify(&self, mut names: Vec<String>) -> Result<Foreign, Error> {
