@@ -17,7 +17,10 @@
 //! hung disk thus stands for one that is slow for a reason that it cannot see itself.
 
 use raftwright_core::NodeId;
-use raftwright_protocol::health::{Diagnosis, NoAnswer, Observation, diagnose, diagnose_alone};
+use raftwright_protocol::health::{
+    Diagnosis, Finding, NoAnswer, Observation, diagnose, diagnose_alone,
+};
+use raftwright_protocol::report::problem::ProblemKind;
 use raftwright_protocol::report::signals::PATIENCE_TIMEOUTS;
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::{NodeStatus, Request, fill};
@@ -26,7 +29,7 @@ use raftwright_server::server::LOCAL;
 
 use crate::backup::upload_status;
 use crate::cluster::Cluster;
-use crate::host::Incoming;
+use crate::host::{Host, Incoming};
 use crate::network::{LinkFault, Participant, WireEnd};
 use crate::probes::Probe;
 use crate::world::random::{pick, random_stream, shuffle};
@@ -237,7 +240,12 @@ impl Cluster {
             self.run_until(self.world.time() + t / 3);
 
             let diagnosis = self.diagnose_members(&scene.members);
-            let blamed = diagnosis.servers.iter().filter(|server| !server.findings.is_empty());
+            // With a tiny limit for the log, a busy leader may compact entries before their upload.
+            // The backup then really has a gap, and must be reported as being repaired.
+            let has_gap = |host: &Host| host.backup_progress().is_some_and(|it| it.gap.is_some());
+            let expects_repair = scene.is_busy && self.hosts.iter().any(has_gap);
+            let counts = |it: &Finding| !(expects_repair && it.kind == ProblemKind::BackupRepair);
+            let blamed = diagnosis.servers.iter().filter(|it| it.findings.iter().any(counts));
             let blamed: Vec<NodeId> = blamed.filter_map(|server| server.id).collect();
             let is_right = diagnosis.cluster_findings.is_empty()
                 && blamed.is_empty() == culprits.is_empty()
