@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftwright_core::{Index, Input, LogId, NodeId, Term};
-use raftwright_log::{Kind, ListedFile, SnapshotInfo, StateFiles};
+use raftwright_log::{Kind, ListedFile, RealDisk, SnapshotInfo, Snapshots, StateFiles, Writing};
 use raftwright_protocol::stats::{Stats, complete_status};
 use raftwright_protocol::wire::SnapshotAnswer;
 use raftwright_protocol::{Answer, Consistency, ProblemKind, Reason, Refusal, Request, fill};
 use raftwright_server::replica::{Compaction, InstalledSnapshot, Limits, Machine, SnapshotLimits};
+use raftwright_server::storage::file_repair::{RepairDone, RepairStep};
 use raftwright_server::storage::snapshots::SnapshotJob;
 use raftwright_server::{
     DynStateMachine, Entry, Extensions, FileNeeds, FileStats, FileStorage, Hosted, Snapshot,
@@ -369,8 +370,15 @@ struct FileLeader {
 
 impl FileLeader {
     fn new() -> Self {
+        Self::with(None)
+    }
+
+    fn with(files: Option<StateFiles>) -> Self {
         let state = Box::new(Hosted::new(InFiles::default));
-        let machine = Machine::new(state, Index(0), initial_members());
+        let mut machine = Machine::new(state, Index(0), initial_members());
+        if let Some(files) = files {
+            machine.set_files(files);
+        }
         let mut fixture = Fixture::of(machine, Limits::default());
         fixture.lead();
         let session = fixture.session();
@@ -436,6 +444,36 @@ fn a_write_waits_for_pending_writes_and_for_reclaimed_space_before_it_is_rejecte
     fixture.step(vec![call(|replica, now| replica.handle_files_maintained(now, true))]);
     assert_eq!(copy(&mut fixture, 19), Some(Reason::DiskFull));
     assert_eq!(copy(&mut fixture, 20), None);
+}
+
+/// Returns a leader that has begun its first attempt to repair a corrupt file, and has applied an
+/// entry since its checkpoint.
+fn repairing_leader() -> FileLeader {
+    let dir = tempfile::tempdir().unwrap();
+    let files = Snapshots::new(Arc::new(RealDisk::open(dir.path()).unwrap()), 1).state_files();
+    let file = files.create(Writing::Cached).unwrap().finish().unwrap();
+    let mut leader = FileLeader::with(Some(files));
+    leader.checkpoint(0);
+    assert!(file.report_damage(0, "a flipped bit").to_string().contains("a flipped bit"));
+    assert!(!leader.apply(b"data"));
+    leader
+}
+
+/// A checkpoint would delete the log that the repaired state has to replay.
+#[test]
+fn no_checkpoint_is_taken_during_a_repair() {
+    let mut leader = repairing_leader();
+    leader.fixture.ask(Request::Snapshot);
+    assert!(leader.fixture.begun().is_none() && !leader.wait(0));
+}
+
+/// The peers may have dropped the corrupt record, which a newer checkpoint does not need.
+#[test]
+fn a_checkpoint_follows_a_failed_repair() {
+    let mut leader = repairing_leader();
+    let failed = RepairDone::Step(1, RepairStep::Failed("no peer has a copy".into()));
+    leader.fixture.step(vec![call(move |replica, now| replica.handle_repair_done(now, failed))]);
+    assert!(leader.wait(1000) || leader.wait(0));
 }
 
 #[test]
