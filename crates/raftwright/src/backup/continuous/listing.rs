@@ -60,22 +60,24 @@ impl HttpService for CheckingClient {
 
 /// Fails if trusting this page of an S3 listing could hide objects.
 fn check_page(xml: &str) -> Result<(), &'static str> {
+    const NO_LISTING: &str = "the response is not a listing of an S3 bucket";
+    if !xml.contains("<ListBucketResult") {
+        return Err(NO_LISTING);
+    }
+    if !xml.contains("<IsTruncated>true<") {
+        return Ok(());
+    }
     let token = xml.split_once("<NextContinuationToken>").and_then(|(_, it)| it.split('<').next());
-    let is_cut_off = xml.contains("<IsTruncated>true<") && token.is_none_or(str::is_empty);
-    if !xml.contains("<ListBucketResult") || is_cut_off {
-        return Err("the response is not a listing of an S3 bucket");
+    match token {
+        None | Some("") => Err(NO_LISTING),
+        // SeaweedFS uses the last name as the token, but replaces the characters that XML forbids.
+        // The next page would then begin after all ASCII names.
+        Some(token) if token.contains(char::REPLACEMENT_CHARACTER) => Err(
+            "the server cannot continue its listing after a name with control characters; delete \
+             the objects with such names",
+        ),
+        Some(_) => Ok(()),
     }
-    // SeaweedFS uses the last name as the token, but replaces the characters that XML forbids. The
-    // next page would then begin after all ASCII names.
-    if xml.contains("<IsTruncated>true<")
-        && token.is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER))
-    {
-        return Err(
-            "the server cannot continue its listing after a name with control characters; \
-                    delete the objects with such names",
-        );
-    }
-    Ok(())
 }
 
 /// Replaces the invalid parts of the names in an S3 listing.
