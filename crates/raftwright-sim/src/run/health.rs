@@ -241,7 +241,7 @@ impl Cluster {
 
             let diagnosis = self.diagnose_members(&scene.members);
             // With a tiny limit for the log, a busy leader may compact entries before their upload.
-            // The backup then really has a gap, and must be reported as being repaired.
+            // The backup then really has a gap, so a finding about its repair is no false alarm.
             let has_gap = |host: &Host| host.backup_progress().is_some_and(|it| it.gap.is_some());
             let expects_repair = scene.is_busy && self.hosts.iter().any(has_gap);
             let counts = |it: &Finding| !(expects_repair && it.kind == ProblemKind::BackupRepair);
