@@ -1291,11 +1291,98 @@ pub struct WalEntry {
     #[prost(bytes = "bytes", tag = "4")]
     pub data: ::prost::bytes::Bytes,
 }
-/// A membership change. If it adds a member, `context` describes that member in JSON.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WalEntries {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<WalEntry>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WalHardState {
+    #[prost(uint64, tag = "3")]
+    pub commit: u64,
+}
+/// A membership change. Unless it removes a member, `context` describes that member in JSON.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalConfChange {
+    #[prost(enumeration = "wal_conf_change::Type", tag = "2")]
+    pub r#type: i32,
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub context: ::prost::bytes::Bytes,
+}
+/// Nested message and enum types in `WalConfChange`.
+pub mod wal_conf_change {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[repr(i32)]
+    pub enum Type {
+        AddNode = 0,
+        RemoveNode = 1,
+        UpdateNode = 2,
+        AddLearnerNode = 3,
+    }
+    impl Type {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::AddNode => "ADD_NODE",
+                Self::RemoveNode => "REMOVE_NODE",
+                Self::UpdateNode => "UPDATE_NODE",
+                Self::AddLearnerNode => "ADD_LEARNER_NODE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ADD_NODE" => Some(Self::AddNode),
+                "REMOVE_NODE" => Some(Self::RemoveNode),
+                "UPDATE_NODE" => Some(Self::UpdateNode),
+                "ADD_LEARNER_NODE" => Some(Self::AddLearnerNode),
+                _ => None,
+            }
+        }
+    }
+}
+/// The user who sent the request in a log entry, and the auth revision of that user's token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WalRequestHeader {
+    #[prost(string, tag = "2")]
+    pub username: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub auth_revision: u64,
+}
+/// A request of etcd's v2 API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WalV2Request {
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub path: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "5")]
+    pub dir: bool,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub prev_value: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "7")]
+    pub prev_index: u64,
+    #[prost(bool, tag = "12")]
+    pub recursive: bool,
+}
+/// A `.snap` file. `data` is an encoded `SnapContent`, and `crc` is its checksum.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapFile {
+    #[prost(uint32, tag = "1")]
+    pub crc: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+}
+/// `store` is the v2 store in JSON.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapContent {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub store: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalSnapshot {

@@ -45,20 +45,20 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use raftwright::frontend::ForeignPeers;
 
 pub use call_counts::CallCounts;
-pub use database::import::{
-    Database, DatabaseSummary, FileHash, Imported, StoredMember, is_database,
-};
-pub use database::wal::WalSummary;
+pub use database::directory::{Directory, DirectoryError, wal_files};
+pub use database::import::{Database, FileHash, Imported, is_database};
+pub use database::members::StoredMember;
+pub use database::replay::LogTail;
 pub use message::Chunk;
 pub use method::Method;
 pub use metric_names::metrics_page;
 pub use options::ApiOptions;
-pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password};
+pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password, is_hash_of};
 pub use refusal_log::RefusalLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
 pub use services::auth::new_token_key;
-pub use services::health::{Phase, READY_CHECKS};
+pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd, StandbyLag};

@@ -26,6 +26,9 @@ pub struct ApiOptions {
     /// The bcrypt cost for hashing new passwords. It must be within
     /// [`BCRYPT_COSTS`](crate::BCRYPT_COSTS). The default is 10.
     pub bcrypt_cost: u32,
+    /// The number of members that a deployment tool has declared, or 0. `/readyz?rollout` fails until
+    /// more than half as many voters exist.
+    pub declared_members: usize,
 }
 
 impl Default for ApiOptions {
@@ -36,6 +39,7 @@ impl Default for ApiOptions {
             token_ttl: TOKEN_TTL,
             jwt: None,
             bcrypt_cost: BCRYPT_COST,
+            declared_members: 0,
         }
     }
 }

@@ -59,6 +59,13 @@ pub fn hash_password(password: &str) -> Result<String, String> {
     hash_at_cost(password, BCRYPT_COST)
 }
 
+/// Returns `true` if `hash` is a hash of `password`. This is as slow as [`hash_password`].
+#[must_use]
+pub fn is_hash_of(hash: &str, password: &str) -> bool {
+    // An invalid hash matches no password.
+    bcrypt::verify(password, hash).unwrap_or(false)
+}
+
 fn hash_at_cost(password: &str, cost: u32) -> Result<String, String> {
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(format!("a password may have at most {PASSWORD_BYTES_MAX} bytes"));

@@ -131,7 +131,7 @@ fn what_this_server_cannot_take_is_named() {
     for (old, new, kind, text) in [
         ("storageVersion3.7", "storageVersion3.8", ErrorKind::Unsupported, "etcd 3.8.0"),
         ("$2a$04$", "$2a$20$", ErrorKind::InvalidInput, "\"alice\": the password hash has bcrypt"),
-        ("alice", "al ce", ErrorKind::InvalidInput, "\"al ce\": the name of a user has no spaces"),
+        ("alice", "al\tce", ErrorKind::InvalidInput, "the name of a user has no control char"),
         ("lease", "leasf", ErrorKind::InvalidData, "'lock' at revision 9 has a lease that is"),
         ("meta", "metb", ErrorKind::InvalidData, "lacks etcd's buckets"),
     ] {

@@ -1,40 +1,44 @@
-//! The protocol by which the members of a stopped etcd cluster agree on the database to import.
+//! The protocol by which the members of a stopped etcd cluster agree on the data to import.
 //!
-//! Each member has its own etcd database, and some may be more recent than others. All members must
-//! start the new cluster from the most recent one, and the new cluster must never serve while etcd
-//! still can. Raft cannot make this decision, because the members need their initial state before
-//! they have a log.
+//! Each member has its own etcd log, and some are more recent than others. The new cluster must start
+//! from a log that has every acknowledged write, and it must never serve while etcd still can. Raft
+//! cannot make this decision, because the members need their initial state before they have a log.
 //!
 //! The protocol is a two-phase commit without a coordinator. Each member repeatedly polls the
 //! [`Status`] of all the others and passes the responses to [`next_step`]. A member makes each
 //! [`Stage`] durable before reporting it.
 //!
-//! 1. Each member publishes an [`Offer`], which describes its etcd files. From all the offers,
-//!    every member computes the same [`Plan`]. It then *prepares*: it imports the chosen database
-//!    into a directory next to etcd's. etcd could still be restarted.
-//! 2. Once all members have prepared, each one *moves* etcd's files away. etcd can no longer start
-//!    on that member.
-//! 3. Once all members have moved, each one starts serving.
+//! 1. Each member publishes an [`Offer`], which describes its etcd files. The most up-to-date log
+//!    wins, as in an election (section 5.4.1 of the Raft paper). The resulting [`Plan`] includes all
+//!    of etcd's voters, or a majority if the others stay away.
+//! 2. Each member of the plan *prepares*: it imports the winner's database and log into a directory
+//!    next to etcd's. etcd could still be restarted.
+//! 3. Once all have prepared, each one *moves* etcd's files away. etcd can no longer start on that
+//!    member.
+//! 4. Once all have moved, each one starts serving. etcd's other members are invited to the new
+//!    cluster, and get their data from its leader.
+//!
+//! A plan lists the offers of its members, and an offer that has changed never returns. So once one
+//! offer has changed, the plan is *dead*, and it is safe to abandon it. A member that wants to leave a
+//! live plan first *withdraws*, which changes its offer.
 //!
 //! # Example
 //!
 //! ```text
-//! member   consistent_index   last_change
-//! A        41                 42
-//! B        42                 42
-//! C        40                 40
+//! member   database up to   log up to
+//! A        index 41         index 42 of term 3
+//! B        index 40         index 44 of term 3
+//! C        index 38         index 45 of term 2
 //! ```
 //!
-//! B's database is the most recent, and no WAL contains a change beyond index 42. A and C therefore
-//! download B's database, and all three prepare.
+//! B's log wins. A and C download B's database and entries 41 to 44, and all three prepare.
 //!
 //! Suppose that A then moves, but the operator restarts etcd on B and C, and etcd accepts more
-//! writes. That permanently changes the offers of B and C, so the old plan can never complete. When
-//! B and C rejoin the import, A sees their new offers and moves etcd's files back. All three then
-//! agree on a new plan.
+//! writes. That changes the offers of B and C, so the plan is dead. When B and C rejoin the import, A
+//! sees their new offers and moves etcd's files back. All three then agree on a new plan.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -47,24 +51,26 @@ pub struct Offer {
     pub member: u64,
     /// The member's address in the new cluster.
     pub address: String,
-    /// Modification time of the database, in nanoseconds since the Unix epoch. It distinguishes two
-    /// restores of the same snapshot.
-    pub written_at: u64,
+    /// A random number, which the member keeps across restarts only while it has prepared a plan.
+    pub attempt: u64,
     /// Index of the last log entry that etcd applied to the database.
     pub consistent_index: u64,
-    /// Index of the last WAL entry that may change data or membership, whether or not it is
-    /// committed. `u64::MAX` if the WAL cannot be read to its end.
-    pub last_change: u64,
-    /// Index of the last entry in the WAL.
+    /// Term of the last log entry.
+    pub last_term: u64,
+    /// Index of the last log entry.
     pub last_index: u64,
     /// Hash of the data in the database.
     pub content: u128,
+    /// Hash of the log entries after `consistent_index`.
+    pub tail: u128,
     /// Whether the directory was created by a snapshot restore and etcd has not run on it since.
     pub is_restored: bool,
-    /// Whether the `CORRUPT` alarm is active in the database.
+    /// Whether the `CORRUPT` alarm is active at the end of the log.
     pub has_corrupt_alarm: bool,
-    /// The cluster members according to the database, by member ID.
+    /// The cluster members at the end of the log, by member ID.
     pub members: BTreeMap<u64, Listed>,
+    /// Whether the log contains a membership change that may not be committed.
+    pub is_changing_members: bool,
 }
 
 /// An entry in etcd's member list.
@@ -76,12 +82,12 @@ pub struct Listed {
     pub is_learner: bool,
 }
 
-/// The decision on which all members must agree: which database to import, and who takes part.
+/// The decision on which the members must agree: whose data to import, and who takes part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The offer whose database every member imports.
+    /// The offer whose database and log every member imports.
     pub winner: Offer,
-    /// The offers of all members, sorted by member ID.
+    /// The offers of the new cluster's initial members, sorted by member ID.
     pub offers: Vec<Offer>,
     /// Whether revision numbers continue where etcd stopped. This is true only if no write can be
     /// missing. Otherwise the revision jumps ahead, as after a restore.
@@ -106,18 +112,36 @@ pub struct Status {
     pub offer: Offer,
     /// The member's progress.
     pub stage: Stage,
+    /// The members that responded to this one in its last round.
+    pub reaches: BTreeSet<u64>,
+}
+
+/// What a member has learned in one round of polling. The round must have started after the member
+/// reached its current status.
+#[derive(Clone, Debug, Default)]
+pub struct Round {
+    /// The statuses of the other members that have responded.
+    pub statuses: Vec<Status>,
+    /// Whether a server is already running as a member of the cluster that this member has prepared.
+    pub peer_is_serving: bool,
+    /// Whether to stop waiting for the members that have not responded. This affects only how soon
+    /// the import finishes, and is safe at any time.
+    pub gives_up_on_absent: bool,
 }
 
 /// The next action for a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Poll again, because these members have not responded or have not reached the required stage.
+    /// The list is empty if this member is not needed, and waits to join the new cluster.
     Wait(BTreeMap<u64, Listed>),
     /// Enter [`Stage::Prepared`].
     Prepare(Box<Plan>),
+    /// Durably return to [`Stage::Offered`], with a new [`Offer::attempt`].
+    Withdraw,
     /// Enter [`Stage::Moved`].
     Move,
-    /// Move etcd's files back and start over.
+    /// Move etcd's files back, which returns to [`Stage::Prepared`].
     MoveBack,
     /// Start as a member of the new cluster.
     Serve,
@@ -128,11 +152,6 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages describe the variants")]
 pub enum Conflict {
-    #[error(
-        "etcd's WAL on {0} contains changes that are not in any member's database, or it ends in a \
-         torn write"
-    )]
-    LaterChange(String),
     #[error("{restored} was restored from a snapshot, but {other} has older or newer etcd data")]
     PartlyRestored { restored: String, other: String },
     #[error(
@@ -143,95 +162,129 @@ pub enum Conflict {
     #[error("{0} and {1} were restored from different snapshots")]
     DifferentSnapshots(String, String),
     #[error(
-        "etcd's database on {0} has an active CORRUPT alarm: either the data of etcd's members \
-         differs, or a cutover to a standby has fenced this cluster"
+        "etcd on {0} has an active CORRUPT alarm: either the data of etcd's members differs, or a \
+         cutover to a standby has fenced this cluster"
     )]
     Corrupt(String),
-    #[error("etcd member {0:x} is a learner, and the import would make it a voter")]
-    Learner(u64),
-    #[error("this member is not in the member list of the newest database")]
-    Removed,
 }
 
+/// The statuses of this member and of those that have responded, by member ID.
+type Statuses<'a> = BTreeMap<u64, &'a Status>;
+
 /// Decides the next action for the member whose status is `own`.
-///
-/// `answers` are the statuses from one polling round, which must have started after the member
-/// reached the status `own`. `peer_is_serving` is true if some server is already running as a
-/// member of the cluster that this member has prepared.
 ///
 /// # Errors
 /// Returns a [`Conflict`] if the directories cannot be imported as they are. In that case, this
 /// member's etcd files are still in their original location.
-pub fn next_step(
-    own: &Status,
-    answers: &[Status],
-    peer_is_serving: bool,
-) -> Result<Step, Conflict> {
-    let same_cluster = answers.iter().filter(|other| other.offer.cluster == own.offer.cluster);
-    let all: BTreeMap<u64, &Status> =
-        same_cluster.chain([own]).map(|status| (status.offer.member, status)).collect();
-    if let Stage::Moved(plan) = &own.stage {
-        return Ok(step_after_move(plan, &all, peer_is_serving));
-    }
+pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
+    // The only voter of a cluster cannot be behind. If other servers claim to be voters, their data
+    // dates from before a `--force-new-cluster`, so ignore their offers.
+    let is_relevant =
+        |other: &&Status| other.offer.cluster == own.offer.cluster && !own.offer.is_only_voter();
+    let others = round.statuses.iter().filter(is_relevant);
+    let all: Statuses<'_> = others.chain([own]).map(|it| (it.offer.member, it)).collect();
 
-    // The only member of a cluster cannot be behind. If other servers claim to be members, their
-    // data dates from before a `--force-new-cluster`, so ignore their offers.
-    let is_alone = own.offer.members.keys().eq([&own.offer.member]);
-    let candidates = all
-        .values()
-        .map(|status| &status.offer)
-        .filter(|offer| !is_alone || offer.member == own.offer.member);
-    // A database that does not list its own member dates from before the member was added or after
-    // it was removed, so it cannot win.
-    let listed = candidates.filter(|offer| offer.members.contains_key(&offer.member));
-    // The most recent database wins, and the lowest member ID breaks ties. The winner's member list
-    // determines who must take part.
-    let winner = listed.max_by_key(|offer| (offer.consistent_index, Reverse(offer.member)));
-    let Some(winner) = winner else { return Ok(Step::Wait(own.offer.members.clone())) };
-    if let Some(wait) = wait_for(winner, &all, |_| true) {
-        return Ok(wait);
+    match &own.stage {
+        // A serving member no longer reports a status, but it only started serving after it saw that
+        // all members had moved.
+        Stage::Moved(_) if round.peer_is_serving => Ok(Step::Serve),
+        Stage::Moved(plan) if plan.is_dead(&all) => Ok(Step::MoveBack),
+        Stage::Moved(plan) => {
+            let has_moved = |stage: &Stage| matches!(stage, Stage::Moved(it) if it == plan);
+            Ok(plan.wait_for(&all, has_moved).unwrap_or(Step::Serve))
+        }
+        Stage::Prepared(plan) if !plan.is_dead(&all) => Ok(step_after_prepare(plan, &all, round)),
+        Stage::Prepared(_) | Stage::Offered => {
+            // Follow a plan that others have prepared, even if more members have appeared since.
+            let plan = match all.values().find_map(|status| status.live_plan(&all)) {
+                Some(plan) => plan.clone(),
+                None => match elect(&all, round.gives_up_on_absent) {
+                    Ok(plan) => plan.check().map(|()| plan)?,
+                    Err(missing) => return Ok(Step::Wait(missing)),
+                },
+            };
+            let is_needed = plan.offers.contains(&own.offer);
+            Ok(if is_needed { Step::Prepare(Box::new(plan)) } else { Step::Wait(BTreeMap::new()) })
+        }
     }
-
-    if !winner.members.contains_key(&own.offer.member) {
-        return Err(Conflict::Removed);
-    }
-    let offers = winner.members.keys().map(|id| all[id].offer.clone()).collect();
-    let plan = Plan { winner: winner.clone(), offers, keeps_revisions: !winner.is_restored };
-    plan.check()?;
-    let is_prepared =
-        |stage: &Stage| matches!(stage, Stage::Prepared(it) | Stage::Moved(it) if *it == plan);
-    if !is_prepared(&own.stage) {
-        return Ok(Step::Prepare(Box::new(plan)));
-    }
-    Ok(wait_for(winner, &all, is_prepared).unwrap_or(Step::Move))
 }
 
-/// Decides the next action for a member that has already moved etcd's files.
-fn step_after_move(plan: &Plan, all: &BTreeMap<u64, &Status>, peer_is_serving: bool) -> Step {
-    // A serving member no longer reports a status, but it only started serving after it saw that
-    // all members had moved.
-    if peer_is_serving {
-        return Step::Serve;
+/// Decides the next action for a member that has prepared a live plan.
+fn step_after_prepare(plan: &Plan, all: &Statuses<'_>, round: &Round) -> Step {
+    // Members that saw different sets of peers can prepare different plans, which block each other.
+    let is_blocking = |offer: &Offer| match all.get(&offer.member) {
+        Some(status) => status.live_plan(all).is_some_and(|other| other != plan),
+        None => round.gives_up_on_absent,
+    };
+    if plan.offers.iter().any(is_blocking) {
+        return Step::Withdraw;
     }
-    // A changed offer means that etcd has run again on that member, so the plan can never complete.
-    let has_changed = |offer: &Offer| all.get(&offer.member).is_some_and(|now| now.offer != *offer);
-    if plan.offers.iter().any(has_changed) {
-        return Step::MoveBack;
-    }
-    let has_moved = |stage: &Stage| matches!(stage, Stage::Moved(it) if it == plan);
-    wait_for(&plan.winner, all, has_moved).unwrap_or(Step::Serve)
+    plan.wait_for(all, |stage| stage.plan() == Some(plan)).unwrap_or(Step::Move)
 }
 
-/// Returns a [`Step::Wait`] for the members in the winner's member list that are not ready, or
-/// `None` if all of them are ready.
-fn wait_for(
-    winner: &Offer,
-    all: &BTreeMap<u64, &Status>,
-    is_ready: impl Fn(&Stage) -> bool,
-) -> Option<Step> {
-    let mut missing = winner.members.clone();
-    missing.retain(|id, _| !all.get(id).is_some_and(|status| is_ready(&status.stage)));
-    if missing.is_empty() { None } else { Some(Step::Wait(missing)) }
+/// Returns the plan for the most up-to-date log, or else the voters that have yet to respond.
+fn elect(all: &Statuses<'_>, gives_up_on_absent: bool) -> Result<Plan, BTreeMap<u64, Listed>> {
+    // Among equal logs, prefer the one that leaves the fewest entries to apply.
+    let rank = |it: &&Offer| (it.last_term, it.last_index, it.consistent_index, Reverse(it.member));
+    let winner = all.values().map(|status| &status.offer).max_by_key(rank);
+    let winner = winner.expect("the statuses include this member's");
+
+    // A minority on which etcd has not run since a restore has no log to contribute. It joins later.
+    let is_unstarted = |status: &Status| status.offer.is_restored && !winner.is_restored;
+    let unstarted =
+        winner.voters().filter(|(id, _)| all.get(id).is_some_and(|it| is_unstarted(it)));
+    let skips_unstarted = 2 * unstarted.count() < winner.voters().count();
+
+    let mut offers = Vec::new();
+    let mut missing = BTreeMap::new();
+    for (id, voter) in winner.voters() {
+        match all.get(&id).filter(|status| !(skips_unstarted && is_unstarted(status))) {
+            Some(status) => offers.push(status.offer.clone()),
+            None => missing.extend([(id, voter.clone())]),
+        }
+    }
+    // A majority has every committed entry, and etcd has no quorum without it. While the members are
+    // changing, that must also hold for the old list, which has one member more or less.
+    let is_majority = offers.len() > missing.len() + usize::from(winner.is_changing_members);
+    if offers.is_empty() || !(missing.is_empty() || gives_up_on_absent && is_majority) {
+        return Err(missing);
+    }
+    Ok(Plan { winner: winner.clone(), offers, keeps_revisions: !winner.is_restored })
+}
+
+impl Offer {
+    /// Returns the voting members, with their IDs.
+    pub fn voters(&self) -> impl Iterator<Item = (u64, &Listed)> {
+        self.members.iter().filter(|(_, it)| !it.is_learner).map(|(id, it)| (*id, it))
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.voters().map(|(id, _)| id).eq([self.member])
+    }
+}
+
+impl Stage {
+    /// Returns the plan that the member has prepared.
+    #[must_use]
+    pub const fn plan(&self) -> Option<&Plan> {
+        match self {
+            Self::Offered => None,
+            Self::Prepared(plan) | Self::Moved(plan) => Some(plan),
+        }
+    }
+}
+
+impl Status {
+    /// Returns the status of a member that has not polled the others yet.
+    #[must_use]
+    pub const fn new(offer: Offer, stage: Stage) -> Self {
+        Self { offer, stage, reaches: BTreeSet::new() }
+    }
+
+    /// Returns the plan that the member has prepared, unless it is known to be dead.
+    fn live_plan(&self, all: &Statuses<'_>) -> Option<&Plan> {
+        self.stage.plan().filter(|plan| !plan.is_dead(all))
+    }
 }
 
 impl Plan {
@@ -240,24 +293,51 @@ impl Plan {
     /// # Errors
     /// Returns a [`Conflict`] if the member's directory cannot be imported as it is.
     pub fn alone(own: &Offer) -> Result<Self, Conflict> {
-        // If there were other members, they may have had writes that this one lacks.
-        let keeps_revisions = !own.is_restored && own.members.keys().eq([&own.member]);
+        // If there were other voters, they may have had writes that this one lacks.
+        let keeps_revisions = !own.is_restored && own.is_only_voter();
         let winner = Offer { members: [(own.member, Listed::default())].into(), ..own.clone() };
         let plan = Self { winner, offers: vec![own.clone()], keeps_revisions };
         plan.check()?;
         Ok(plan)
     }
 
-    /// Checks that importing the winner's database is safe.
+    /// Returns etcd's members that do not take part, and are invited to the new cluster instead.
+    pub fn invited(&self) -> impl Iterator<Item = &Listed> {
+        let takes_part = |id: u64| self.offers.iter().any(|offer| offer.member == id);
+        self.winner.members.iter().filter(move |(id, _)| !takes_part(**id)).map(|(_, it)| it)
+    }
+
+    /// Returns `true` if one of the plan's offers has changed, so that it can never complete.
+    fn is_dead(&self, all: &Statuses<'_>) -> bool {
+        let has_changed = |it: &Offer| all.get(&it.member).is_some_and(|now| now.offer != *it);
+        // etcd can have committed a later entry only together with one of the plan's members.
+        let has_run_since = |it: &&Status| {
+            it.offer.last_term >= self.winner.last_term
+                && it.offer.consistent_index > self.winner.last_index
+        };
+        self.offers.iter().any(has_changed)
+            || !self.winner.is_restored && all.values().any(has_run_since)
+    }
+
+    /// Returns a [`Step::Wait`] for the plan's members that are not ready, or `None` if all are.
+    fn wait_for(&self, all: &Statuses<'_>, is_ready: impl Fn(&Stage) -> bool) -> Option<Step> {
+        let mut missing = BTreeMap::new();
+        for Offer { member, address, .. } in &self.offers {
+            if !all.get(member).is_some_and(|status| is_ready(&status.stage)) {
+                let addresses = vec![address.clone()];
+                missing.insert(*member, Listed { addresses, is_learner: false });
+            }
+        }
+        if missing.is_empty() { None } else { Some(Step::Wait(missing)) }
+    }
+
+    /// Checks that importing the winner's data is safe.
     fn check(&self) -> Result<(), Conflict> {
         let winner = &self.winner;
-        if let Some((id, _)) = winner.members.iter().find(|(_, member)| member.is_learner) {
-            return Err(Conflict::Learner(*id));
-        }
         for offer in &self.offers {
             let address = offer.address.clone();
             // Either all members or none must have been restored. A restore can reuse the old
-            // cluster's IDs, so a member that was not restored could win with its higher index and
+            // cluster's IDs, so a member that was not restored could win with its higher term and
             // undo the restore.
             match (offer.is_restored, winner.is_restored) {
                 (true, false) => {
@@ -275,24 +355,17 @@ impl Plan {
             }
         }
 
-        // No WAL may contain a change that the winner lacks. Even an entry beyond that WAL's commit
-        // index may have been acknowledged to a client.
-        let is_ahead = |offer: &&Offer| offer.last_change > winner.consistent_index;
-        if let Some(offer) = self.offers.iter().find(is_ahead) {
-            return Err(Conflict::LaterChange(offer.address.clone()));
-        }
-
-        // Each entry that the winner applied was committed, so a majority of the WALs must reach
-        // its index. A restore resets the indexes, so a winner that missed a restore fails this
-        // check.
-        let witnesses = self.offers.iter().filter(|it| it.last_index >= winner.consistent_index);
-        if 2 * witnesses.count() <= self.offers.len() {
+        // Each entry that the winner has applied was committed, so at most half of the voters can
+        // lack it, even if that entry changed the members. A restore resets the indexes, so a winner
+        // that missed a restore fails this check.
+        let lacking = self.offers.iter().filter(|it| it.last_index < winner.consistent_index);
+        if 2 * lacking.count() > winner.voters().count() {
             return Err(Conflict::OtherHistory(winner.address.clone()));
         }
 
-        match self.offers.iter().find(|offer| offer.has_corrupt_alarm && !offer.is_restored) {
-            Some(offer) => Err(Conflict::Corrupt(offer.address.clone())),
-            None => Ok(()),
+        if winner.has_corrupt_alarm && !winner.is_restored {
+            return Err(Conflict::Corrupt(winner.address.clone()));
         }
+        Ok(())
     }
 }

@@ -1,51 +1,91 @@
 //! Tests of how members agree on an in-place import from etcd. They cover the conflicts that stop
-//! an import, and search all interleavings of events among three members.
+//! an import, and search the interleavings of events among three members.
 
 use std::collections::BTreeSet;
 
-use raftwright_migrate::import::{Conflict, Listed, Offer, Plan, Stage, Status, Step, next_step};
+use raftwright_migrate::import::{
+    Conflict, Listed, Offer, Plan, Round, Stage, Status, Step, next_step,
+};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 const MEMBERS: usize = 3;
 
-fn offered(member: usize, consistent_index: u64, last_change: u64) -> Status {
+fn offered(member: usize, index: u64) -> Status {
     let offer = Offer {
         member: member as u64,
         address: format!("m{member}"),
-        consistent_index,
-        last_change,
-        last_index: last_change,
-        content: consistent_index.into(),
+        consistent_index: index,
+        last_term: 1,
+        last_index: index,
+        content: index.into(),
         members: (0..MEMBERS as u64).map(|id| (id, Listed::default())).collect(),
         ..Offer::default()
     };
-    Status { offer, stage: Stage::Offered }
+    Status::new(offer, Stage::Offered)
+}
+
+fn step_of(own: &Status, others: &[Status], gives_up_on_absent: bool) -> Result<Step, Conflict> {
+    next_step(own, &Round { statuses: others.to_vec(), peer_is_serving: false, gives_up_on_absent })
 }
 
 /// Creates three members with identical data, applies `change` to each member's offer, and returns
 /// the first member's next step.
 fn step_after(change: impl Fn(&mut Offer)) -> Result<Step, Conflict> {
-    let mut all = [0, 1, 2].map(|member| offered(member, 7, 7));
+    let mut all = [0, 1, 2].map(|member| offered(member, 7));
     all.iter_mut().for_each(|status| change(&mut status.offer));
-    next_step(&all[0], &all[1..], false)
+    step_of(&all[0], &all[1..], false)
+}
+
+fn plan_of(step: Result<Step, Conflict>) -> Plan {
+    match step {
+        Ok(Step::Prepare(plan)) => *plan,
+        other => panic!("{other:?}"),
+    }
 }
 
 #[test]
-fn the_highest_index_wins_unless_a_wal_goes_further() {
-    let step = step_after(|offer| offer.consistent_index = 5 + offer.member);
-    assert!(matches!(step, Ok(Step::Prepare(it)) if it.winner.member == 2 && it.keeps_revisions));
-    let step = step_after(|offer| offer.last_change += offer.member % 2);
-    assert_eq!(step, Err(Conflict::LaterChange("m1".into())));
+fn the_log_with_the_highest_term_wins_and_then_the_longest() {
+    let plan = plan_of(step_after(|offer| offer.last_index += offer.member));
+    assert!(plan.winner.member == 2 && plan.keeps_revisions);
+    let plan = plan_of(step_after(|offer| {
+        offer.last_index += offer.member;
+        offer.last_term += offer.member % 2;
+    }));
+    assert_eq!(plan.winner.member, 1);
+}
+
+#[test]
+fn a_majority_goes_ahead_unless_the_members_are_changing() {
+    let (own, mut other) = (offered(0, 7), offered(1, 8));
+    assert!(matches!(step_of(&own, &[], true), Ok(Step::Wait(_))));
+    assert!(matches!(step_of(&own, std::slice::from_ref(&other), false), Ok(Step::Wait(_))));
+    let plan = plan_of(step_of(&own, std::slice::from_ref(&other), true));
+    assert_eq!((plan.offers.len(), plan.invited().count()), (2, 1));
+    other.offer.is_changing_members = true;
+    assert!(matches!(step_of(&own, &[other.clone()], true), Ok(Step::Wait(_))));
+    // Three of four are also a majority of the old list, whether it had three or five members.
+    other.offer.members.insert(3, Listed::default());
+    assert_eq!(plan_of(step_of(&own, &[other, offered(2, 7)], true)).offers.len(), 3);
+}
+
+#[test]
+fn a_plan_is_abandoned_if_any_member_shows_that_etcd_has_run_since() {
+    let mut own = offered(0, 7);
+    own.stage = Stage::Moved(plan_of(step_of(&own, &[offered(1, 7)], true)));
+    assert!(matches!(step_of(&own, &[offered(2, 7)], true), Ok(Step::Wait(_))));
+    assert_eq!(step_of(&own, &[offered(2, 8)], true), Ok(Step::MoveBack));
 }
 
 #[test]
 fn a_member_from_before_a_restore_or_a_forced_cluster_does_not_win() {
-    let step = next_step(&offered(0, 7, 7), &[offered(1, 7, 7), offered(2, 90, 90)], false);
+    let step = step_of(&offered(0, 7), &[offered(1, 7), offered(2, 90)], false);
     assert_eq!(step, Err(Conflict::OtherHistory("m2".into())));
 
-    let mut survivor = offered(0, 7, 7);
+    let mut survivor = offered(0, 7);
     survivor.offer.members.retain(|id, _| *id == 0);
-    let step = next_step(&survivor, &[offered(1, 90, 90), offered(2, 90, 90)], false);
-    assert!(matches!(step, Ok(Step::Prepare(plan)) if plan.offers == [survivor.offer]));
+    let plan = plan_of(step_of(&survivor, &[offered(1, 90), offered(2, 90)], false));
+    assert_eq!(plan.offers, [survivor.offer]);
 }
 
 #[test]
@@ -70,29 +110,39 @@ fn all_members_must_be_restored_from_one_snapshot() {
 }
 
 #[test]
-fn a_fence_a_learner_and_a_removed_member_are_refused() {
-    let step = step_after(|offer| offer.has_corrupt_alarm = offer.member == 2);
-    assert_eq!(step, Err(Conflict::Corrupt("m2".into())));
+fn a_minority_that_has_not_run_since_a_restore_joins_later() {
+    let mut restored = offered(2, 3);
+    restored.offer.is_restored = true;
+    let plan = plan_of(step_of(&offered(0, 7), &[offered(1, 7), restored], true));
+    assert_eq!((plan.offers.len(), plan.invited().count()), (2, 1));
+}
+
+#[test]
+fn a_fenced_cluster_is_refused() {
+    let step = step_after(|offer| offer.has_corrupt_alarm = true);
+    assert_eq!(step, Err(Conflict::Corrupt("m0".into())));
+}
+
+#[test]
+fn a_learner_is_invited_and_a_removed_member_waits() {
     let learner = Listed { is_learner: true, ..Listed::default() };
-    let step = step_after(|offer| drop(offer.members.insert(1, learner.clone())));
-    assert_eq!(step, Err(Conflict::Learner(1)));
+    let plan = plan_of(step_after(|offer| drop(offer.members.insert(1, learner.clone()))));
+    assert!(plan.offers.len() == 2 && plan.invited().eq([&learner]));
     let step = step_after(|offer| {
         if offer.member > 0 {
-            offer.consistent_index += 1;
+            offer.last_index += 1;
             offer.members.remove(&0);
         }
     });
-    assert_eq!(step, Err(Conflict::Removed));
+    assert!(matches!(step, Ok(Step::Wait(missing)) if missing.is_empty()));
 }
 
 #[test]
 fn a_survivor_keeps_its_revisions_only_if_it_was_alone() {
-    let mut offer = offered(0, 7, 7).offer;
+    let mut offer = offered(0, 7).offer;
     assert!(!Plan::alone(&offer).unwrap().keeps_revisions);
     offer.members.retain(|id, _| *id == 0);
     assert!(Plan::alone(&offer).unwrap().keeps_revisions);
-    offer.last_change = 8;
-    assert_eq!(Plan::alone(&offer), Err(Conflict::LaterChange("m0".into())));
 }
 
 #[derive(Clone, Debug)]
@@ -112,6 +162,15 @@ struct World {
 }
 
 impl World {
+    fn new() -> Self {
+        let member = |member| Member {
+            status: offered(member, 1),
+            serves: false,
+            answers: [None, None, None],
+        };
+        Self { members: [0, 1, 2].map(member), acknowledged: 1 }
+    }
+
     fn ask(&mut self, member: usize, other: usize) {
         let Member { status, serves, .. } = &self.members[other];
         self.members[member].answers[other] = Some((status.clone(), *serves));
@@ -119,18 +178,23 @@ impl World {
 
     /// Finishes a member's round by taking the next step based on the responses that it has
     /// collected.
-    fn step(&mut self, member: usize) {
+    fn step(&mut self, member: usize, gives_up_on_absent: bool) {
         let own = &mut self.members[member];
         let answers = std::mem::take(&mut own.answers).into_iter().flatten();
         let (serving, importing): (Vec<_>, Vec<_>) = answers.partition(|(_, serves)| *serves);
-        let is_served = serving.iter().any(|(status, _)| status.stage == own.status.stage);
-        let importing: Vec<_> = importing.into_iter().map(|(status, _)| status).collect();
+        let peer_is_serving = serving.iter().any(|(status, _)| status.stage == own.status.stage);
+        let statuses = importing.into_iter().map(|(status, _)| status).collect();
+        let round = Round { statuses, peer_is_serving, gives_up_on_absent };
         // Responses from before and after a run of etcd may conflict. A conflict changes no files,
         // and the member is simply restarted.
-        let Ok(step) = next_step(&own.status, &importing, is_served) else { return };
+        let Ok(step) = next_step(&own.status, &round) else { return };
         match (step, own.status.stage.clone()) {
             (Step::Wait(_), _) => {}
             (Step::Prepare(plan), _) => own.status.stage = Stage::Prepared(*plan),
+            (Step::Withdraw, Stage::Prepared(_)) => {
+                own.status.stage = Stage::Offered;
+                own.status.offer.attempt += 1;
+            }
             (Step::Move, Stage::Prepared(plan)) => own.status.stage = Stage::Moved(plan),
             (Step::MoveBack, Stage::Moved(plan)) => own.status.stage = Stage::Prepared(plan),
             (Step::Serve, Stage::Moved(_)) => own.serves = true,
@@ -147,7 +211,7 @@ impl World {
         if !majority.clone().any(has_moved) {
             self.acknowledged += 1;
             for member in majority {
-                let status = offered(member, self.acknowledged, self.acknowledged);
+                let status = offered(member, self.acknowledged);
                 self.members[member] =
                     Member { status, serves: false, answers: [None, None, None] };
             }
@@ -155,30 +219,32 @@ impl World {
     }
 
     fn check(&self) {
-        let mut stages = self.members.iter().map(|member| &member.status.stage);
-        if self.acknowledged == 1 && stages.clone().any(|stage| matches!(stage, Stage::Moved(_))) {
-            assert!(
-                stages.all(|stage| *stage != Stage::Offered),
-                "one has moved before all agreed"
-            );
-        }
         for server in self.members.iter().filter(|member| member.serves) {
             let Stage::Moved(plan) = &server.status.stage else { panic!("{self:?}") };
-            assert_eq!(plan.winner.consistent_index, self.acknowledged, "a write is lost");
-            assert!(self.members.iter().all(|other| other.status.stage == server.status.stage));
+            assert_eq!(plan.winner.last_index, self.acknowledged, "a write is lost");
+            for other in &self.members {
+                let has_moved = other.status.stage == server.status.stage;
+                assert!(has_moved || !other.serves, "there are two clusters");
+                let takes_part =
+                    plan.offers.iter().any(|it| it.member == other.status.offer.member);
+                assert!(has_moved || !takes_part, "one serves before all have moved");
+            }
         }
     }
 
-    /// Checks that all members serve after a few rounds without faults.
+    /// Checks that all members of some plan serve after a few rounds without faults. The others would
+    /// then join them.
     fn check_progress(mut self) {
-        for member in (0..MEMBERS).cycle().take(6 * MEMBERS) {
+        for member in (0..MEMBERS).cycle().take(10 * MEMBERS) {
             if !self.members[member].serves {
                 (0..MEMBERS).for_each(|other| self.ask(member, other));
-                self.step(member);
+                self.step(member, false);
                 self.check();
             }
         }
-        assert!(self.members.iter().all(|member| member.serves), "{self:?}");
+        let serving = Vec::from_iter(self.members.iter().filter(|member| member.serves));
+        let plan = serving.first().and_then(|member| member.status.stage.plan());
+        assert!(plan.is_some_and(|plan| plan.offers.len() == serving.len()), "{self:?}");
     }
 
     /// Returns a key that identifies this state in the search. A plan is represented by the indexes
@@ -191,7 +257,7 @@ impl World {
                 Stage::Moved(plan) => (3, &plan.offers[..]),
             };
             let offers = offers.iter().chain([&status.offer]);
-            offers.fold(stage, |key, offer| key * 10 + offer.consistent_index)
+            offers.fold(stage, |key, offer| key * 100 + offer.attempt * 10 + offer.last_index)
         };
         let of_member = |member: &Member| {
             let answers = member.answers.clone().map(|answer| {
@@ -207,12 +273,7 @@ impl World {
 /// with some responses missing.
 #[test]
 fn no_order_of_events_loses_a_write_or_gets_stuck() {
-    let member = |member| Member {
-        status: offered(member, 1, 1),
-        serves: false,
-        answers: [None, None, None],
-    };
-    let mut waiting = vec![World { members: [0, 1, 2].map(member), acknowledged: 1 }];
+    let mut waiting = vec![World::new()];
     let mut seen = BTreeSet::new();
     while let Some(world) = waiting.pop() {
         world.check();
@@ -231,7 +292,7 @@ fn no_order_of_events_loses_a_write_or_gets_stuck() {
             after(&|world| world.run_etcd_without(0));
         }
         for member in (0..MEMBERS).filter(|member| !world.members[*member].serves) {
-            after(&|world| world.step(member));
+            after(&|world| world.step(member, false));
             let answers = &world.members[member].answers;
             for other in (0..MEMBERS).filter(|other| *other != member && answers[*other].is_none())
             {
@@ -240,4 +301,30 @@ fn no_order_of_events_loses_a_write_or_gets_stuck() {
         }
     }
     assert!(seen.len() > 1000, "only {} states", seen.len());
+}
+
+/// Members that give up on each other can withdraw any number of times, so there are too many states
+/// to visit them all.
+#[test]
+fn impatient_members_lose_no_write_and_do_not_get_stuck() {
+    let mut majorities = 0;
+    for seed in 0..3000 {
+        let (mut world, mut random) = (World::new(), StdRng::seed_from_u64(seed));
+        for _ in 0..random.random_range(1..200) {
+            let [member, other] = [(); 2].map(|()| random.random_range(0..MEMBERS));
+            match random.random_range(0..40) {
+                0 => world.run_etcd_without(member),
+                _ if world.members[member].serves => {}
+                1..10 => world.step(member, random.random()),
+                _ if other != member => world.ask(member, other),
+                _ => {}
+            }
+            world.check();
+        }
+        let plans =
+            world.members.iter().filter(|it| it.serves).filter_map(|it| it.status.stage.plan());
+        majorities += plans.filter(|plan| plan.offers.len() < MEMBERS).count();
+        world.check_progress();
+    }
+    assert!(majorities > 100, "only {majorities} members served without the third");
 }

@@ -980,6 +980,8 @@ pub struct Users {
     pub audit_records: ::prost::alloc::vec::Vec<AuditRecord>,
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub token_key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "6")]
+    pub imported_revision: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DialBack {

@@ -272,6 +272,8 @@ pub struct UsersView {
     /// The key for authentication tokens, which is never sent to clients. `None` if authentication
     /// is disabled. After [`AdminCommand::RevokeTokens`], the key is empty until the next login.
     pub token_key: Option<Bytes>,
+    /// etcd's auth revision at the time when the users were imported, or 0.
+    pub imported_revision: u64,
 }
 
 impl User {

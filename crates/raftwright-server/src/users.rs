@@ -73,6 +73,17 @@ impl Users {
         Ok(Self { view, ..trial })
     }
 
+    /// Applies a change to users that were created outside this cluster, before the cluster starts.
+    /// It leaves no audit record. The number of a new user is derived from `origin`.
+    ///
+    /// # Errors
+    /// Returns a human-readable reason if the command is rejected.
+    pub fn apply_imported(&mut self, origin: u64, command: AdminCommand) -> Result<(), String> {
+        self.apply_one(Index(0), origin, UserId::ROOT, command)?;
+        self.view.audit_records.pop();
+        Ok(())
+    }
+
     /// Returns the users and roles in a form that is safe to send to clients, without password
     /// hashes or the token key.
     ///
@@ -128,7 +139,14 @@ impl Users {
     pub fn revision(&self) -> Index {
         // `Note` records may have pushed every real change out of the audit log, in which case
         // `last_change` falls back to 0.
-        self.last_change().max(self.audit_complete_after()).max(Index(1))
+        let index = self.last_change().max(self.audit_complete_after());
+        Index(index.0.saturating_add(self.view.imported_revision).max(1))
+    }
+
+    /// Makes [`Self::revision`] continue from that of the system that the users were imported from,
+    /// so that the tokens which it has revoked stay revoked.
+    pub const fn continue_from_revision(&mut self, revision: u64) {
+        self.view.imported_revision = revision;
     }
 
     /// Returns `true` if `user` may have been created or changed after `revision` (see
@@ -144,7 +162,10 @@ impl Users {
             AdminCommand::RequireLogins { token_key } => token_key.is_none(),
             _ => false,
         };
-        revision < self.audit_complete_after() || self.audit_records_after(revision).any(is_change)
+        let Some(index) = revision.0.checked_sub(self.view.imported_revision).map(Index) else {
+            return true;
+        };
+        index < self.audit_complete_after() || self.audit_records_after(index).any(is_change)
     }
 
     /// Returns an index after which the audit log is complete, meaning that no later record has
@@ -399,8 +420,8 @@ fn check_name<T>(what: &str, name: &str, known: &BTreeMap<String, T>) -> Result<
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(format!("the name of a {what} has 1 to {NAME_BYTES_MAX} bytes"));
     }
-    if name.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(format!("the name of a {what} has no spaces and no control characters"));
+    if name.contains(char::is_control) {
+        return Err(format!("the name of a {what} has no control characters"));
     }
     if known.len() >= USERS_MAX && !known.contains_key(name) {
         return Err(format!(
@@ -434,6 +455,13 @@ mod tests {
         assert!(users.has_changed_after("alice", Index(4)));
         assert!(!users.has_changed_after("alice", Index(5)));
         assert!(!users.has_changed_after("bob", Index(4)));
+
+        let mut imported = users.clone();
+        imported.continue_from_revision(100);
+        assert_eq!(imported.revision(), Index(105));
+        assert!(imported.has_changed_after("bob", Index(99)));
+        assert!(!imported.has_changed_after("bob", Index(100)));
+        assert!(imported.has_changed_after("alice", Index(100)));
 
         for at in (6..).take(AUDIT_RECORDS_MAX) {
             users.apply(Index(at), 0, UserId::ROOT, AdminCommand::Note("a note".into())).unwrap();

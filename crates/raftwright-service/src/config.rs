@@ -136,6 +136,9 @@ pub struct Config {
     /// The local operating system users who have access without credentials, in addition to root
     /// and the user that runs the process (`--local-users`).
     pub local_users: LocalUsers,
+    /// A file that contains the password of the user `root` (`--root-password-file`). While this
+    /// server is the leader, it keeps that password set and authentication enabled.
+    pub root_password_file: Option<PathBuf>,
     /// Gives access to anyone who can reach the server, without encryption or credentials
     /// (`--insecure`).
     pub insecure: bool,
@@ -181,6 +184,9 @@ pub struct Config {
     /// The directory that contains etcd's WAL, if it is outside the data directory (etcd's
     /// `--wal-dir`). Used only when importing etcd's data.
     pub etcd_wal_dir: Option<PathBuf>,
+    /// Whether etcd had its v2 API enabled (etcd's `--enable-v2`). If so, an import fails if etcd has
+    /// v2 keys. Otherwise it leaves them behind with a warning.
+    pub etcd_serves_v2: bool,
 
     // Supervision.
     /// Logs etcd's line `ready to serve client requests` once the server can serve a read. Some
@@ -268,6 +274,7 @@ impl Config {
             tls: None,
             common_name_users: false,
             local_users: LocalUsers::default(),
+            root_password_file: None,
             insecure: false,
             quota: None,
             default_quota: None,
@@ -283,6 +290,7 @@ impl Config {
             if_backup_exists: IfBackupExists::Wait,
             source: None,
             etcd_wal_dir: None,
+            etcd_serves_v2: false,
             logs_readiness: false,
             notify_socket: None,
         }
@@ -306,6 +314,14 @@ impl Config {
         }
         if self.join.is_some() && !self.initial_members.is_empty() {
             return invalid("join", "cannot be used together with `initial_members`");
+        }
+        if self.cluster_state == Some(ClusterState::Auto)
+            && !matches!(self.peer_auth, PeerAuth::Secret)
+        {
+            return invalid(
+                "cluster_state",
+                "`auto` needs the cluster secret to authenticate members",
+            );
         }
         if self.election_timeout < Duration::from_millis(50) {
             return invalid("election_timeout", "must be at least 50 ms");

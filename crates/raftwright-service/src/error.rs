@@ -106,6 +106,9 @@ pub enum ConfigError {
     /// the file and the reason.
     #[error("cannot use the source: {0}")]
     Source(String),
+    /// The file with root's password cannot be used. The string gives the file and the reason.
+    #[error("cannot use --root-password-file: {0}")]
+    RootPassword(String),
     /// The backup location is neither a directory nor a bucket, or the upload interval is invalid.
     #[error(transparent)]
     BackupLocation(Failure),

@@ -2,10 +2,12 @@
 //! implement the longer steps.
 
 mod backup;
+pub(crate) mod dry_run;
 mod force_new_cluster;
 pub(crate) mod listeners;
 pub(crate) mod quota;
 mod readiness;
+mod root_password;
 mod supervisor;
 mod systemd;
 
@@ -16,7 +18,10 @@ use std::sync::Arc;
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
 use raftwright::frontend::FrontendBuilder;
-use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
+use raftwright::{
+    Address, Builder, ClusterState, FailureClass, Node, PeerCertificates, PeerTrust,
+    ServerCertificates,
+};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::import::{Import, ImportError};
@@ -46,9 +51,16 @@ struct Loaded {
     backup: Option<BackupTarget>,
 }
 
+impl Loaded {
+    fn client_tls(&self, config: &Config) -> Option<http::Tls> {
+        let certificates = self.certificates.clone()?;
+        Some(http::Tls { certificates, common_name_users: config.common_name_users })
+    }
+}
+
 /// Starts a server. If a step fails, everything created so far is dropped, which closes the ports
 /// and stops the threads.
-pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
+pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> {
     let Hooks { stop, lines, routes, on_node_start } = hooks;
 
     // Detect configuration errors before anything on disk is changed.
@@ -57,14 +69,17 @@ pub(crate) fn start(config: Config, hooks: Hooks) -> Result<Running, Error> {
     let limits = store_limits(&config);
 
     // Convert etcd's data to this member's initial state before the node opens the directory. The
-    // import may wait days for the other members, so the client ports are not opened yet.
-    import_etcd_data(&config, &loaded, &stop)?;
+    // import may wait days for the other members, so only probes are answered meanwhile.
+    if let Some(members) = import_etcd_data(&config, &loaded, &stop)? {
+        config.initial_members = members;
+        config.cluster_state = Some(ClusterState::Existing);
+    }
 
     // Bind the HTTP ports before the node starts. Otherwise a port conflict would shut down a
     // server that is already taking part in elections.
     let listeners = listeners::listen_for_http(&config)?;
 
-    force_new_cluster::recover_once(&config, &loaded.credentials)?;
+    force_new_cluster::recover_once(&mut config, &loaded.credentials, &stop)?;
 
     // Set the quota before the node starts, because a leader with a lower quota would compact the
     // history.
@@ -138,6 +153,9 @@ fn load_files(config: &Config) -> Result<Loaded, ConfigError> {
         let certificates = ServerCertificates::load(files.clone());
         loaded.certificates = Some(Arc::new(certificates.map_err(ConfigError::Certificates)?));
     }
+    if let Some(file) = &config.root_password_file {
+        root_password::read(file).map_err(ConfigError::RootPassword)?;
+    }
     if let Some(source) = &config.source {
         source.check().map_err(ConfigError::Source)?;
     }
@@ -173,24 +191,51 @@ fn store_limits(config: &Config) -> Limits {
 }
 
 /// Imports the data directory if it belongs to etcd. The import is coordinated with the other
-/// members.
-fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Result<(), Error> {
-    let import = Import {
+/// members. Returns their addresses if they have created the new cluster without this server.
+fn import_etcd_data(
+    config: &Config,
+    loaded: &Loaded,
+    stop: &StopHandle,
+) -> Result<Option<Vec<Address>>, Error> {
+    let failed = |error| match error {
+        ImportError::Cancelled => Error::Stopped,
+        error => Error::Import(error),
+    };
+    let builder_in = |dir: &Path| member_builder(config, dir, &loaded.credentials);
+    let is_cancelled = || stop.is_requested();
+    let import = import_settings(config, &builder_in, &is_cancelled);
+    let mut probes = None;
+    if import.is_pending() && !import.needs_empty_dir {
+        // A running etcd also occupies the ports, but its lock explains the problem better.
+        import.refuse_running_etcd().map_err(failed)?;
+        let listeners = listeners::open_all(config)?;
+        let started = http::ImportProbes::start(listeners, loaded.client_tls(config));
+        probes = Some(started.map_err(Error::Http)?);
+        if let Some(systemd) = config.notify_socket.as_deref().and_then(systemd::Systemd::connect) {
+            systemd.report_import();
+        }
+    }
+    let imported = import.run().map_err(failed);
+    drop(probes);
+    imported
+}
+
+fn import_settings<'a>(
+    config: &'a Config,
+    builder_in: &'a dyn Fn(&Path) -> Builder,
+    is_cancelled: &'a dyn Fn() -> bool,
+) -> Import<'a> {
+    Import {
         dir: &config.data_dir,
         wal_dir: config.etcd_wal_dir.as_deref(),
         address: &config.address,
         initial_members: &config.initial_members,
         force_new_cluster: config.force_new_cluster,
         needs_empty_dir: config.join.is_some() || config.source.is_some(),
-        quota: quota::own_quota(config),
+        etcd_serves_v2: config.etcd_serves_v2,
         storage: config.storage_options(),
-        builder_in: &|dir| member_builder(config, dir, &loaded.credentials),
-        is_cancelled: &|| stop.is_requested(),
-    };
-    match import.run() {
-        Ok(()) => Ok(()),
-        Err(ImportError::Cancelled) => Err(Error::Stopped),
-        Err(error) => Err(Error::Import(error)),
+        builder_in,
+        is_cancelled,
     }
 }
 
@@ -288,14 +333,10 @@ fn serve_http(
     routes: Option<Routes>,
     running: &mut Running,
 ) -> io::Result<HttpServer> {
-    let common_name_users = config.common_name_users;
     let mut source = HttpSource {
         own: Some(own),
         known: &config.initial_members,
-        tls: loaded
-            .certificates
-            .clone()
-            .map(|certificates| http::Tls { certificates, common_name_users }),
+        tls: loaded.client_tls(config),
         threads: config.http_threads,
         api: config.api.clone(),
         filter: config.filter.clone(),

@@ -1,7 +1,7 @@
 //! Tests of services that run in this process, as an embedding application would use them.
 
 use std::error::Error as _;
-use std::io::{self, Cursor, ErrorKind};
+use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,13 +10,13 @@ use std::{fs, thread};
 
 use prost::Message;
 use raftwright::{Address, Consistency, FailureClass, block_on};
+use raftwright_etcd::Method;
 use raftwright_etcd::client::ClientUrl;
 use raftwright_etcd::client::channel::{Channel, Metadata, dial};
 use raftwright_etcd::messages::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, WalEntry, WalMetadata, WalRecord,
     wal_record::Type,
 };
-use raftwright_etcd::{Database, Method};
 use raftwright_service::http::AccessError;
 use raftwright_service::{Config, ConfigError, Error, Hooks, Listener, Service, SourceConfig};
 use raftwright_store::Store;
@@ -277,14 +277,11 @@ fn write_etcd_directory(dir: &Path) -> PathBuf {
     let snapshot = include_bytes!("../../raftwright-etcd/tests/files/etcd-3.7.db");
     // A snapshot is the database, followed by its SHA-256 hash.
     let database = &snapshot[..snapshot.len() - 32];
-    let summary =
-        Database::open(Cursor::new(database), &mut |_, _| {}).and_then(Database::summarize);
-    let summary = summary.expect("a database");
 
-    // The WAL contains the member ID, and ends with the last entry that was applied to the
-    // database.
-    let ids = WalMetadata { member_id: summary.members[0].id, cluster_id: 1 };
-    let last = WalEntry { term: 2, index: summary.consistent_index, ..WalEntry::default() };
+    // The WAL contains the member ID, which is that of etcd's default settings. Its only entry is
+    // already in the database.
+    let ids = WalMetadata { member_id: 0x8e9e_05c5_2164_694d, cluster_id: 1 };
+    let last = WalEntry { term: 2, index: 2, ..WalEntry::default() };
     let (mut wal, mut crc) = (Vec::new(), 0);
     for (kind, data) in [(Type::Metadata, ids.encode_to_vec()), (Type::Entry, last.encode_to_vec())]
     {

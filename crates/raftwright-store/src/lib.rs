@@ -96,7 +96,7 @@ pub use mvcc::{
     BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView, RECORD_BYTES,
     ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress, SalvageSummary, SizeOf,
 };
-pub use permissions::permits_txn;
+pub use permissions::{permits_leases, permits_txn};
 pub use raftwright_server::FileStats;
 pub use retention::Retention;
 pub use status::StoreStatus;
@@ -649,7 +649,7 @@ impl Authorization for Store {
 
     fn permits_now(&self, permissions: &Permissions, command: &Bytes) -> bool {
         let command = Command::decode(command);
-        command.is_ok_and(|command| permissions::permits_leases(self, permissions, &command))
+        command.is_ok_and(|command| permits_leases(self, permissions, &command))
     }
 
     fn permits_query(permissions: &Permissions, query: &[u8]) -> bool {

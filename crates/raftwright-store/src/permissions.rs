@@ -37,7 +37,8 @@ pub(crate) fn permits(permissions: &Permissions, command: &Command) -> bool {
 /// attaches keys to.
 ///
 /// etcd has the same rule. Without it, one user could extend or release another user's lock.
-pub(crate) fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
+#[must_use]
+pub fn permits_leases(store: &Store, permissions: &Permissions, command: &Command) -> bool {
     let ids = match command {
         Command::RenewLeases(ids) => ids.iter().copied().collect(),
         Command::RevokeLease(id) => BTreeSet::from([*id]),

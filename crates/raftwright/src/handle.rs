@@ -16,6 +16,7 @@ use raftwright_server::users::Users;
 use raftwright_server::{DiskStateMachine, StateMachine, StateView};
 use tokio::sync::{mpsc, watch};
 
+use crate::auto_join;
 use crate::batch::Submission;
 use crate::budget::Budget;
 use crate::clients::admin::{Admin, PROGRAM, take, timeout_ms};
@@ -423,14 +424,26 @@ impl<M: StateMachine> Node<M> {
     /// Spawns a task that asks the cluster to add this node. The task holds no handle, so it does
     /// not keep the node running.
     pub(crate) fn join_cluster(&self, join: Join) {
-        let SharedHandle { security, address, checks, .. } = &*self.shared;
-        let options = ClientOptions {
+        let SharedHandle { address, checks, .. } = &*self.shared;
+        let task = join.ask_to_be_added(address.clone(), self.peer_options(), self.membership());
+        checks.runtime.spawn(task);
+    }
+
+    /// Spawns a task that asks the cluster of `others` to add this node whenever it is not a member.
+    pub(crate) fn join_automatically(&self, others: Vec<Address>) {
+        let SharedHandle { address, checks, .. } = &*self.shared;
+        let task = auto_join::run(address.clone(), others, self.peer_options(), self.membership());
+        checks.runtime.spawn(task);
+    }
+
+    fn peer_options(&self) -> ClientOptions {
+        let security = &self.shared.security;
+        ClientOptions {
             cluster_secret: security.secret.clone(),
             insecure: security.insecure,
             peers: security.peers.clone(),
             ..ClientOptions::default()
-        };
-        checks.runtime.spawn(join.ask_to_be_added(address.clone(), options, self.membership()));
+        }
     }
 
     pub(crate) fn checks(&self) -> &Checks {

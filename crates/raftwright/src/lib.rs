@@ -93,6 +93,7 @@
 
 #![warn(clippy::missing_errors_doc)]
 
+mod auto_join;
 pub mod backup;
 mod batch;
 pub mod budget;

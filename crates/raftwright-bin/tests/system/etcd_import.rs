@@ -5,7 +5,9 @@ use std::fs;
 use std::process::Command;
 
 use raftwright_testkit::e2e::as_etcd::READY;
-use raftwright_testkit::e2e::{Process, Signal, TestDir, binary, clean, free_ports, require, run};
+use raftwright_testkit::e2e::{
+    Process, Signal, TestDir, binary, clean, free_ports, health, require, run,
+};
 
 use crate::etcd_snapshot::{add_users, etcdctl, fill, state};
 
@@ -54,8 +56,12 @@ impl Fixture {
     }
 
     fn raft(&self, member: usize) -> Process {
+        self.raft_with(member, "")
+    }
+
+    fn raft_with(&self, member: usize, flags: &str) -> Process {
         let mut command = clean(binary());
-        command.args(["etcd", "--election-timeout", "200"]);
+        command.args(["etcd", "--election-timeout", "200"]).args(flags.split_whitespace());
         self.spawn(command, member)
     }
 
@@ -127,25 +133,141 @@ fn a_cluster_moves_by_a_restart_with_the_newest_database() {
 }
 
 #[test]
-fn a_change_that_only_the_wal_has_is_refused_until_etcd_has_applied_it() {
+fn changes_that_only_the_wal_has_are_applied() {
     let fixture = Fixture::new(1);
     stop(fixture.start_all(Fixture::etcd));
     fixture.shell("cp m0/member/snap/db older");
     let etcd = fixture.start_all(Fixture::etcd);
-    fixture.etcdctl(0, "put beer cold");
+    fill(fixture.ports[0][0]);
+    add_users(&fixture.test_dir, fixture.ports[0][0]);
+    let before = state(&fixture.test_dir, fixture.ports[0][0]);
     fixture.raft(0).wait_err("etcd or another import is using it");
-    stop(etcd);
+    drop(etcd);
     fixture.shell("cp older m0/member/snap/db");
 
+    let _raft = fixture.start_all(Fixture::raft);
+    assert!(state(&fixture.test_dir, fixture.ports[0][0]) == before, "the states differ");
+}
+
+#[test]
+fn a_torn_write_is_dropped_but_a_corrupt_wal_changes_nothing() {
+    let fixture = Fixture::new(1);
+    let etcd = fixture.start_all(Fixture::etcd);
+    fixture.etcdctl(0, "put beer cold");
+    fixture.etcdctl(0, "put last write");
+    drop(etcd);
+    let path = fixture.test_dir.join("m0/member/wal/0000000000000000-0000000000000000.wal");
+    let mut wal = fs::read(&path).expect("read");
+    wal.truncate(1 << 16);
+    let beer = wal.windows(4).position(|it| it == b"cold").expect("the value is logged");
+
+    wal[beer] ^= 1;
+    fs::write(&path, &wal).expect("written");
     let files = fixture.files(0);
     let refused = fixture.raft(0);
-    refused.wait_err("start etcd on all members, stop the clients, stop etcd cleanly");
-    assert_eq!(refused.wait_end().code(), Some(1));
+    refused.wait_err("nothing was changed");
+    assert_ne!(refused.wait_end().code(), Some(0));
     assert_eq!(fixture.files(0), files);
 
-    stop(fixture.start_all(Fixture::etcd));
+    // Add the length of a record whose content has not reached the disk.
+    wal[beer] ^= 1;
+    let end = (wal.iter().rposition(|byte| *byte != 0).expect("records") + 1).next_multiple_of(8);
+    wal[end..end + 8].copy_from_slice(&2048_u64.to_le_bytes());
+    fs::write(&path, &wal).expect("written");
     let _raft = fixture.start_all(Fixture::raft);
+    assert_eq!(fixture.etcdctl(0, "get last"), "last\nwrite\n");
+}
+
+#[test]
+fn a_majority_serves_and_the_last_member_joins_when_it_is_swapped() {
+    let fixture = Fixture::new(3);
+    let mut etcd = fixture.start_all(Fixture::etcd);
+    fixture.etcdctl(0, "put beer cold");
+    stop([etcd.remove(0)]);
+    let first = fixture.raft(0);
+    first.wait_err("it still runs etcd");
+    let probe = |path| health::get(fixture.ports[0][0], path).0;
+    assert_eq!([probe("/livez"), probe("/readyz"), probe("/health")], [200, 503, 503]);
+    fixture.etcdctl(1, "put beer warm");
+
+    stop([etcd.remove(0)]);
+    let second = fixture.raft(1);
+    first.wait_err(READY);
+    second.wait_err(READY);
+    assert_eq!(fixture.etcdctl(0, "get beer"), "beer\nwarm\n");
+    fixture.etcdctl(0, "put beer gone");
+    let metrics = health::get(fixture.ports[0][0], "/metrics").1;
+    assert!(!metrics.contains(r#"kind="two_clusters",severity="critical"} 1"#), "{metrics}");
+
+    stop(etcd);
+    let last = fixture.raft(2);
+    last.wait_err("the import is complete");
+    last.wait_err(READY);
+    assert_eq!(fixture.etcdctl(2, "get beer"), "beer\ngone\n");
+    assert_eq!(fixture.etcdctl(2, "member list").matches("started").count(), 3);
+    stop([last]);
+    assert_ne!(fixture.etcd(2).wait_end().code(), Some(0), "etcd refuses the directory");
+}
+
+#[test]
+fn only_the_last_survivor_can_force_a_new_cluster() {
+    let fixture = Fixture::new(3);
+    let mut etcd = fixture.start_all(Fixture::etcd);
+    fixture.etcdctl(0, "put beer cold");
+    drop(etcd.remove(0));
+    let refused = fixture.raft_with(0, "--force-new-cluster");
+    refused.wait_err("a majority of etcd's members are still running");
+    refused.wait_end();
+
+    drop(etcd);
+    let survivor = fixture.raft_with(0, "--force-new-cluster");
+    survivor.wait_err(READY);
     assert_eq!(fixture.etcdctl(0, "get beer"), "beer\ncold\n");
+    assert_eq!(fixture.etcdctl(0, "member list").lines().count(), 1);
+}
+
+#[test]
+fn an_old_wal_is_not_applied_to_a_later_restore() {
+    let fixture = Fixture::new(1);
+    let mut command = clean("etcd");
+    command.args(["--wal-dir", "wal"]);
+    let etcd = fixture.spawn(command, 0);
+    etcd.wait_err(READY);
+    fixture.etcdctl(0, "put beer cold");
+    stop([etcd]);
+    let start = |fixture: &Fixture, member| fixture.raft_with(member, "--wal-dir wal");
+    let raft = fixture.start_all(start);
+    fixture.etcdctl(0, "put beer warm");
+    fixture.back_up("later");
+    stop(raft);
+
+    fixture.restore(0, "later");
+    let _raft = fixture.start_all(start);
+    assert_eq!(fixture.etcdctl(0, "get beer"), "beer\nwarm\n");
+}
+
+#[test]
+fn a_dry_run_reports_obstacles_and_changes_nothing() {
+    let fixture = Fixture::new(1);
+    let dry_run = || {
+        let seen = fixture.raft_with(0, "--dry-run").wait_end();
+        (seen.code() == Some(0), seen.story())
+    };
+    let (passes, text) = dry_run();
+    assert!(!passes && text.contains("has no data"), "{text}");
+
+    let etcd = fixture.start_all(Fixture::etcd);
+    let (passes, text) = dry_run();
+    assert!(passes && text.contains("nothing was changed"), "{text}");
+    fixture.etcdctl(0, "put beer cold");
+    stop(etcd);
+
+    let files = fixture.files(0);
+    assert!(dry_run().0);
+    assert_eq!(fixture.files(0), files);
+    fixture.shell("rm -r m0/member/wal");
+    let (passes, text) = dry_run();
+    assert!(!passes && text.contains("WAL was not found"), "{text}");
 }
 
 #[test]

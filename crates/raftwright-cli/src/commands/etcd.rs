@@ -5,8 +5,10 @@
 //! - `settings` reads the flags from the command line, the environment or a YAML file.
 //! - `translate` builds the server configuration from the flags. It uses `peers` for the cluster
 //!   membership flags, and `api` for the flags that configure the client API.
+//! - `dry_run` reports whether the server would start with that configuration.
 
 mod api;
+mod dry_run;
 mod peers;
 mod settings;
 pub mod table;
@@ -19,6 +21,7 @@ use raftwright_etcd::ETCD_VERSION;
 
 use crate::context::Context;
 use crate::errors::Problem;
+use crate::values::parse_boolean_variable;
 use settings::Settings;
 
 #[derive(Debug, PartialEq, Args)]
@@ -41,10 +44,22 @@ impl EtcdArgs {
         let variables = env::vars_os().map(|(name, value)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         });
+        // A configuration file overrides all other settings, but must not override this one.
+        let variables = variables.filter(|(name, _)| name != "ETCD_DRY_RUN");
+        let is_dry_run = settings.take_dry_run() || is_dry_run_variable_set();
         settings.complete(variables)?;
         let (process, config) = translate::translate(&mut settings, context)?;
+        if is_dry_run || settings.is_on("dry-run") {
+            return dry_run::run(&config?, &settings.notes, &context.output);
+        }
         process.run(config, &settings.notes)
     }
+}
+
+fn is_dry_run_variable_set() -> bool {
+    // A misspelled value must not start an import.
+    env::var("ETCD_DRY_RUN")
+        .is_ok_and(|value| !value.is_empty() && parse_boolean_variable(&value) != Ok(false))
 }
 
 /// Returns the output of `etcd --help`. Each flag starts a new line, because tools search the help

@@ -7,7 +7,7 @@
 pub mod api;
 pub(crate) mod args;
 mod config;
-mod errors;
+pub(crate) mod errors;
 mod joining;
 pub(crate) mod log;
 mod notices;

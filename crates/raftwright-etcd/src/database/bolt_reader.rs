@@ -17,6 +17,9 @@ use super::damaged;
 /// Size of the part of a meta page that its checksum covers.
 const META_BYTES: usize = 56;
 
+/// The page size on most machines. It locates the second meta page if the first is corrupt.
+const USUAL_PAGE_BYTES: u64 = 4096;
+
 /// Size of the SHA-256 hash at the end of a snapshot.
 const HASH_BYTES: u64 = 32;
 
@@ -67,8 +70,11 @@ fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
 /// Fails if the file cannot be read.
 pub fn is_database(file: impl Read) -> io::Result<bool> {
     let mut head = Vec::new();
-    file.take(HEAD_BYTES as u64 + 4).read_to_end(&mut head)?;
-    Ok(number(&head, HEAD_BYTES, 4).is_ok_and(|magic| magic == u64::from(FORMAT[0])))
+    file.take(2 * USUAL_PAGE_BYTES).read_to_end(&mut head)?;
+    // A crash may have torn one of the two meta pages.
+    let has_magic =
+        |page| number(&head, page + HEAD_BYTES, 4).is_ok_and(|magic| magic == u64::from(FORMAT[0]));
+    Ok(has_magic(0) || has_magic(USUAL_PAGE_BYTES as usize))
 }
 
 /// Parses a page. Returns its key-value pairs and whether it is a leaf. In a branch page, the
@@ -105,11 +111,44 @@ fn elements(page: &Bytes, has_buckets: bool) -> io::Result<(Vec<(Bytes, Bytes)>,
 }
 
 impl<'a, R: Read + Seek> BoltReader<'a, R> {
-    /// Opens a file and validates its size. If the file ends with a hash, as a snapshot does, also
+    /// Opens a file that comes without a WAL. If the file ends with a hash, as a snapshot does,
     /// verifies that hash. Returns the reader and the computed hash of the pages.
-    pub(super) fn open(mut file: R, progress: Progress<'a>) -> io::Result<(Self, FileHash)> {
+    pub(super) fn open(file: R, progress: Progress<'a>) -> io::Result<(Self, FileHash)> {
+        let mut reader = Self::new(file, progress)?;
+        let first = reader.read_meta(0)?;
+        // Both meta pages must be intact. If one is corrupt, bbolt falls back to the other, but
+        // doing that here could lose a transaction that only etcd's WAL could restore.
+        let second = reader.read_meta(first.page_bytes)?;
+        let meta = first.max(second);
+
+        let rest = reader.check_size(&meta)?;
+        let end = reader.file_bytes - rest;
+        let hash = FileHash { hash: reader.hash(end)?, is_checked: rest != 0 };
+        if hash.is_checked && reader.read(end, rest)? != hash.hash {
+            return Err(damaged("the hash at the end of the file does not match its content"));
+        }
+        Ok((reader.with_buckets(&meta)?, hash))
+    }
+
+    /// Opens the database of a data directory. Like bbolt, this falls back to the older meta page if
+    /// a crash has torn the newer one. The WAL still has the entries of that transaction.
+    pub(super) fn open_with_wal(file: R, progress: Progress<'a>) -> io::Result<Self> {
+        let mut reader = Self::new(file, progress)?;
+        let first = reader.read_meta(0);
+        // If the first meta page is torn, the second one is probably at the usual offset.
+        let page_bytes = first.as_ref().map_or(USUAL_PAGE_BYTES, |meta| meta.page_bytes);
+        let meta = match (first, reader.read_meta(page_bytes)) {
+            (Ok(first), Ok(second)) => first.max(second),
+            (Ok(intact), Err(_)) | (Err(_), Ok(intact)) => intact,
+            (Err(error), Err(_)) => return Err(error),
+        };
+        reader.check_size(&meta)?;
+        reader.with_buckets(&meta)
+    }
+
+    fn new(mut file: R, progress: Progress<'a>) -> io::Result<Self> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
-        let mut reader = Self {
+        Ok(Self {
             file,
             file_bytes,
             page_bytes: 0,
@@ -117,37 +156,35 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
             buckets: BTreeMap::new(),
             read_bytes: 0,
             progress,
-        };
+        })
+    }
 
-        let first = reader.read_meta(0)?;
-        reader.page_bytes = first.page_bytes;
-        // Both meta pages must be intact. If one is corrupt, bbolt falls back to the other, but
-        // doing that here could lose a transaction that only etcd's WAL could restore.
-        let Meta { root, pages, .. } = first.max(reader.read_meta(reader.page_bytes)?);
-
-        // The file must consist of whole pages, optionally followed by a hash.
-        let rest = file_bytes % reader.page_bytes;
-        if pages > file_bytes / reader.page_bytes || (rest != 0 && rest != HASH_BYTES) {
-            let needed = pages.saturating_mul(reader.page_bytes);
+    /// Checks that the file consists of whole pages, optionally followed by a hash. Returns the
+    /// number of bytes after the last page.
+    fn check_size(&self, &Meta { pages, page_bytes, .. }: &Meta) -> io::Result<u64> {
+        let file_bytes = self.file_bytes;
+        let rest = file_bytes % page_bytes;
+        if pages > file_bytes / page_bytes || (rest != 0 && rest != HASH_BYTES) {
+            let needed = pages.saturating_mul(page_bytes);
             return Err(damaged(format!(
                 "the file is truncated or has trailing data: its size is {file_bytes} bytes, but \
                  its pages need {needed} bytes"
             )));
         }
-        let hash = FileHash { hash: reader.hash(file_bytes - rest)?, is_checked: rest != 0 };
-        if hash.is_checked && reader.read(file_bytes - rest, rest)? != hash.hash {
-            return Err(damaged("the hash at the end of the file does not match its content"));
-        }
+        Ok(rest)
+    }
 
-        // Read the list of buckets.
-        reader.is_read = vec![false; pages as usize];
-        let root = reader.read_page(root)?;
+    /// Reads the list of buckets.
+    fn with_buckets(mut self, meta: &Meta) -> io::Result<Self> {
+        self.page_bytes = meta.page_bytes;
+        self.is_read = vec![false; meta.pages as usize];
+        let root = self.read_page(meta.root)?;
         let mut buckets = BTreeMap::new();
-        reader.visit_tree(&root, true, &mut |name, bucket| {
+        self.visit_tree(&root, true, &mut |name, bucket| {
             buckets.insert(name, bucket);
             Ok(())
         })?;
-        Ok((Self { buckets, ..reader }, hash))
+        Ok(Self { buckets, ..self })
     }
 
     /// Returns `true` if the file has this bucket.
@@ -257,7 +294,7 @@ impl<'a, R: Read + Seek> BoltReader<'a, R> {
 }
 
 /// The hash of a database file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FileHash {
     /// The SHA-256 hash of the file's pages.
     pub hash: Bytes,

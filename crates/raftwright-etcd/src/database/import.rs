@@ -1,7 +1,7 @@
 //! Imports a database file or snapshot of etcd 3.4 to 3.7: its keys and leases become a [`Store`],
 //! and its users and roles become [`Users`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
 
@@ -11,10 +11,12 @@ use prost::Message;
 use raftwright::state_machine::StateFiles;
 use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
 use raftwright_protocol::{UserId, fill};
-use raftwright_store::{MapImport, RecordMeta, Storage, Store};
+use raftwright_store::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, MapImport, RecordMeta, Storage, Store};
 
 use super::bolt_reader::BoltReader;
 pub use super::bolt_reader::{FileHash, is_database};
+use super::members::StoredMember;
+use super::replay::{Alarms, Auth, LogTail, Replay};
 use super::{AUTH_ENABLED, COMPACTIONS, DELETION, damaged};
 use crate::convert::permission_of;
 use crate::messages::auth_permission::Type;
@@ -46,42 +48,17 @@ pub struct Imported {
     pub has_corrupt_alarm: bool,
 }
 
-/// A summary of an etcd database. The members of a stopped etcd cluster compare their summaries to
-/// choose which database to import.
-#[derive(Debug)]
-pub struct DatabaseSummary {
-    /// Index of the last Raft log entry that etcd applied to the database.
-    pub consistent_index: u64,
-    /// Hash of the keys with their history, the leases, the users and the roles. It does not depend
-    /// on how they are laid out in the file.
-    pub content: u128,
-    /// The members of the etcd cluster as of `consistent_index`.
-    pub members: Vec<StoredMember>,
-    /// Whether the `CORRUPT` alarm is active. etcd raises it when the data of its members differs.
-    pub has_corrupt_alarm: bool,
-}
-
-/// A member of an etcd cluster, as stored in the `members` bucket.
-#[derive(Debug, serde::Deserialize)]
-pub struct StoredMember {
-    /// The member ID.
-    pub id: u64,
-    /// The URLs at which the other members reach this member.
-    #[serde(rename = "peerURLs")]
-    pub peer_urls: Vec<String>,
-    /// Whether the member is a learner (a non-voting member).
-    #[serde(rename = "isLearner", default)]
-    pub is_learner: bool,
-}
-
 /// An open etcd database. Each bucket can be read only once, so do not call a reading method twice.
 pub struct Database<'a, R> {
     reader: BoltReader<'a, R>,
-    /// The hash of the file.
+    /// The hash of the file. It is empty after [`Self::open_with_wal`].
     pub file: FileHash,
     /// The compacted revision: etcd may have discarded the history up to this revision.
     pub compacted: u64,
-    consistent_index: u64,
+    /// Index of the last log entry that etcd applied to the database.
+    pub(super) consistent_index: u64,
+    /// The later log entries, which [`Self::import`] applies. There are none by default.
+    pub tail: LogTail,
     /// The seed from which user IDs are derived. It defaults to part of the file's hash.
     ///
     /// All members must derive the same IDs. If they import different files with the same content,
@@ -96,22 +73,33 @@ impl<'a, R: Read + Seek> Database<'a, R> {
     /// Opens a database. While the file is read, `progress` receives the number of bytes read so
     /// far and an upper bound for the total.
     pub fn open(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
-        let (mut reader, file) = BoltReader::open(file, progress)?;
+        let (reader, file) = BoltReader::open(file, progress)?;
+        let origin = file.hash.clone().get_u64();
+        Ok(Self { file, origin, ..Self::of_reader(reader)? })
+    }
+
+    /// Like [`Self::open`], for the database of a data directory. The file is not hashed, and its
+    /// last transaction may be torn, so [`Self::tail`] must be set before an import.
+    pub fn open_with_wal(file: R, progress: &'a mut dyn FnMut(u64, u64)) -> io::Result<Self> {
+        Self::of_reader(BoltReader::open_with_wal(file, progress)?)
+    }
+
+    fn of_reader(mut reader: BoltReader<'a, R>) -> io::Result<Self> {
         if !reader.has("key") || !reader.has("meta") {
             return Err(damaged("the file is a bbolt database, but it lacks etcd's buckets"));
         }
         let (compacted, consistent_index) = read_meta(&mut reader)?;
-        let origin = file.hash.clone().get_u64();
-        Ok(Self { reader, file, compacted, consistent_index, origin, files: None })
+        let (file, tail) = (FileHash::default(), LogTail::default());
+        Ok(Self { reader, file, compacted, consistent_index, tail, origin: 0, files: None })
     }
 
-    /// Reads the whole database into a new store.
+    /// Reads the whole database into a new store, and applies [`Self::tail`].
     ///
     /// # Errors
     /// | kind | cause |
     /// |---|---|
     /// | `InvalidData` | the file is corrupt |
-    /// | `Unsupported` | the file was written by a newer version of etcd |
+    /// | `Unsupported` | the file or a log entry was written by a newer version of etcd |
     /// | `QuotaExceeded` | the keys need more than `quota` bytes |
     /// | `InvalidInput` | a key, user or role exceeds a limit |
     /// | `StorageFull` | there is no disk space left for [`Self::files`] |
@@ -120,19 +108,33 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         if let Some((dir, storage)) = self.files.take() {
             map = map.with_files(dir, &storage);
         }
-        let users = self.users()?;
-        let has_corrupt_alarm = self.has_corrupt_alarm()?;
+        let auth = read_auth(&mut self.reader, self.origin)?;
+        let (alarms, version) = (self.alarms()?, self.cluster_version()?);
         self.reader.visit("lease", |_, lease| add_lease(&mut map, StoredLease::decode(lease)?))?;
         self.visit_changes(|key, value, meta| map.add_change(key, value, meta))?;
-        Ok(Imported { store: map.finish()?, users, file: self.file, has_corrupt_alarm })
+
+        let Self { compacted, origin, tail, file, .. } = self;
+        let mut replay = Replay { map, auth, alarms, compacted, version, origin };
+        replay.apply_all(&tail)?;
+        let Replay { map, mut auth, alarms, .. } = replay;
+        auth.users.continue_from_revision(auth.revision);
+        let has_corrupt_alarm = alarms.has(AlarmType::Corrupt);
+        Ok(Imported { store: map.finish()?, users: auth.users, file, has_corrupt_alarm })
     }
 
-    /// Reads the whole database and returns its summary, without building a store.
-    pub fn summarize(mut self) -> io::Result<DatabaseSummary> {
+    /// Returns a hash of everything that affects an import. It does not depend on how the data is
+    /// laid out in the file.
+    ///
+    /// # Errors
+    /// Returns `InvalidInput` if a key or a value is too large to be imported.
+    pub fn content_hash(mut self) -> io::Result<u128> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.compacted.to_be_bytes());
-        for bucket in ["auth", "authRoles", "authUsers", "key", "lease"] {
+        for bucket in ["alarm", "auth", "authRoles", "authUsers", "cluster", "key", "lease"] {
             self.reader.visit(bucket, |key, value| {
+                if bucket == "key" && value.len() > KEY_BYTES_MAX {
+                    check_size(&KeyValue::decode(value.clone())?)?;
+                }
                 for part in [bucket.as_bytes(), &key, &value] {
                     hash.update(&(part.len() as u64).to_be_bytes());
                     hash.update(part);
@@ -140,16 +142,11 @@ impl<'a, R: Read + Seek> Database<'a, R> {
                 Ok(())
             })?;
         }
-        Ok(DatabaseSummary {
-            consistent_index: self.consistent_index,
-            content: hash.finish().as_ref().get_u128(),
-            members: self.members()?,
-            has_corrupt_alarm: self.has_corrupt_alarm()?,
-        })
+        Ok(hash.finish().as_ref().get_u128())
     }
 
-    /// Reads the member list of the etcd cluster.
-    pub fn members(&mut self) -> io::Result<Vec<StoredMember>> {
+    /// Reads the member list. Before etcd 3.6, it can be outdated.
+    pub(super) fn members(&mut self) -> io::Result<Vec<StoredMember>> {
         let mut members = Vec::new();
         self.reader.visit("members", |_, member| {
             members.push(serde_json::from_slice(&member)?);
@@ -158,18 +155,32 @@ impl<'a, R: Read + Seek> Database<'a, R> {
         Ok(members)
     }
 
-    fn has_corrupt_alarm(&mut self) -> io::Result<bool> {
-        let mut is_found = false;
+    pub(super) fn alarms(&mut self) -> io::Result<Alarms> {
+        let mut alarms = Alarms::default();
         self.reader.visit("alarm", |alarm, _| {
-            is_found |= AlarmMember::decode(alarm)?.alarm() == AlarmType::Corrupt;
+            let alarm = AlarmMember::decode(alarm)?;
+            alarms.0.insert((alarm.alarm(), alarm.member_id));
             Ok(())
         })?;
-        Ok(is_found)
+        Ok(alarms)
+    }
+
+    /// Reads the oldest version among the members, such as `3.5.0`. It is empty if the cluster has
+    /// not run yet.
+    pub(super) fn cluster_version(&mut self) -> io::Result<String> {
+        let mut version = String::new();
+        self.reader.visit("cluster", |key, value| {
+            if key == "clusterVersion" {
+                version = String::from_utf8_lossy(&value).into();
+            }
+            Ok(())
+        })?;
+        Ok(version)
     }
 
     /// Reads the users and roles.
     pub fn users(&mut self) -> io::Result<Users> {
-        read_users(&mut self.reader, self.origin)
+        Ok(read_auth(&mut self.reader, self.origin)?.users)
     }
 
     /// Calls `visit` for each put and each deletion, in revision order. The arguments are those of
@@ -214,6 +225,15 @@ fn split_revision(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
     Ok((revision.get_u64(), rest))
 }
 
+fn check_size(KeyValue { key, value, .. }: &KeyValue) -> io::Result<()> {
+    if key.len() <= KEY_BYTES_MAX && key.len() + value.len() <= CHANGE_BYTES_MAX {
+        return Ok(());
+    }
+    let start = key[..key.len().min(40)].escape_ascii();
+    let what = format!("the key '{start}' is longer than 2 MiB, or takes more than 16 MiB");
+    Err(io::Error::new(ErrorKind::InvalidInput, what))
+}
+
 /// Reads the `meta` bucket and checks that the storage version is supported. Returns the compacted
 /// revision and the consistent index.
 fn read_meta(reader: &mut BoltReader<'_, impl Read + Seek>) -> io::Result<(u64, u64)> {
@@ -246,12 +266,17 @@ fn add_lease(map: &mut MapImport, lease: StoredLease) -> io::Result<()> {
 
 /// Reads the users and roles. User IDs are derived from `origin`, so that tokens issued by other
 /// clusters are not valid in this one.
-fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::Result<Users> {
+fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::Result<Auth> {
     let above_limit = |what: String| io::Error::new(ErrorKind::InvalidInput, what);
     let mut roles = BTreeMap::new();
     let mut users = BTreeMap::new();
     let mut token_key = None;
-    reader.visit("auth", |key, value| {
+    let mut revision = 1;
+    let mut without_password = BTreeSet::new();
+    reader.visit("auth", |key, mut value| {
+        if key == "authRevision" {
+            revision = value.try_get_u64().map_err(|_| damaged("authRevision is too short"))?;
+        }
         match (key == AUTH_ENABLED, &*value) {
             // An empty key enables authentication. The real signing key is generated when the first
             // user authenticates.
@@ -277,8 +302,10 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
         let StoredUser { name, password_hash, roles: names, options } = StoredUser::decode(user)?;
         let exists = |role: &String| role == ROOT_ROLE || roles.contains_key(role);
         let roles = names.into_iter().filter(exists).collect();
-        let no_password = options.unwrap_or_default().no_password || password_hash.is_empty();
-        let password_hash = if no_password {
+        if options.unwrap_or_default().no_password {
+            without_password.insert(name.clone());
+        }
+        let password_hash = if without_password.contains(&name) || password_hash.is_empty() {
             String::new()
         } else {
             checked_hash(&password_hash)
@@ -288,5 +315,6 @@ fn read_users(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io:
         users.insert(name, fill!(User { number, roles, password_hash }));
         Ok(())
     })?;
-    Users::checked(fill!(UsersView { users, roles, token_key })).map_err(above_limit)
+    let users = Users::checked(fill!(UsersView { users, roles, token_key }));
+    Ok(Auth { users: users.map_err(above_limit)?, revision, without_password, is_bypassed: false })
 }

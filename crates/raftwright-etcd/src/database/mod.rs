@@ -11,21 +11,30 @@
 //! | `auth` | `authRevision` | integer |
 //! | `authRoles` | role name | `StoredRole` |
 //! | `authUsers` | user name | `StoredUser` |
+//! | `cluster` | `clusterVersion` | string |
 //! | `key` | revision, plus `t` for a tombstone | `KeyValue` (only the key, for a tombstone) |
 //! | `lease` | lease ID | `StoredLease` |
-//! | `members` | member ID | [`StoredMember`](import::StoredMember) as JSON |
+//! | `members` | member ID | [`StoredMember`](members::StoredMember) as JSON |
 //! | `meta` | each of [`COMPACTIONS`] | revision |
 //! | `meta` | `consistent_index` | integer |
 //! | `meta` | `storageVersion` | string |
 //!
 //! Integers are 8 bytes, big-endian. A revision is 17 bytes: the main revision, `_`, and the sub
 //! revision, which is the position of the change within its transaction.
+//!
+//! The database lags behind etcd's log, so importing a data directory also needs its other files.
+//! `directory.rs` combines them.
 
 mod bolt;
 mod bolt_reader;
+pub(crate) mod directory;
 pub(crate) mod export;
 pub(crate) mod import;
-pub(crate) mod wal;
+pub(crate) mod members;
+pub(crate) mod replay;
+mod request;
+mod v2_store;
+mod wal;
 
 use std::io;
 

@@ -1,223 +1,237 @@
-//! Scans etcd's write-ahead log (WAL) to find out whether it contains changes that are missing from
-//! etcd's database.
-//!
-//! An import reads its data only from the database and never replays the WAL. But etcd acknowledges
-//! a write before the write is durable in the database, so after a crash the database alone may be
-//! incomplete. For example, suppose that the database has applied the log up to index 7, and that
-//! the WAL ends like this:
-//!
-//! ```text
-//! index 7   put a=1
-//! index 8   put b=2            missing from the database
-//! index 9   lease checkpoint   changes nothing that is imported
-//! ```
-//!
-//! [`WalSummary::last_change`] returns 8. That is greater than 7, so importing this database could
-//! lose an acknowledged write.
+//! Reads etcd's write-ahead log (WAL).
 //!
 //! A WAL file is a sequence of frames. Each frame has an 8-byte length field, a `WalRecord` and
-//! padding. The rest of the file is filled with zeros.
+//! padding. The rest of the file is filled with zeros. Records are only ever appended, so the log is
+//! the result of replaying them:
+//!
+//! ```text
+//! record                 log afterwards
+//! entry 7 of term 2      .. 7
+//! entry 8 of term 2      .. 7 8
+//! entry 8 of term 3      .. 7 8'     a new leader has overwritten entry 8
+//! snapshot 7 of term 2   .. 7 8'     the member's own snapshot changes nothing
+//! snapshot 90 of term 3  90          a leader's snapshot replaces the log
+//! ```
 
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, Read};
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::damaged;
-use super::import::StoredMember;
+use super::request::{ENTRY_NORMAL, is_v2};
 use crate::messages::wal_record::Type;
-use crate::messages::{WalConfChange, WalEntry, WalMetadata, WalRecord, WalSnapshot};
+use crate::messages::{WalEntry, WalHardState, WalMetadata, WalRecord, WalSnapshot};
 
-/// The field numbers of etcd's `InternalRaftRequest` that do not change any key, lease, user, role
-/// or alarm. They are the request ID and header, reads, authentication, lease checkpoints, and
-/// updates of cluster versions and member names.
-const HARMLESS_FIELDS: [u32; 13] =
-    [1, 3, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
+/// The unit in which a disk writes atomically. etcd assumes the same size.
+const SECTOR_BYTES: u64 = 512;
 
-/// The field number that identifies a v2 API request. etcd 3.4 and 3.5 use such requests to publish
-/// a member's name.
-const V2_FIELD: u32 = 2;
+/// Size of a frame's length field.
+const LENGTH_BYTES: u64 = 8;
 
-/// What an import needs to know of etcd's WAL.
+/// The parts of etcd's WAL that an import needs.
 #[derive(Debug, Default)]
-pub struct WalSummary {
+pub(super) struct Wal {
     /// The member ID and cluster ID, or `None` if no file has been read yet.
-    pub ids: Option<WalMetadata>,
-    /// Index of the last entry, or of the last snapshot if that is higher.
-    pub last_index: u64,
-    /// The initial members: those added before the first request in the log. In a freshly restored
-    /// WAL, this is the complete member list.
-    pub initial_members: Vec<StoredMember>,
-    /// Ascending indexes of the entries that may change the data or the membership, whether or not
-    /// they are committed.
-    changes: Vec<u64>,
-    /// Index of the newest snapshot.
-    snapshot: u64,
-    /// Whether a leader has appended an entry. `etcdutl snapshot restore` writes only membership
-    /// changes, so this is false after a restore.
-    has_requests: bool,
+    pub(super) ids: Option<WalMetadata>,
+    /// The entries after `applied`, and all entries that change the members or the v2 store.
+    pub(super) entries: Vec<WalEntry>,
+    /// Index of the last entry, or of the snapshot that has replaced the log.
+    pub(super) last_index: u64,
+    /// A lower bound for the commit index.
+    pub(super) commit: u64,
+    /// The newest snapshot. Its index is 0 if there is none.
+    pub(super) snapshot: WalSnapshot,
+    /// The index up to which the database has applied the log.
+    applied: u64,
+    /// The first index and the term of each run of entries with the same term.
+    terms: Vec<(u64, u64)>,
     /// The running CRC of the records read so far, or `None` before the first record.
     crc: Option<u32>,
 }
 
-impl WalSummary {
-    /// Reads one WAL file. Call this for each file, in the order of the file names.
-    ///
-    /// # Errors
-    /// Returns `InvalidData` if a record is corrupt or truncated, for example after a power
-    /// failure.
-    pub fn read_file(&mut self, mut file: impl Read) -> io::Result<()> {
-        while let Some(record) = read_record(&mut file)? {
-            self.add(record)?;
-        }
-        Ok(())
+impl Wal {
+    /// Creates an empty log for a database that has applied the entries up to `applied`.
+    pub(super) fn new(applied: u64) -> Self {
+        Self { applied, ..Self::default() }
     }
 
-    /// Returns the index of the last change or snapshot in the WAL. A database is missing nothing
-    /// from this WAL if it has applied the log up to this index.
-    #[must_use]
-    pub fn last_change(&self) -> u64 {
-        let last_entry = self.changes.last().copied().unwrap_or(0);
-        last_entry.max(self.snapshot)
+    /// Reads one WAL file. Call this for each file, in the order of the file names.
+    ///
+    /// The last file may end in a torn write. As in etcd, that write is ignored, because its fsync
+    /// has never returned.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if a record is corrupt.
+    pub(super) fn read_file(&mut self, mut file: impl Read, is_last: bool) -> io::Result<()> {
+        let mut offset = 0;
+        loop {
+            let mut head = Vec::new();
+            file.by_ref().take(LENGTH_BYTES).read_to_end(&mut head)?;
+            let head = head.try_into().map_or(0, u64::from_le_bytes);
+            if head == 0 {
+                return Ok(());
+            }
+            // The low 7 bytes hold the length of the record, and the highest byte holds the length
+            // of the padding.
+            let length = head & (u64::MAX >> 8);
+            let padded = length + ((head >> 56) & 7);
+            let mut frame = Vec::new();
+            let is_complete = file.by_ref().take(padded).read_to_end(&mut frame)? as u64 == padded;
+            let frame = Bytes::from(frame);
+
+            let record =
+                if is_complete { self.verify(frame.slice(..length as usize)) } else { None };
+            match record {
+                Some(record) => self.add(record)?,
+                None if is_last && (!is_complete || has_unwritten_sector(&frame, offset)) => {
+                    return Ok(());
+                }
+                None => return Err(damaged(format!("the record at offset {offset} is corrupt"))),
+            }
+            offset += LENGTH_BYTES + padded;
+        }
+    }
+
+    /// Returns the term of the last entry.
+    pub(super) fn last_term(&self) -> u64 {
+        self.terms.last().map_or(0, |(_, term)| *term)
+    }
+
+    /// Returns `true` if the WAL still has every entry since the cluster was created.
+    pub(super) fn is_complete(&self) -> bool {
+        self.terms.first().is_none_or(|(first, _)| *first == 1)
     }
 
     /// Returns `true` if this WAL was created by a snapshot restore and the cluster has not run
-    /// since.
-    #[must_use]
-    pub const fn is_restored(&self) -> bool {
-        self.snapshot > 0 && !self.has_requests
+    /// since. A restore writes a snapshot of term 1, and the first leader is elected in term 2.
+    pub(super) fn is_restored(&self) -> bool {
+        self.snapshot.index > 0 && self.last_term() == 1
     }
 
-    fn add(&mut self, record: WalRecord) -> io::Result<()> {
+    /// Decodes a record. Returns `None` if it is malformed or does not match its checksum.
+    fn verify(&mut self, bytes: Bytes) -> Option<WalRecord> {
+        let record = WalRecord::decode(bytes).ok()?;
         // The CRC is chained across files: each file starts with a record that holds the CRC so
         // far. If etcd has deleted the earlier files, that value cannot be verified and is accepted
         // as it is.
         let expected = match (record.r#type(), self.crc) {
+            (Type::Unknown, _) => return None,
             (Type::Crc, known) => known.unwrap_or(record.crc),
             (_, known) => crc32c::crc32c_append(known.unwrap_or(0), &record.data),
         };
-        if record.crc != expected {
-            return Err(damaged("a WAL record does not match its checksum"));
-        }
         self.crc = Some(expected);
+        (record.crc == expected).then_some(record)
+    }
+
+    fn add(&mut self, record: WalRecord) -> io::Result<()> {
         match record.r#type() {
             Type::Metadata => self.ids = Some(WalMetadata::decode(record.data)?),
-            Type::Entry => self.add_entry(&WalEntry::decode(record.data)?),
-            Type::Snapshot => {
-                let WalSnapshot { index, term } = WalSnapshot::decode(record.data)?;
-                self.snapshot = self.snapshot.max(index);
-                self.last_index = self.last_index.max(index);
-                // The first leader is elected in term 2. A snapshot from that term or later proves
-                // that the cluster has run, even if the WAL files with the leader's entries were
-                // deleted.
-                self.has_requests |= term > 1;
-            }
-            Type::HardState | Type::Crc => {}
-            Type::Unknown => return Err(damaged("a WAL record has an unknown type")),
+            Type::Entry => self.add_entry(WalEntry::decode(record.data)?),
+            Type::Snapshot => self.add_snapshot(WalSnapshot::decode(record.data)?),
+            Type::HardState => self.commit = WalHardState::decode(record.data)?.commit,
+            Type::Crc | Type::Unknown => {}
         }
         Ok(())
     }
 
-    fn add_entry(&mut self, entry: &WalEntry) {
+    fn add_entry(&mut self, entry: WalEntry) {
         // As in any Raft log, a new entry overwrites the existing entries from its index onward.
-        self.changes.truncate(self.changes.partition_point(|index| *index < entry.index));
-        let is_request = entry.r#type == 0;
-        self.has_requests |= is_request;
+        self.entries.truncate(self.entries.partition_point(|old| old.index < entry.index));
+        self.terms.truncate(self.terms.partition_point(|(first, _)| *first < entry.index));
+        if self.terms.is_empty() || self.last_term() != entry.term {
+            self.terms.push((entry.index, entry.term));
+        }
         self.last_index = entry.index;
-        if !self.has_requests
-            && let Ok(change) = WalConfChange::decode(entry.data.clone())
-        {
-            self.initial_members
-                .extend(serde_json::from_slice::<StoredMember>(&change.context).ok());
+        if entry.index > self.applied || entry.r#type != ENTRY_NORMAL || is_v2(&entry.data) {
+            self.entries.push(entry);
         }
-        if !is_request || !is_harmless(entry.data.clone()) {
-            self.changes.push(entry.index);
+    }
+
+    fn add_snapshot(&mut self, snapshot: WalSnapshot) {
+        let WalSnapshot { index, term } = snapshot;
+        if index <= self.snapshot.index {
+            return;
+        }
+        self.snapshot = snapshot;
+        // The file with the snapshot's entry may have been deleted, so the term can be unknown.
+        let run = self.terms.iter().rfind(|(first, _)| *first <= index);
+        if index > self.last_index || run.is_some_and(|(_, known)| *known != term) {
+            self.entries.clear();
+            self.terms = vec![(index, term)];
+            self.last_index = index;
         }
     }
 }
 
-/// Returns the next record, or `None` at the end of the file or of its used part.
-fn read_record(file: &mut impl Read) -> io::Result<Option<WalRecord>> {
-    let mut head = [0; 8];
-    match file.read_exact(&mut head) {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
-        read => read?,
-    }
-    let head = u64::from_le_bytes(head);
-    if head == 0 {
-        return Ok(None);
-    }
-    // The low 7 bytes hold the length of the record, and the highest byte holds the length of the
-    // padding.
-    let length = head & (u64::MAX >> 8);
-    let padding = (head >> 56) & 7;
-    let mut frame = Vec::new();
-    if file.take(length + padding).read_to_end(&mut frame)? as u64 != length + padding {
-        return Err(damaged("the last WAL record is truncated"));
-    }
-    Ok(Some(WalRecord::decode(Bytes::from(frame).slice(..length as usize))?))
-}
-
-/// Returns `true` if a request is known not to change any imported data. Unknown or malformed
-/// requests count as changes.
-fn is_harmless(mut request: Bytes) -> bool {
-    while !request.is_empty() {
-        let Ok((field, wire_type)) = decode_key(&mut request) else { return false };
-        if field == V2_FIELD {
-            return true;
-        }
-        let skipped = skip_field(wire_type, field, &mut request, DecodeContext::default());
-        if skipped.is_err() || !HARMLESS_FIELDS.contains(&field) {
-            return false;
-        }
-    }
-    true
+/// Returns `true` if the part of `record` in some sector consists of zeros, which is what a torn
+/// write leaves behind. `offset` is the position of the record's frame in its file.
+fn has_unwritten_sector(record: &[u8], offset: u64) -> bool {
+    let in_first = SECTOR_BYTES - (offset + LENGTH_BYTES) % SECTOR_BYTES;
+    let (first, rest) = record.split_at(record.len().min(in_first as usize));
+    let mut parts = [first].into_iter().chain(rest.chunks(SECTOR_BYTES as usize));
+    parts.any(|part| part.iter().all(|byte| *byte == 0))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind;
+
     use super::*;
 
-    const PUT: &[u8] = &[0x22, 0];
-    const RANGE: &[u8] = &[0x1a, 0];
-    const NO_OP: &[u8] = &[];
+    fn entry(index: u64, term: u64) -> (Type, Vec<u8>) {
+        let data = vec![0xff; 1000].into();
+        (Type::Entry, WalEntry { r#type: ENTRY_NORMAL, term, index, data }.encode_to_vec())
+    }
 
-    fn file_with(entries: &[(u64, &'static [u8])]) -> Vec<u8> {
+    fn snapshot(index: u64, term: u64) -> (Type, Vec<u8>) {
+        (Type::Snapshot, WalSnapshot { index, term }.encode_to_vec())
+    }
+
+    fn file_with(records: &[(Type, Vec<u8>)]) -> Vec<u8> {
         let mut file = Vec::new();
         let mut crc = 0;
-        for (index, request) in entries {
-            let entry = WalEntry { r#type: 0, term: 2, index: *index, data: (*request).into() };
-            let data = Bytes::from(entry.encode_to_vec());
-            crc = crc32c::crc32c_append(crc, &data);
-            let record = WalRecord { r#type: Type::Entry.into(), crc, data }.encode_to_vec();
-            file.extend((record.len() as u64).to_le_bytes());
-            file.extend(record);
+        for (kind, data) in records {
+            crc = crc32c::crc32c_append(crc, data);
+            let record = WalRecord { r#type: (*kind).into(), crc, data: data.clone().into() };
+            file.extend((record.encoded_len() as u64).to_le_bytes());
+            file.extend(record.encode_to_vec());
         }
         file
     }
 
-    fn last_change(file: &[u8]) -> io::Result<u64> {
-        let mut summary = WalSummary::default();
-        summary.read_file(file).map(|()| summary.last_change())
+    /// Returns the term and index of the log's end, and the indexes of the entries after index 1.
+    fn read(file: &[u8], is_last: bool) -> io::Result<(u64, u64, Vec<u64>)> {
+        let mut wal = Wal::new(1);
+        wal.read_file(file, is_last)?;
+        Ok((wal.last_term(), wal.last_index, wal.entries.iter().map(|it| it.index).collect()))
     }
 
     #[test]
-    fn reads_and_overwritten_entries_are_not_changes() {
-        let last = |entries| last_change(&file_with(entries)).unwrap();
-        assert_eq!(last(&[(1, PUT), (2, RANGE), (3, NO_OP)]), 1);
-        assert_eq!(last(&[(1, PUT), (2, RANGE), (3, PUT)]), 3);
-        assert_eq!(last(&[(1, PUT), (2, PUT), (3, PUT), (2, NO_OP)]), 1);
-        assert_eq!(last(&[(1, PUT), (2, &[0xff])]), 2, "an unknown request may change anything");
+    fn later_records_overwrite_entries() {
+        let after = |last| {
+            let records = [entry(1, 2), entry(2, 2), entry(3, 4), entry(4, 4), last];
+            read(&file_with(&records), true).unwrap()
+        };
+        assert_eq!(after(entry(5, 4)), (4, 5, vec![2, 3, 4, 5]));
+        assert_eq!(after(entry(3, 3)), (3, 3, vec![2, 3]));
+        assert_eq!(after(snapshot(3, 4)), (4, 4, vec![2, 3, 4]));
+        assert_eq!(after(snapshot(3, 3)), (3, 3, vec![]));
+        assert_eq!(after(snapshot(90, 5)), (5, 90, vec![]));
     }
 
     #[test]
-    fn a_corrupt_or_truncated_record_is_an_error() {
-        let mut file = file_with(&[(1, NO_OP), (2, PUT)]);
-        let last = file.len() - 1;
-        assert_eq!(last_change(&file[..last]).unwrap_err().kind(), ErrorKind::InvalidData);
-        // Corrupt one byte, which turns the put into a range request.
-        file[last - 1] = RANGE[0];
-        assert_eq!(last_change(&file).unwrap_err().kind(), ErrorKind::InvalidData);
+    fn only_the_last_file_may_end_in_a_torn_write() {
+        let file = file_with(&[entry(1, 2), entry(2, 2), entry(3, 2)]);
+        let mut torn = file.clone();
+        torn[2560..3072].fill(0);
+        for file in [&torn[..], &file[..file.len() - 1]] {
+            assert_eq!(read(file, true).unwrap(), (2, 2, vec![2]));
+            assert_eq!(read(file, false).unwrap_err().kind(), ErrorKind::InvalidData);
+        }
+
+        let mut flipped = file;
+        flipped[2600] ^= 1;
+        assert_eq!(read(&flipped, true).unwrap_err().kind(), ErrorKind::InvalidData);
     }
 }

@@ -25,6 +25,9 @@ use crate::{date_ms, store_problem};
 pub const READY_CHECKS: [&str; 4] =
     ["serializable_read", "data_corruption", "non_learner", "linearizable_read"];
 
+/// The name of the additional check that `/readyz?rollout` runs.
+pub const ROLLOUT_CHECK: &str = "rollout";
+
 /// How long [`Etcd::hand_over`] waits for the new leader, and [`Etcd::store_problem`] for the state.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -276,11 +279,42 @@ impl Etcd {
                 Err("this server is a learner and rejects most calls until it is promoted".into())
             }
             ("linearizable_read", _) => self.check_reads().await,
+            (ROLLOUT_CHECK, _) => self.check_rollout(status).await,
             // `serializable_read` is the liveness check, and passes for any server that reports its
             // status. It does not really read, because a member that was restored from a backup
             // serves no reads until it has a leader, and must not be restarted for that.
             _ => Ok(()),
         }
+    }
+
+    /// Checks that the next member may be restarted after this one: this member is a voter, and is
+    /// connected to every voter that the leader reaches. Being able to serve is not enough, because
+    /// two followers that have each other's old IP address cannot replace a leader.
+    ///
+    /// Once the check has passed, it keeps passing, so that the restart of another member does not
+    /// take this one out of its load balancer.
+    async fn check_rollout(&self, status: &NodeStatus) -> Result<(), String> {
+        if self.has_passed_rollout.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let view = self.own.with_timeout(TIMEOUT).members().await.map_err(|error| error.what)?;
+        let (own, others): (Vec<_>, Vec<_>) =
+            view.members.iter().filter(|row| row.voter).partition(|row| Some(row.id) == status.id);
+        if view.joint || !own.iter().any(|row| row.connected) {
+            return Err("the leader does not count on this server as a voter yet".into());
+        }
+        // The other declared servers may have the data of an older cluster, and be serving it.
+        if 2 * (others.len() + 1) <= self.options.declared_members {
+            return Err("most of the servers in --cluster have not joined this cluster".into());
+        }
+        for voter in others.iter().filter(|row| row.connected) {
+            let contact = status.signals.contacts.iter().find(|contact| contact.id == voter.id);
+            if !contact.is_some_and(|it| it.connected && it.is_inbound_connected) {
+                return Err(format!("this server is not connected to {} yet", voter.address));
+            }
+        }
+        self.has_passed_rollout.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Checks that this server can serve linearizable reads. Unlike [`Self::readiness`], this check

@@ -172,6 +172,8 @@ pub struct Shared {
     /// `true` if this member was a voter at the last status poll, in which case calls skip the
     /// learner check.
     has_vote: AtomicBool,
+    /// `true` once the rollout check of `/readyz` has passed.
+    has_passed_rollout: AtomicBool,
     /// The time and result of the last check of whether this member is a learner.
     learner_cache: tokio::sync::Mutex<Option<(Instant, bool)>>,
     /// Limits the number of snapshots that are sent concurrently.
@@ -259,6 +261,7 @@ impl Etcd {
             is_current: AtomicBool::new(false),
             knows_users: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
+            has_passed_rollout: AtomicBool::new(false),
             learner_cache: None.into(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             disk_reads: Arc::new(Semaphore::new(disk_reads)),

@@ -76,6 +76,9 @@ impl Connection {
             warnings.push(format!(
                 "while etcd {version} is fenced, it allows any client to change its users and roles"
             ));
+            warnings.push(format!(
+                "etcd {version} can also store keys of the v2 API, which a standby does not copy"
+            ));
         }
         for MemberUrls { peers, clients } in self.members().await? {
             for url in clients {

@@ -52,6 +52,12 @@ pub struct Contact {
     pub id: NodeId,
     /// Whether the member has an outbound connection to the peer.
     pub connected: bool,
+    /// The peer's IP address and port on that connection.
+    #[serde(default)]
+    pub socket: Option<String>,
+    /// Whether the peer has a connection to the member.
+    #[serde(default)]
+    pub is_inbound_connected: bool,
     /// How long there has been no connection, or no response to heartbeats or probes.
     pub silent_ms: u64,
     /// A lower bound for how long the oldest entry that the peer lacks has been committed. Only the

@@ -159,6 +159,7 @@ impl From<&UsersView> for pb::Users {
             roles: view.roles.iter().map(|(name, role)| pb::Role::of(name, &role.0)).collect(),
             audit_records: view.audit_records.iter().map(record).collect(),
             token_key: view.token_key.clone(),
+            imported_revision: view.imported_revision,
         }
     }
 }
@@ -176,6 +177,7 @@ impl pb::Users {
             roles: self.roles.into_iter().map(pb::Role::into_role).collect(),
             audit_records: self.audit_records.into_iter().map(record).collect::<Option<_>>()?,
             token_key: self.token_key,
+            imported_revision: self.imported_revision,
         })
     }
 }

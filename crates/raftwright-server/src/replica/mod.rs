@@ -693,7 +693,7 @@ impl Replica {
     }
 
     /// Returns the current cluster configuration, which may not be committed yet.
-    fn membership(&self) -> &Membership {
+    pub(crate) fn membership(&self) -> &Membership {
         self.raft.membership()
     }
 

@@ -37,7 +37,7 @@ use super::action::{Action, DialId, DialResult, WriteStatus};
 use super::backup_gate::{BackupGate, BackupJob, BackupResult};
 use super::claims::{Claims, former_cluster_notice};
 use super::dials::{DialOutcome, Dials, Redial, redial_time_max};
-use super::{End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
+use super::{ClusterState, End, REPLY_BYTES_MAX, Settings, limit_request_of_peer};
 use crate::cluster_id::cluster_id;
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
@@ -320,6 +320,14 @@ impl Joining {
 
     /// Accepts or rejects the hello on an inbound connection.
     fn handle_hello(&mut self, now: Time, id: ConnectionId, credential: Credential, hello: &Hello) {
+        // A stale DNS record can lead here from the name of another new server. Without an operator
+        // who chose that name, this server must not be added under it.
+        if self.joins_by_itself()
+            && hello.role == Role::Admission
+            && !self.settings.is_own_address(&hello.to.address)
+        {
+            return self.close(now, id);
+        }
         let known = HandshakeState {
             own: &self.own,
             membership_state: self.membership_state,
@@ -357,6 +365,10 @@ impl Joining {
         if party == RemoteRole::InitialMember(None) {
             self.handle_member_connection(id, &hello.from);
         }
+    }
+
+    fn joins_by_itself(&self) -> bool {
+        self.settings.cluster_state == Some(ClusterState::Auto)
     }
 
     /// Handles a connection to another initial member, or to a member of an existing cluster.
@@ -786,6 +798,8 @@ impl Joining {
             }),
             (None, _) => None,
         };
+        let needs_operator = matches!(notice, Some(Notice::ChangeNeeded { .. }));
+        let notice = notice.filter(|_| !(needs_operator && self.joins_by_itself()));
         let notice = self.describe_backup_wait().map(Notice::Warning).or(notice);
         if notice != self.reported {
             self.reported.clone_from(&notice);

@@ -96,6 +96,9 @@ pub enum ClusterState {
     /// Never create a cluster. Wait to be invited or added to the cluster of the other listed
     /// servers.
     Existing,
+    /// Like [`Self::New`] if none of the listed servers has data. Otherwise, ask their cluster to add
+    /// this server, in place of any member at its address. The server needs the cluster secret.
+    Auto,
 }
 
 /// The reason why a run of a [`Server`] finished.
@@ -158,7 +161,8 @@ impl Settings {
     /// Returns `true` if a server with an empty data directory is configured to create a
     /// single-member cluster without [`Request::Init`].
     fn creates_alone(&self) -> bool {
-        self.is_alone() && self.cluster_state == Some(ClusterState::New)
+        self.is_alone()
+            && matches!(self.cluster_state, Some(ClusterState::New | ClusterState::Auto))
     }
 
     /// Returns `true` if this server is the only initial member.
@@ -232,13 +236,19 @@ impl Settings {
     pub fn member_start_notices(&self, me: &MemberIdentity) -> impl Iterator<Item = Notice> {
         let identity = Notice::Fact(format!("member {} of cluster {:032x}", me.id, me.cluster));
         let initial_members: Vec<&str> = me.initial_members.iter().map(|m| &*m.address).collect();
-        let is_same = self.cluster.len() == initial_members.len()
-            && self.cluster.iter().all(|address| initial_members.contains(&&*address.to_string()));
+        // An import can start with only a majority of the listed servers.
+        let listed = self.cluster.iter().filter(|it| initial_members.contains(&&*it.to_string()));
+        let is_same = listed.count() == initial_members.len()
+            && (self.cluster.len() == initial_members.len()
+                || is_restored(me.incarnation) && 2 * initial_members.len() > self.cluster.len());
         // A server that joined an existing cluster is expected to list other addresses than the
         // initial members, so it gets no warning. A restored data directory did not join, so the
         // warning still applies to it.
-        let joins =
-            self.cluster_state == Some(ClusterState::Existing) && !is_restored(me.incarnation);
+        let joins = match self.cluster_state {
+            Some(ClusterState::Existing) => !is_restored(me.incarnation),
+            Some(ClusterState::Auto) => true,
+            Some(ClusterState::New) | None => false,
+        };
         // A list with only the server's own address is the default, so it is normal for a member
         // that was added later. For one of several initial members, it suggests that the user
         // expects a new single-member cluster.
@@ -300,6 +310,13 @@ impl Server {
             Self::Member(member) => &mut member.claims,
         };
         claims.note_denied_member(now, cluster, from);
+    }
+
+    /// Returns `true` if this server is a member, and another member's server has never started.
+    #[must_use]
+    pub fn awaits_invited_member(&self) -> bool {
+        let Self::Member(member) = self else { return false };
+        member.replica().membership().members.values().any(|member| member.is_invited())
     }
 
     /// Handles the result of an attempt to connect to another server.

@@ -222,7 +222,7 @@ fn the_newest_audit_records_that_fit_are_listed() {
 #[test]
 fn invalid_names_are_refused() {
     let mut users = History::new();
-    for name in ["", "root", "a b", "a\n", &"a".repeat(257)] {
+    for name in ["", "root", "a\n", &"a".repeat(257)] {
         assert!(users.apply(1, set_user(name, &[])).is_err(), "{name}");
         assert!(users.apply(1, set_role(name, "a")).is_err(), "{name}");
     }

@@ -32,6 +32,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 
 use self::stream::Stream;
 use crate::http::access::{AccessPolicy, Proof};
@@ -144,6 +145,25 @@ async fn wait_for_catch_up(etcd: &Etcd) {
             return;
         }
     }
+}
+
+/// Performs the TLS handshake if the client starts one, without offering HTTP/2. Returns `None` if
+/// the client has disconnected or the handshake has failed.
+pub(crate) async fn open_for_probe(socket: Accepted, tls: Option<&Tls>) -> Option<Box<dyn Stream>> {
+    // These calls fail only if the client has disconnected.
+    let mut stream: BufReader<Box<dyn Stream>> = BufReader::new(match socket {
+        Accepted::Tcp(stream, _) => Box::new(TcpStream::from_std(stream).ok()?),
+        Accepted::Unix(stream) => Box::new(UnixStream::from_std(stream).ok()?),
+    });
+    // A read error means that the client has disconnected.
+    if *stream.fill_buf().await.ok()?.first()? != tls::TLS_START {
+        return Some(Box::new(stream));
+    }
+    // API clients keep trying during an import, so their failed handshakes are not worth logging.
+    let mut config = tls?.certificates.config();
+    Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
+    // The client sees the reason for a failed handshake.
+    Some(Box::new(TlsAcceptor::from(config).accept(stream).await.ok()?))
 }
 
 /// Performs the TLS handshake if the client starts one, and waits for the first bytes of HTTP.

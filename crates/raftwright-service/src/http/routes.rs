@@ -15,7 +15,7 @@ use axum::{Extension, Router};
 use futures_util::stream::{self, StreamExt};
 use raftwright::UserId;
 use raftwright::budget::Budget;
-use raftwright_etcd::{Etcd, READY_CHECKS, RefusalLog};
+use raftwright_etcd::{Etcd, READY_CHECKS, ROLLOUT_CHECK, RefusalLog};
 use raftwright_protocol::health::diagnose_alone;
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
@@ -123,7 +123,8 @@ async fn get_metrics(
 /// Handles the `/livez` and `/readyz` probes.
 ///
 /// `/livez` fails if the process should be restarted, and `/readyz` fails if the server should not
-/// receive client requests. The output has etcd's format. The verbose form additionally lists this
+/// receive client requests. `/readyz?rollout` also fails until it is safe to restart the next member
+/// after this one. The output has etcd's format. The verbose form additionally lists this
 /// server's problems.
 async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response {
     let parameters = || uri.query().unwrap_or_default().split('&');
@@ -133,7 +134,10 @@ async fn get_probe(Extension(etcd): Extension<Arc<Etcd>>, uri: Uri) -> Response 
         None => !parameters().any(|one| one.strip_prefix("exclude=") == Some(**name)),
     };
     let all = if uri.path().starts_with("/livez") { &READY_CHECKS[..1] } else { &READY_CHECKS };
-    let names: Vec<&str> = all.iter().filter(is_wanted).copied().collect();
+    let mut names: Vec<&str> = all.iter().filter(is_wanted).copied().collect();
+    if uri.path() == "/readyz" && parameters().any(|one| one == ROLLOUT_CHECK) {
+        names.push(ROLLOUT_CHECK);
+    }
     if only.is_some() && names.is_empty() {
         return text_response(StatusCode::NOT_FOUND, "there is no such check");
     }

@@ -18,25 +18,33 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use raftwright::FailureClass;
 use raftwright::backup::{Restore, Source, Survivor};
 use raftwright::client::{Client, ClientOptions};
+use raftwright::{ClusterState, FailureClass};
 use raftwright_log::{RealDisk, is_data_dir, is_forced, member_dir, set_forced};
 use raftwright_protocol::{Address, MembershipState, NodeStatus, fill};
 use raftwright_store::{COMMANDS_VERSION, Storage, Store};
 use tracing::{info, warn};
 
 use crate::recovery::describe_recovery;
-use crate::{Config, Credentials, Error};
+use crate::{Config, Credentials, Error, StopHandle};
 
 /// The timeout for a status request to a former peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a server with [`ClusterState::Auto`] waits for the other listed servers to respond.
+const DECLARED_WAIT: Duration = Duration::from_secs(90);
+
 /// Recovers the data directory if the configuration forces a new cluster and the previous run did
-/// not.
-pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result<(), Error> {
+/// not. Unsets the flag if it is still to be used up by a later run.
+pub(super) fn recover_once(
+    config: &mut Config,
+    credentials: &Credentials,
+    stop: &StopHandle,
+) -> Result<(), Error> {
     if !config.force_new_cluster || !is_data_dir(&config.data_dir) {
         return Ok(());
     }
@@ -48,7 +56,64 @@ pub(super) fn recover_once(config: &Config, credentials: &Credentials) -> Result
         );
         return Ok(());
     }
+    if config.cluster_state == Some(ClusterState::Auto)
+        && let Some(obstacle) = find_other_data(config, credentials, stop)?
+    {
+        warn!(
+            target: "raft",
+            "--force-new-cluster is ignored, because {obstacle}; with --cluster-state auto, all \
+             other servers in --cluster must be running with empty data directories"
+        );
+        config.force_new_cluster = false;
+        return Ok(());
+    }
     recover(config, credentials)
+}
+
+/// Returns the reason why another listed server may have data. A deployment tool gives the flag to all
+/// servers, so each one that has data would create a cluster of its own.
+fn find_other_data(
+    config: &Config,
+    credentials: &Credentials,
+    stop: &StopHandle,
+) -> Result<Option<String>, Error> {
+    let deadline = Instant::now() + DECLARED_WAIT;
+    let mut silent = config.initial_members.clone();
+    silent.retain(|other| !other.is_same_address(&config.address));
+    info!(target: "raft", "--force-new-cluster: checking that the other servers have no data");
+    while !silent.is_empty() {
+        if stop.is_requested() {
+            return Err(Error::Stopped);
+        }
+        if Instant::now() >= deadline {
+            return Ok(Some(format!("{} does not respond", silent[0])));
+        }
+        for status in ask_status(silent.iter().map(Address::to_string), credentials)? {
+            if status.cluster.is_some() {
+                return Ok(Some(format!("{} also has data", status.address)));
+            }
+            silent.retain(|other| other.to_string() != status.address);
+        }
+        thread::sleep(Duration::from_millis(500));
+    }
+    Ok(None)
+}
+
+/// Returns the status of each of the servers that responds.
+fn ask_status(
+    addresses: impl Iterator<Item = String>,
+    credentials: &Credentials,
+) -> Result<Vec<NodeStatus>, Error> {
+    let mut probes = Vec::new();
+    for address in addresses.collect::<BTreeSet<_>>() {
+        let Ok(address) = address.parse::<Address>() else { continue };
+        let options = credentials.client_options();
+        let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
+        let client = Client::new([address], options).map_err(Error::Thread)?;
+        probes.push((client.status(), client));
+    }
+    // Servers are expected to be down. Only a response proves anything.
+    Ok(probes.into_iter().filter_map(|(status, _client)| status.wait().ok()).collect())
 }
 
 fn was_forced(dir: &Path) -> Result<bool, Error> {
@@ -106,16 +171,7 @@ fn ask_former_peers(
 ) -> Result<Vec<NodeStatus>, Error> {
     let logged = survivor.other_voters.iter().chain([&recovery.new.address]).cloned();
     let configured = config.initial_members.iter().map(Address::to_string);
-    let mut probes = Vec::new();
-    for address in logged.chain(configured).collect::<BTreeSet<_>>() {
-        let Ok(address) = address.parse::<Address>() else { continue };
-        let options = credentials.client_options();
-        let options = fill!(ClientOptions { timeout: PROBE_TIMEOUT, fail_fast: true, ..options });
-        let client = Client::new([address], options).map_err(Error::Thread)?;
-        probes.push((client.status(), client));
-    }
-    // The former peers are expected to be down. Only a response proves that one is running.
-    let statuses = probes.into_iter().filter_map(|(status, _client)| status.wait().ok());
+    let statuses = ask_status(logged.chain(configured), credentials)?.into_iter();
     let is_member = |status: &NodeStatus| {
         status.cluster == Some(survivor.old_id)
             && status.membership_state == MembershipState::Member

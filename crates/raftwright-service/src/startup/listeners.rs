@@ -39,6 +39,24 @@ pub(super) fn listen_for_http(config: &Config) -> Result<Vec<HttpListeners>, Err
     Ok(all)
 }
 
+/// Opens all HTTP addresses without logging them.
+pub(super) fn open_all(config: &Config) -> Result<Vec<HttpListeners>, Error> {
+    let failed = |listener| move |source| Error::Listen { listener, source };
+    let clients = config.client_urls.iter().map(|url| (url, Content::Everything));
+    let metrics = config.metrics_urls.iter().map(|url| (url, Content::Health));
+    let mut all = Vec::new();
+    for (url, content) in clients.chain(metrics) {
+        all.push(HttpListeners::closed_at_url(url, content).open().map_err(failed(Listener::Url))?);
+    }
+    for closed in closed_http_addresses(config).map_err(ConfigError::from)? {
+        all.push(closed.open().map_err(failed(Listener::Http))?);
+    }
+    if let Some(address) = &config.health {
+        all.push(http::bind_health(address).map_err(failed(Listener::Health))?);
+    }
+    Ok(all)
+}
+
 /// Returns the addresses in [`Config::http`] with their access policies, without opening sockets.
 pub(crate) fn closed_http_addresses(config: &Config) -> Result<Vec<HttpListeners>, AccessError> {
     let access = http::AccessOptions {

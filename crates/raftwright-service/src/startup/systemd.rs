@@ -54,6 +54,11 @@ impl Systemd {
         }
     }
 
+    /// Reports that the server is ready, so that systemd neither waits for the import nor kills it.
+    pub(super) fn report_import(&self) {
+        self.send("READY=1\nSTATUS=importing etcd's data; the log shows the progress");
+    }
+
     pub(super) fn report_stopping(&self) {
         self.send("STOPPING=1");
     }

@@ -281,7 +281,10 @@ impl Test {
             Self::Version(is, version) => is.holds(&number(Record::version), version),
             Self::Created(is, revision) => is.holds(&number(Record::create_revision), revision),
             Self::Modified(is, revision) => is.holds(&number(Record::mod_revision), revision),
-            Self::Lease(is, lease) => is.holds(&number(Record::lease), lease),
+            // etcd's lease IDs are signed, and clients may choose negative ones.
+            Self::Lease(is, lease) => {
+                is.holds(&number(Record::lease).cast_signed(), &lease.cast_signed())
+            }
             Self::Range { .. } => false,
         }
     }

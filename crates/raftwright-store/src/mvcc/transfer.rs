@@ -13,7 +13,9 @@ use std::sync::Arc;
 use raftwright_server::StateFiles;
 
 use crate::Store;
-use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX};
+use crate::command::answer::Answer;
+use crate::command::refusal::Refusal;
+use crate::command::txn::{CHANGE_BYTES_MAX, KEY_BYTES_MAX, Txn};
 use crate::lsm::{FileSet, ReadMode, Storage};
 
 use super::flusher::Flusher;
@@ -33,7 +35,8 @@ const SHOWN_BYTES: usize = 200;
 /// in memory. A record of the maximum size always fits.
 const UNFLUSHED_MEMTABLES_MAX: u64 = 8;
 
-/// Builds a store from external data: first add the leases, then the changes in revision order.
+/// Builds a store from external data: first add the leases, then the changes in revision order, and
+/// then apply any requests that the source has logged after those changes.
 ///
 /// The input is validated, so the result is a state that ordinary commands could have produced. The
 /// cluster time of the new store is 0.
@@ -185,6 +188,55 @@ impl MapImport {
         // Flushes take their records from the history. If the store has files, even the compacted
         // changes must therefore be added to the history.
         map.copy_change(record, has_files || revision > self.oldest)?;
+        self.check_space()
+    }
+
+    /// Returns the store as it is so far.
+    #[must_use]
+    pub const fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Applies a transaction. One that fails, for example because its lease does not exist, has no
+    /// effect. Unlike a command, it may change a key twice.
+    ///
+    /// # Errors
+    /// The transaction exceeds a size limit or the quota.
+    pub fn apply(&mut self, txn: &Txn) -> io::Result<()> {
+        let too_large = |why: Refusal| Rejection::error(ErrorKind::InvalidInput, why.to_string());
+        let may_change_twice = match txn.check_keys() {
+            Ok(()) => false,
+            Err(Refusal::DuplicateKey) => true,
+            Err(why) => return Err(too_large(why)),
+        };
+        let map = &mut self.store.map;
+        let before = map.revision;
+        if map.apply(txn)? == Answer::Refused(Refusal::TooLarge) {
+            return Err(too_large(Refusal::TooLarge));
+        }
+        if may_change_twice && map.revision > before {
+            self.compact(before + 1);
+        }
+        self.check_space()
+    }
+
+    /// Revokes a lease and deletes its keys. Does nothing if the lease does not exist.
+    ///
+    /// # Errors
+    /// The store's files cannot be read or written.
+    pub fn revoke_lease(&mut self, id: u64) -> io::Result<()> {
+        self.store.map.revoke_lease(id)?;
+        self.check_space()
+    }
+
+    /// Makes [`Self::finish`] compact the history up to and including `revision`.
+    pub fn compact(&mut self, revision: u64) {
+        self.oldest = self.oldest.max(revision);
+    }
+
+    /// Flushes the changes if they take too much memory, and checks the quota.
+    fn check_space(&mut self) -> io::Result<()> {
+        let map = &mut self.store.map;
         let unflushed_max = (UNFLUSHED_MEMTABLES_MAX * self.store.storage.options.memtable_bytes)
             .max(CHANGE_BYTES_MAX as u64);
         if map.limit_memory()? {

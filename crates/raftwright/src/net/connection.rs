@@ -325,11 +325,15 @@ impl Connection {
     /// Returns how many packets with data this connection has sent, and how many of them were lost.
     /// Returns `None` if the operating system does not say.
     pub(crate) fn packet_counts(&self) -> Option<(u64, u64)> {
-        let socket = self.transport.socket();
         // This fails only for a broken socket, which its reader reports.
-        let local = socket.local_addr().ok()?.as_socket()?;
-        let remote = socket.peer_addr().ok()?.as_socket()?;
-        crate::system::packet_counts(local, remote)
+        let local = self.transport.socket().local_addr().ok()?.as_socket()?;
+        crate::system::packet_counts(local, self.remote_address()?)
+    }
+
+    /// Returns the address of the other end, unless the socket is broken.
+    pub(crate) fn remote_address(&self) -> Option<std::net::SocketAddr> {
+        // The reader of the socket reports the error.
+        self.transport.socket().peer_addr().ok()?.as_socket()
     }
 
     /// Raises the size limit for received frames. Called once the remote end has been identified.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! If a regular node is already running at the address, it treats the request as an ordinary client
-//! hello. Its welcome tells the caller which cluster it belongs to.
+//! hello. The caller then asks for its status.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use raftwright_protocol::hello::{
     ExpectedIdentity, Hello, HelloReason, HelloRefused, PeerIdentity, Protocols, Role,
 };
 use raftwright_protocol::wire::{FRAME_BYTES_MAX, Frame};
-use raftwright_protocol::{Address, UserId};
+use raftwright_protocol::{Address, Answer, NodeStatus, Reply, Request, UserId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -62,12 +62,12 @@ pub struct Rendezvous {
 }
 
 /// The kind of server that responded to [`Rendezvous::ask`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Responder {
     /// Another [`Rendezvous`]. Its complete response was received.
     Rendezvous,
-    /// A running node. The value is its cluster ID, if it has one.
-    Node(Option<u128>),
+    /// A running node. The value is its status.
+    Node(Box<NodeStatus>),
 }
 
 impl Rendezvous {
@@ -103,7 +103,15 @@ impl Rendezvous {
                 match timeout(IDLE_TIMEOUT, socket.receive_frame()).await?? {
                     Frame::Ping { .. } => return Ok(Responder::Rendezvous),
                     Frame::SnapshotChunk { bytes, .. } => to.write_all(&bytes)?,
-                    Frame::Welcome(welcome) => return Ok(Responder::Node(welcome.from.cluster)),
+                    Frame::Welcome(_) => {
+                        let request = Frame::Request { id: 1, request: Request::STATUS };
+                        timeout(IDLE_TIMEOUT, socket.send_frame(&request)).await??;
+                    }
+                    Frame::Reply {
+                        reply: Reply { answer: Answer::Report(report), .. }, ..
+                    } => {
+                        return Ok(Responder::Node(Box::new(report.status)));
+                    }
                     Frame::Refused(refused) => return Err(io::Error::other(refused.why())),
                     _ => return Err(ErrorKind::InvalidData.into()),
                 }

@@ -6,6 +6,7 @@
 //! then fires late.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -50,6 +51,8 @@ struct Peer {
     round_trips: Window<u64>,
     /// [`Link::clock_ahead_ms`] according to the last response.
     clock_ahead_ms: i64,
+    /// The remote address of the latest connection.
+    socket: Option<SocketAddr>,
     /// Number of probes sent on the current connection since the last response.
     unanswered: u64,
     /// The connection's totals of sent and lost packets at each probe.
@@ -125,6 +128,7 @@ impl Prober {
             };
             sockets.push(connection, Frame::Ping { nonce: FIRST_NONCE + now_us }.encode(), None);
             sockets.with(connection, |open| {
+                peer.socket = open.remote_address();
                 if let Some((sent, lost)) = open.packet_counts() {
                     peer.packets.add(now, (connection, sent, lost));
                 }
@@ -174,15 +178,17 @@ impl Prober {
         self.peers.iter().map(|(id, peer)| (id.0, read(&peer.totals))).collect()
     }
 
-    /// Counts unanswered probes as silence. A link that drops all packets leaves its connection open
-    /// for many minutes, so between two followers nothing else reveals it.
+    /// Adds the remote addresses to `contacts`, and counts unanswered probes as silence. A link that
+    /// drops all packets leaves its connection open for many minutes, so between two followers nothing
+    /// else reveals it.
     ///
     /// Counting probes instead of time keeps a pause of this member from being blamed on its peers.
-    pub(crate) fn add_silence(&self, contacts: &mut [Contact]) {
+    pub(crate) fn complete_contacts(&self, contacts: &mut [Contact]) {
         for contact in contacts {
+            let Some(peer) = self.peers.get(&contact.id) else { continue };
+            contact.socket = peer.socket.filter(|_| contact.connected).map(|it| it.to_string());
             // The newest probe may have been sent just now.
-            let missed =
-                self.peers.get(&contact.id).map_or(0, |it| it.unanswered.saturating_sub(1));
+            let missed = peer.unanswered.saturating_sub(1);
             contact.silent_ms = contact.silent_ms.max(missed * INTERVAL_MS);
         }
     }
@@ -256,7 +262,7 @@ mod tests {
             prober.peers.insert(NodeId(id), Peer { unanswered, ..Peer::default() });
             fill!(Contact { id: NodeId(id), connected: true })
         });
-        prober.add_silence(&mut contacts);
+        prober.complete_contacts(&mut contacts);
         assert_eq!(contacts.map(|contact| contact.silent_ms), [0, 5_000]);
     }
 

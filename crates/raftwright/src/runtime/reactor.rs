@@ -573,7 +573,11 @@ impl<'a> Reactor<'a> {
 
     fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
         self.context.log_denial(format!("refused a connection from {from}: {cause}"));
-        self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
+        // After an import by a majority, the invited members still run the old system for a while.
+        // They have no quorum, so they are not a second cluster.
+        if cause.foreign.is_none() || !self.server.awaits_invited_member() {
+            self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
+        }
     }
 
     fn handle_disk_space(&mut self, used: u64, free: Space, total: Space) {
@@ -822,7 +826,7 @@ impl<'a> Reactor<'a> {
         stats.member_data.clone_from(&self.context.settings.member_data);
         stats.state_machine = self.context.settings.state_machine.into();
         stats.probes = self.prober.results();
-        self.prober.add_silence(&mut report.status.signals.contacts);
+        self.prober.complete_contacts(&mut report.status.signals.contacts);
         self.prober.describe(self.context.now(), &mut stats.host);
         stats.insecure = self.context.handshakes.security.trusts_everybody();
         for (certificates, users) in self.context.handshakes.security.all_certificates() {

@@ -19,8 +19,9 @@ use std::sync::Arc;
 
 use raftwright_protocol::credential::{Credential, incarnation_of_key};
 use raftwright_protocol::{Address, UserId};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::Accepted;
+use rustls::{ClientConnection, Connection, ServerConnection};
 use tokio::net::{TcpStream, lookup_host};
 use webpki::EndEntityCert;
 
@@ -89,6 +90,29 @@ impl PeerCertificates {
     pub const fn optional(mut self, is_optional: bool) -> Self {
         self.is_optional = is_optional;
         self
+    }
+
+    /// Checks that a member with the same settings would accept this server, by running a TLS
+    /// handshake with itself in memory.
+    ///
+    /// # Errors
+    /// Returns the reason why the certificate would be rejected.
+    pub fn check_own(&self) -> io::Result<()> {
+        let config =
+            self.files.peer_config().ok_or_else(|| denied("no trusted CA is configured"))?;
+        let name = ServerName::try_from(self.own_host.clone()).map_err(io::Error::other)?;
+        let dialer = ClientConnection::new(config, name).map_err(io::Error::other)?;
+        let acceptor =
+            ServerConnection::new(self.files.own_port_config()).map_err(io::Error::other)?;
+        let (mut dialer, mut acceptor) = (Connection::from(dialer), Connection::from(acceptor));
+        while dialer.wants_write() {
+            deliver(&mut dialer, &mut acceptor)?;
+            deliver(&mut acceptor, &mut dialer)?;
+        }
+        match acceptor.peer_certificates() {
+            Some([certificate, ..]) => self.check_allowed(certificate),
+            _ => Err(denied("no certificate was presented")),
+        }
     }
 
     pub(crate) const fn is_optional(&self) -> bool {
@@ -164,6 +188,20 @@ impl PeerCertificates {
     fn check_allowed(&self, certificate: &CertificateDer<'_>) -> io::Result<()> {
         self.allowed.names.check(certificate).map_err(|why| denied(&why))
     }
+}
+
+/// Passes all pending TLS records from one end of a connection to the other.
+fn deliver(from: &mut Connection, to: &mut Connection) -> io::Result<()> {
+    let mut records = Vec::new();
+    while from.wants_write() {
+        from.write_tls(&mut records)?;
+    }
+    let mut rest = &records[..];
+    while !rest.is_empty() {
+        to.read_tls(&mut rest)?;
+        to.process_new_packets().map_err(io::Error::other)?;
+    }
+    Ok(())
 }
 
 /// Returns the host in the form that certificates use: without an IPv6 zone and without a trailing

@@ -102,6 +102,11 @@ impl Settings {
         Ok(())
     }
 
+    /// Unsets `--dry-run`, and returns whether it was on.
+    pub(super) fn take_dry_run(&mut self) -> bool {
+        self.given.remove("dry-run").is_some_and(|value| value == "true")
+    }
+
     /// Adds the settings from the environment, or replaces all settings with those in the
     /// configuration file if one is given. Then checks for unsupported flags, which cause an error
     /// or a log message.

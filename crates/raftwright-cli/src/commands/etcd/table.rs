@@ -111,6 +111,9 @@ pub const SECURITY: &[Row] = &[
 pub const OTHERS: &[Row] = &[
     row(Supported, "help=false h=false version=false",
         "prints this list of flags, or the etcd API version"),
+    row(Supported, "dry-run=false",
+        "checks the settings, the certificates and the data directory, and exits without changing \
+         anything. etcd may be running meanwhile. etcd itself has no such flag"),
     row(Supported, "config-file",
         "a YAML configuration file; if it is given, all other flags and ETCD_ variables are \
          ignored"),

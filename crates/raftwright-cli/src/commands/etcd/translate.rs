@@ -117,6 +117,7 @@ pub(super) fn translate(
         // `raft server`, which depends on the disk size.
         default_quota: (quota == 0).then_some(DEFAULT_QUOTA),
         etcd_wal_dir: settings.text("wal-dir").map(PathBuf::from),
+        etcd_serves_v2: matches!(settings.text("enable-v2"), Some("true" | "True" | "TRUE" | "1")),
         force_new_cluster: settings.is_on("force-new-cluster"),
         logs_readiness: true,
         stops_when_removed: true,

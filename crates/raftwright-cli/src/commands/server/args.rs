@@ -230,6 +230,14 @@ pub(crate) struct ServerOptions {
     /// Use the common name (CN) in an HTTP client's certificate as its user name, as etcd does
     #[arg(long, env = "RAFT_COMMON_NAME_USERS", value_parser = parse_boolean_variable)]
     pub(crate) common_name_users: bool,
+    /// Enable authentication, and give the user root the password in this file. The leader applies
+    /// changes of the file within seconds, and undoes other changes of these two settings
+    #[arg(long, env = "RAFT_ROOT_PASSWORD_FILE", value_name = "FILE")]
+    pub(crate) root_password_file: Option<PathBuf>,
+    /// Start a new single-member cluster from this member's data, like `raft backup recover`. Use
+    /// this only if the other members are lost. It is ignored if the previous run also had it
+    #[arg(long, env = "RAFT_FORCE_NEW_CLUSTER", value_parser = parse_boolean_variable)]
+    pub(crate) force_new_cluster: bool,
     /// Allow anyone who can reach the server to use it, without encryption or the cluster secret
     #[arg(long, env = "RAFT_INSECURE", value_parser = parse_boolean_variable)]
     pub(crate) insecure: bool,

@@ -33,6 +33,8 @@ impl ServerArgs {
         let address = self.own_address(&initial_members)?;
         let defaults = Config::new(self.data_dir(notes)?);
         let is_interactive = io::stdout().is_terminal() && !context.output.format.is_json();
+        let is_declared = options.peers.cluster_state == Some(raftwright::ClusterState::Auto);
+        let declared_members = if is_declared { initial_members.len() } else { 0 };
         let mut config = Config {
             address,
             initial_members,
@@ -59,10 +61,13 @@ impl ServerArgs {
                 progress_interval: options
                     .watch_progress_interval
                     .unwrap_or(defaults.api.progress_interval),
+                declared_members,
                 ..ApiOptions::default()
             },
             common_name_users: options.common_name_users,
             local_users: options.local_users.unwrap_or_default(),
+            root_password_file: options.root_password_file,
+            force_new_cluster: options.force_new_cluster,
             insecure: options.insecure,
             quota: options.quota,
             cache: options.cache,

@@ -16,7 +16,7 @@ use crate::offline::etcd_file::import_problem;
 use crate::route::Route;
 
 /// Creates the error message for a server that failed to start or had to stop.
-pub(super) fn service_problem(error: Error, config: &Config, route: &Route) -> Problem {
+pub(crate) fn service_problem(error: Error, config: &Config, route: &Route) -> Problem {
     let what = error.to_string();
     match error {
         Error::Config(error) => config_problem(&error),
@@ -59,6 +59,7 @@ fn config_problem(error: &ConfigError) -> Problem {
         | ConfigError::NoClientCa
         | ConfigError::Certificates(_)
         | ConfigError::PeerCertificates(_)
+        | ConfigError::RootPassword(_)
         | ConfigError::Source(_)
         | ConfigError::BackupLocation(_) => problem,
     }
@@ -102,13 +103,34 @@ fn failed_import_problem(error: ImportError) -> Problem {
         ImportError::Locked { .. } => {
             Problem::new(Exit::Locked, what).hint("stop that process first")
         }
-        ImportError::File { path, source } if source.kind() == ErrorKind::QuotaExceeded => {
-            import_problem(&path, &source).hint(
-                "raise --quota-backend-bytes or --quota if the disk has enough space, or start \
-                 etcd and compact its history",
-            )
+        ImportError::File { path, source } => {
+            let problem = import_problem(&path, &source);
+            match source.kind() {
+                ErrorKind::InvalidData => problem.hint(
+                    "let the other members import without this one. Then move member/ away, and \
+                     start this server with --initial-cluster-state existing and an \
+                     --initial-cluster that lists all members. A single member needs a snapshot: \
+                     etcdutl snapshot restore",
+                ),
+                ErrorKind::Unsupported => problem.hint(
+                    "this version reads the files of etcd 3.4 to 3.7. If a log entry is named, let \
+                     etcd apply it: start etcd, put any key, and stop etcd again",
+                ),
+                ErrorKind::InvalidInput => problem.hint(
+                    "start etcd, fix that item (if it is a key, also compact the history), and stop \
+                     etcd again",
+                ),
+                _ => problem,
+            }
         }
-        ImportError::File { path, source } => import_problem(&path, &source),
+        ImportError::MemberIsMounted(_) => Problem::new(Exit::Refused, what).hint(
+            "stop etcd, move the volume's snap/ and wal/ into a new directory member/ on that \
+             volume, and mount the volume at the data directory. etcd can use that layout too",
+        ),
+        ImportError::V2Keys(_) => Problem::new(Exit::Refused, what).hint(
+            "move the clients of these keys to the v3 API while etcd is running. To leave the keys \
+             behind, remove --enable-v2",
+        ),
         ImportError::MissingWal { member_dir, .. } => {
             Problem::new(Exit::NotFound, what).hint(format!(
                 "pass the same --wal-dir that etcd used. To import the database without the WAL, \
@@ -133,13 +155,9 @@ fn failed_import_problem(error: ImportError) -> Problem {
 
 const fn conflict_hint(conflict: &Conflict) -> &'static str {
     match conflict {
-        Conflict::LaterChange(_) => {
-            "start etcd on all members, stop the clients, stop etcd cleanly (SIGTERM), then start \
-             this server again. With etcd 3.4, write one key before you stop it"
-        }
         Conflict::OtherHistory(_) => {
-            "start etcd on the other members, remove the member named above, stop etcd cleanly, \
-             then start this server again"
+            "stop the server named above, and start the others again. That server can join them \
+             once they are serving"
         }
         Conflict::PartlyRestored { .. } | Conflict::DifferentSnapshots(..) => {
             "restore the same snapshot on all members, and start them again"
@@ -147,14 +165,6 @@ const fn conflict_hint(conflict: &Conflict) -> &'static str {
         Conflict::Corrupt(_) => {
             "to keep this data, start etcd, run etcdctl alarm disarm, and stop etcd again; \
              otherwise restore a snapshot"
-        }
-        Conflict::Learner(_) => {
-            "start etcd, promote or remove the learner, and stop etcd again. If etcd lists no \
-             learner, migrate from a snapshot instead: etcdutl snapshot restore"
-        }
-        Conflict::Removed => {
-            "let the other members migrate without this one, then move its member/ directory away \
-             and add the server to the cluster again"
         }
     }
 }

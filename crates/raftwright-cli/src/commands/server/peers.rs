@@ -47,8 +47,9 @@ pub(crate) struct PeerArgs {
     pub(crate) is_peer_cert_optional: bool,
     /// What to do if the data directory is empty. With new, create a cluster without
     /// `raft member init`, even if --cluster lists only this server. With existing, join the other
-    /// servers in --cluster after `etcdctl member add`
-    #[arg(long, value_name = "new|existing", value_parser = cluster_state)]
+    /// servers in --cluster after `etcdctl member add`. With auto, create the cluster if none of
+    /// those servers has data, and otherwise join it, in place of any member at this address
+    #[arg(long, value_name = "new|existing|auto", value_parser = cluster_state_or_auto)]
     pub(crate) cluster_state: Option<ClusterState>,
 }
 
@@ -57,6 +58,13 @@ pub(crate) fn cluster_state(text: &str) -> Result<ClusterState, String> {
         "new" => Ok(ClusterState::New),
         "existing" => Ok(ClusterState::Existing),
         _ => Err("expected new or existing".into()),
+    }
+}
+
+fn cluster_state_or_auto(text: &str) -> Result<ClusterState, String> {
+    match text {
+        "auto" => Ok(ClusterState::Auto),
+        _ => cluster_state(text).map_err(|_| "expected new, existing or auto".into()),
     }
 }
 

@@ -126,10 +126,10 @@ fn signed_text(users: &UsersView, name: &str, expiry: u64) -> Option<(hmac::Key,
     let secret = users.token_key.as_ref().filter(|key| !key.is_empty())?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     let user = users.users.get(name)?;
-    // No field contains a space, so the joined text is unambiguous.
-    let mut signed = format!("{expiry} {name} {} {}", user.number, user.password_hash);
+    // No field contains a line break, so the joined text is unambiguous.
+    let mut signed = format!("{expiry}\n{name}\n{}\n{}", user.number, user.password_hash);
     for role in &user.roles {
-        signed = format!("{signed} {role}");
+        signed = format!("{signed}\n{role}");
     }
     Some((key, signed))
 }

@@ -213,7 +213,7 @@ fn listed_permissions(users: &UsersView, role: &str) -> Result<Vec<AuthPermissio
 
 /// Returns the `password` and `hashed_password` fields of a request that sets a password. Either
 /// may be empty, and both are empty for other methods.
-fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
+pub(crate) fn password_of(method: Method, request: Bytes) -> Result<(String, String), Status> {
     match method {
         Method::UserAdd => {
             let add: AuthUserAddRequest = decode(request)?;
@@ -229,7 +229,7 @@ fn password_of(method: Method, request: Bytes) -> Result<(String, String), Statu
 
 /// Validates a request that changes users or roles, and returns the commands that carry it out.
 /// `hash` is the hash of the password in the request, if there is one.
-fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
+pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
     match method {
         Method::AuthEnable => require_logins(users),
         Method::AuthDisable if users.token_key.is_none() => Ok(Vec::new()),

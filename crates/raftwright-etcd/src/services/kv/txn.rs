@@ -134,7 +134,7 @@ pub(crate) fn add_operation(operation: &Request, ops: &mut Vec<Op>) -> Result<()
 }
 
 /// Converts an etcd transaction to a transaction of the store.
-fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
+pub(crate) fn txn_of(request: &TxnRequest) -> Result<Txn, Status> {
     let compares = request.compare.iter().map(compare_of).collect::<Result<_, _>>()?;
     let mut txn = Txn { compares, ..Txn::default() };
     for (from, to) in [(&request.success, &mut txn.success), (&request.failure, &mut txn.failure)] {
@@ -150,21 +150,20 @@ pub(super) fn compare_of(compare: &CompareMessage) -> Result<Compare, Status> {
     if compare.key.is_empty() {
         return Err(Status::key_not_provided());
     }
-    let number = match &compare.target_union {
-        Some(
-            TargetUnion::Version(number)
-            | TargetUnion::CreateRevision(number)
-            | TargetUnion::ModRevision(number)
-            | TargetUnion::Lease(number),
-        ) => *number,
+    // As in etcd, an operand for another target counts as 0.
+    let number = match (compare.target(), &compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(number)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
         _ => 0,
     };
 
-    // The store compares unsigned numbers, so a negative operand needs special handling. With a
+    // Versions and revisions are unsigned, so a negative operand needs special handling. With a
     // negative operand, `Greater` must always hold and `Less` must never hold. The cast to unsigned
     // turns the operand into a huge number that no revision or version equals. `NotEqual` therefore
     // always holds and replaces `Greater`, and `Equal` never holds and replaces `Less`.
-    let is_negative = number < 0 && compare.target() != CompareTarget::Value;
+    let is_negative = number < 0 && compare.target() != CompareTarget::Lease;
     let is = match compare.result() {
         CompareResult::Greater if is_negative => CompareOp::NotEqual,
         CompareResult::Less if is_negative => CompareOp::Equal,

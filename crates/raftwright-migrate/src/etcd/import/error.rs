@@ -40,7 +40,8 @@ pub enum ImportError {
         /// The path of the database or of the WAL directory.
         path: PathBuf,
         /// The cause. Its kind is `InvalidData` if the file is corrupt, `Unsupported` if it is too
-        /// new, `QuotaExceeded` if it is too large, and `InvalidInput` if a record exceeds a limit.
+        /// new or has a log entry that cannot be interpreted, and `InvalidInput` if a record exceeds a
+        /// limit.
         source: io::Error,
     },
     /// etcd's WAL was not found. Without the WAL, there is no way to tell whether the database is
@@ -55,12 +56,21 @@ pub enum ImportError {
         /// etcd's `member/` directory.
         member_dir: PathBuf,
     },
+    /// etcd's `member/` directory is a mount point, so it cannot be exchanged for the new one.
+    #[error("{} is a mount point, which the import cannot replace; nothing was changed", .0.display())]
+    MemberIsMounted(PathBuf),
+    /// etcd was serving these keys through its v2 API, which this server does not have.
+    #[error("etcd has v2 keys, and this server has no v2 API: {0}; nothing was changed")]
+    V2Keys(String),
     /// The members' databases cannot be imported safely.
     #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
     Conflict(#[from] Conflict),
-    /// `--force-new-cluster` was given, but the etcd cluster still has a quorum and can accept
-    /// writes.
-    #[error("a majority of etcd's members are still running; nothing was changed")]
+    /// `--force-new-cluster` was given, but the other members still have a quorum, or have one
+    /// together with this member.
+    #[error(
+        "cannot force a new cluster, because a majority of etcd's members are still running, and \
+         may have newer data; nothing was changed"
+    )]
     EtcdRuns,
     /// Another member reported an invalid address.
     #[error(transparent)]

@@ -11,6 +11,9 @@
 //! | done | new files, with etcd's files in `etcd/` | |
 //!
 //! The file `IMPORT` contains the [`Agreement`], and marks the import as unfinished.
+//!
+//! A member that joins the new cluster later imports nothing. It renames `member/` to `member.etcd/`,
+//! and starts like a new server. Once it has joined, that directory becomes `member/etcd/` too.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
@@ -20,6 +23,7 @@ use std::path::{Path, PathBuf};
 use raftwright::backup::AsOwner;
 use raftwright_log::layout::{MEMBER_DIR, NEW_MEMBER_DIR, swap_member_dir};
 use raftwright_log::{RealDisk, set_forced};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::import::{Offer, Plan};
@@ -33,6 +37,11 @@ const SCRATCH_DIR: &str = "member.importing";
 /// Where etcd's files are kept after the import. This is inside `member/`, so that deleting
 /// `member/` still leaves an empty data directory.
 const KEPT_DIR: &str = "etcd";
+
+/// Where etcd's files are kept while the server joins the new cluster.
+const JOINING_DIR: &str = "member.etcd";
+/// Name of the file in [`JOINING_DIR`] that lists the addresses of that cluster's members.
+const JOIN_ADDRESSES: &str = "JOIN";
 
 /// The durable record of the plan that this member has prepared.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,17 +75,16 @@ impl Files<'_> {
 
     /// Returns the agreement if the import is in the stage *prepared*.
     pub(super) fn prepared(self) -> io::Result<Option<Agreement>> {
-        read_agreement(&self.0.join(NEW_MEMBER_DIR))
+        read_json(&self.0.join(NEW_MEMBER_DIR).join(AGREEMENT))
     }
 
     /// Returns the agreement if the import is in the stage *moved*.
     pub(super) fn moved(self) -> io::Result<Option<Agreement>> {
-        read_agreement(&self.0.join(MEMBER_DIR))
+        read_json(&self.0.join(MEMBER_DIR).join(AGREEMENT))
     }
 
-    /// Removes whatever an earlier attempt left behind, and returns an empty scratch directory for
-    /// a new attempt.
-    pub(super) fn begin_again(self) -> io::Result<PathBuf> {
+    /// Returns to the stage *offered*, and removes whatever an earlier attempt left behind.
+    pub(super) fn withdraw(self) -> io::Result<()> {
         let scratch = self.0.join(SCRATCH_DIR);
         remove_if_exists(&scratch)?;
         let new = self.0.join(NEW_MEMBER_DIR);
@@ -85,11 +93,24 @@ impl Files<'_> {
             fs::rename(new, &scratch)?;
             sync(self.0)?;
             fs::remove_dir_all(&scratch)?;
-        } else if new.try_exists()? {
+        }
+        self.check_no_leftovers()
+    }
+
+    /// Fails if the place for the prepared files is taken by something else.
+    pub(super) fn check_no_leftovers(self) -> io::Result<()> {
+        let new = self.0.join(NEW_MEMBER_DIR);
+        if self.prepared()?.is_none() && new.try_exists()? {
             let what =
                 format!("{} contains leftover data; move it away or delete it", new.display());
             return Err(io::Error::new(ErrorKind::AlreadyExists, what));
         }
+        Ok(())
+    }
+
+    /// Creates the scratch directory for a new attempt. Call [`Self::withdraw`] first.
+    pub(super) fn create_scratch(self) -> io::Result<PathBuf> {
+        let scratch = self.0.join(SCRATCH_DIR);
         DirBuilder::new().mode(0o700).create(&scratch)?;
         // If the import runs as root, the new files must belong to the owner of etcd's files.
         AsOwner::of(&self.0.join(MEMBER_DIR), Some(&scratch))?;
@@ -97,7 +118,7 @@ impl Files<'_> {
     }
 
     /// Enters the stage *prepared*. The new files must already be in the scratch directory that
-    /// [`Self::begin_again`] returned.
+    /// [`Self::create_scratch`] returned.
     pub(super) fn prepare(self, agreement: &Agreement) -> io::Result<()> {
         let scratch = self.0.join(SCRATCH_DIR);
         let member = scratch.join(MEMBER_DIR);
@@ -113,6 +134,34 @@ impl Files<'_> {
     /// Switches from the stage *prepared* to *moved*, or back.
     pub(super) fn swap(self) -> io::Result<()> {
         swap_member_dir(self.0)
+    }
+
+    /// Sets etcd's files aside, so that the server joins the cluster with the given members. The
+    /// import must be in the stage *offered*.
+    pub(super) fn begin_join(self, addresses: &[String]) -> io::Result<()> {
+        let member = self.0.join(MEMBER_DIR);
+        let mut file = File::create(member.join(JOIN_ADDRESSES))?;
+        file.write_all(&serde_json::to_vec(addresses)?)?;
+        file.sync_all()?;
+        sync(&member)?;
+        fs::rename(member, self.0.join(JOINING_DIR))?;
+        sync(self.0)
+    }
+
+    /// Returns the addresses from [`Self::begin_join`], unless the server has joined since.
+    pub(super) fn join_addresses(self) -> io::Result<Option<Vec<String>>> {
+        read_json(&self.0.join(JOINING_DIR).join(JOIN_ADDRESSES))
+    }
+
+    /// Moves etcd's files to their final place, after the server has joined. Returns `false` if the
+    /// server was not joining.
+    pub(super) fn finish_join(self) -> io::Result<bool> {
+        if self.join_addresses()?.is_none() {
+            return Ok(false);
+        }
+        fs::rename(self.0.join(JOINING_DIR), self.kept_dir())?;
+        sync(self.0)?;
+        Ok(true)
     }
 
     /// Records in the new `member/` directory that `--force-new-cluster` has taken effect, so that
@@ -143,9 +192,8 @@ impl Files<'_> {
     }
 }
 
-fn read_agreement(dir: &Path) -> io::Result<Option<Agreement>> {
-    let path = dir.join(AGREEMENT);
-    if !is_present(&path)? {
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    if !is_present(path)? {
         return Ok(None);
     }
     Ok(Some(serde_json::from_slice(&fs::read(path)?)?))

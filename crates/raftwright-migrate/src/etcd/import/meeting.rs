@@ -1,8 +1,8 @@
 //! Peer discovery during an import of etcd's data directories.
 //!
 //! The members have no Raft cluster yet, so they use a simple request-response protocol on the peer
-//! port. There are two requests: one returns a member's import [`Status`], and the other downloads
-//! its etcd database.
+//! port. A member can be asked for its import [`Status`], for its etcd database, and for the log
+//! entries that the database lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,27 +10,43 @@ use std::io::{self, Cursor, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use raftwright::frontend::{FrontendBuilder, Rendezvous, Responder};
 use raftwright::{Builder, Failure};
+use raftwright_etcd::LogTail;
+use raftwright_protocol::NodeStatus;
 
 use crate::import::{Offer, Status};
 
-/// The names of the two requests, as sent over the network.
+/// The names of the requests, as sent over the network.
 const STATUS: &str = "status of the import";
 const DATABASE: &str = "database of etcd";
+const LOG_TAIL: &str = "log tail of etcd";
+
+/// How long an address is not polled after it has held up a round for [`SLOW_ROUND`]. A hung process
+/// still accepts connections, and would otherwise delay every round until the request times out.
+const HUNG_PAUSE: Duration = Duration::from_secs(30);
+const SLOW_ROUND: Duration = Duration::from_secs(10);
 
 /// The result of asking an address for its import status.
 pub(super) enum Answer {
     /// The server is also importing.
     Importing(Box<Status>),
-    /// The server is running as a normal node. Contains its cluster ID, if it has one.
-    Node(Option<u128>),
+    /// The server is running as a normal node.
+    Node(Box<NodeStatus>),
     /// Another kind of server is listening at the address. The string explains why it cannot take
     /// part in the import.
     Other(String),
     /// Nothing is listening at the address, or it is unreachable. The string is the error message.
     Silent(String),
+}
+
+impl Answer {
+    /// Returns `true` if the server belongs to a cluster, as opposed to importing or waiting.
+    pub(super) fn has_cluster(&self) -> bool {
+        matches!(self, Self::Node(status) if status.cluster.is_some())
+    }
 }
 
 /// Finds the other importing members and exchanges status with them.
@@ -40,6 +56,8 @@ pub(super) struct PeerDiscovery {
     published: Arc<Mutex<Vec<u8>>>,
     /// The addresses at which other members may be listening.
     addresses: BTreeSet<String>,
+    /// When the last request to each address timed out, if it did.
+    hung_at: BTreeMap<String, Instant>,
 }
 
 /// A reader with its own offset, so that several downloads can read the same open file
@@ -58,16 +76,18 @@ impl Read for SharedFile {
 }
 
 impl PeerDiscovery {
-    /// Starts serving `status` and `database` to the other members. Returns `None` if this member's
+    /// Starts serving `status`, `database` and `tail` to the other members. Returns `None` if this member's
     /// host name does not resolve yet.
     pub(super) fn open(
         builder: Builder,
         status: &Status,
         database: &Arc<File>,
+        tail: &LogTail,
     ) -> Result<Option<Self>, Failure> {
         let published = Arc::new(Mutex::new(encode(status)));
         let shared_status = Arc::clone(&published);
         let file = Arc::clone(database);
+        let tail = tail.encode();
         let answer = move |question: &str| -> io::Result<Box<dyn Read + Send>> {
             match question {
                 STATUS => {
@@ -75,11 +95,13 @@ impl PeerDiscovery {
                     Ok(Box::new(Cursor::new(status.clone())))
                 }
                 DATABASE => Ok(Box::new(SharedFile { file: Arc::clone(&file), offset: 0 })),
+                LOG_TAIL => Ok(Box::new(Cursor::new(tail.clone()))),
                 _ => Err(ErrorKind::Unsupported.into()),
             }
         };
         let rendezvous = builder.rendezvous(answer)?;
-        Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses: BTreeSet::new() }))
+        let (addresses, hung_at) = Default::default();
+        Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses, hung_at }))
     }
 
     /// Updates the status that is served to the other members. The stage in `status` must already
@@ -102,11 +124,25 @@ impl PeerDiscovery {
 
     /// Polls all addresses concurrently, and returns the result for each address. An address is
     /// omitted if its thread could not be started or panicked.
-    pub(super) fn ask_all(&self) -> BTreeMap<String, Answer> {
+    pub(super) fn ask_all(&mut self) -> BTreeMap<String, Answer> {
+        self.hung_at.retain(|_, at| at.elapsed() < HUNG_PAUSE);
+        let mut answers = BTreeMap::new();
+        for (address, (answer, took)) in self.ask_concurrently() {
+            if took >= SLOW_ROUND && matches!(answer, Answer::Silent(_)) {
+                self.hung_at.insert(address.clone(), Instant::now());
+            }
+            answers.insert(address, answer);
+        }
+        answers
+    }
+
+    fn ask_concurrently(&self) -> BTreeMap<String, (Answer, Duration)> {
+        let start = Instant::now();
         thread::scope(|scope| {
             let mut threads = Vec::new();
             for address in &self.addresses {
-                let spawned = thread::Builder::new().spawn_scoped(scope, move || self.ask(address));
+                let spawned = thread::Builder::new()
+                    .spawn_scoped(scope, move || (self.ask(address), start.elapsed()));
                 if let Ok(handle) = spawned {
                     threads.push((address, handle));
                 }
@@ -123,13 +159,16 @@ impl PeerDiscovery {
     }
 
     fn ask(&self, address: &str) -> Answer {
+        if self.hung_at.contains_key(address) {
+            return Answer::Silent("it does not respond".into());
+        }
         let mut status = Vec::new();
         match self.rendezvous.ask(address, STATUS, &mut status) {
             Ok(Responder::Rendezvous) => match serde_json::from_slice(&status) {
                 Ok(status) => Answer::Importing(status),
                 Err(_) => Answer::Other("it runs a different version of this server".into()),
             },
-            Ok(Responder::Node(cluster)) => Answer::Node(cluster),
+            Ok(Responder::Node(status)) => Answer::Node(status),
             Err(error) => match error.kind() {
                 ErrorKind::InvalidData
                 | ErrorKind::PermissionDenied
@@ -146,6 +185,13 @@ impl PeerDiscovery {
     pub(super) fn download(&self, address: &str, to: &mut dyn Write) -> io::Result<()> {
         self.rendezvous.ask(address, DATABASE, to)?;
         Ok(())
+    }
+
+    /// Downloads the entries that the database of the member at `address` lacks.
+    pub(super) fn download_tail(&self, address: &str) -> io::Result<LogTail> {
+        let mut bytes = Vec::new();
+        self.rendezvous.ask(address, LOG_TAIL, &mut bytes)?;
+        LogTail::decode(bytes.into())
     }
 }
 

@@ -1,15 +1,18 @@
 //! Imports an etcd data directory when the server is started on it. The import runs before the node
 //! starts.
 //!
-//! All members must import the same database, so they run the two-phase commit in
+//! All members must import the same data, so they run the two-phase commit in
 //! [`crate::import`]. That module makes the decisions and has an example. This module does the I/O:
 //! `offer.rs` reads etcd's files, `meeting.rs` polls the other members, and `files.rs` makes each
 //! stage durable.
 
+mod dry_run;
 mod error;
 mod files;
 mod meeting;
 mod offer;
+mod patience;
+mod wait_log;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,16 +24,20 @@ use std::time::{Duration, Instant};
 
 use raftwright::frontend::{FrontendBuilder, scratch_files};
 use raftwright::{Address, Builder, Failure};
-use raftwright_etcd::{Database, Imported, is_database};
+use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::{is_data_dir, layout, member_dir};
+use raftwright_protocol::KnownMember;
 use raftwright_store::{Storage, StorageOptions};
 use tracing::{info, warn};
 
-use crate::import::{Listed, Offer, Plan, Stage, Status, Step, next_step};
+use crate::import::{Offer, Plan, Round, Stage, Status, Step, next_step};
+pub use dry_run::ImportPreview;
 pub use error::ImportError;
 use files::{Agreement, Files};
 use meeting::{Answer, PeerDiscovery};
 pub use offer::etcd_member_address;
+use patience::Patience;
+use wait_log::WaitLog;
 
 /// How long to sleep between two rounds of polling the other members.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
@@ -42,11 +49,6 @@ const CONFLICT_LINGER: Duration = Duration::from_secs(3);
 /// How often a long-running step logs its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Advice for an operator whose import is waiting for other members.
-const MIGRATION_ADVICE: &str = "All etcd members must migrate together: stop etcd on every member \
-    and start this server on each data directory. To migrate while etcd is serving instead, \
-    restart etcd here, set up a standby, and run raft standby cutover";
-
 /// The warning for importing a database in which etcd's `CORRUPT` alarm is active.
 pub const CORRUPT_WARNING: &str = "etcd's CORRUPT alarm is active: its members have different \
     data, and this may be the wrong copy";
@@ -56,6 +58,27 @@ pub const CORRUPT_WARNING: &str = "etcd's CORRUPT alarm is active: its members h
 #[must_use]
 pub fn has_etcd_data(dir: &Path) -> bool {
     !matches!(open_database(dir), Ok(None))
+}
+
+/// Completes the import of a server that has [joined](Import::run) the new cluster. Does nothing for
+/// any other server.
+///
+/// # Errors
+/// Fails if etcd's files cannot be moved. The next call tries again.
+pub fn finish_join(dir: &Path) -> io::Result<()> {
+    if Files(dir).finish_join()? {
+        log_completion(Files(dir));
+    }
+    Ok(())
+}
+
+fn log_completion(files: Files<'_>) {
+    info!(
+        target: "raft",
+        "the import is complete; etcd's old files are in {} and are no longer used. To return to \
+         etcd, take a new snapshot and restore it there",
+        files.kept_dir().display()
+    );
 }
 
 /// Opens etcd's database in a data directory. Returns `None` if there is none.
@@ -88,8 +111,8 @@ pub struct Import<'a> {
     /// Whether to fail if the directory contains etcd data, because this server gets its state from
     /// elsewhere.
     pub needs_empty_dir: bool,
-    /// Maximum size of the imported keys and values with their history, in bytes.
-    pub quota: u64,
+    /// Whether etcd had its v2 API enabled. If so, v2 keys are an error instead of a warning.
+    pub etcd_serves_v2: bool,
     /// Storage settings for the new store.
     pub storage: StorageOptions,
     /// Returns a builder for the node that uses the given data directory.
@@ -104,28 +127,35 @@ struct Importer {
     status: Status,
     /// The ID of the new cluster, once this member has prepared.
     cluster: Option<u128>,
-    /// etcd's database. Keeping it open holds the lock on it.
+    /// etcd's database, and the log entries that it lacks.
     database: Arc<File>,
+    tail: LogTail,
+    /// Keeps etcd and other imports from starting in the directory.
+    _lock: File,
 }
 
 impl Import<'_> {
-    /// Imports etcd's data, and blocks until all members have imported theirs. Returns at once if
-    /// the directory contains no etcd data.
+    /// Imports etcd's data, and blocks until the other members have imported theirs. Returns at once
+    /// if the directory contains no etcd data.
+    ///
+    /// If the others have created the new cluster without this member, the result has their
+    /// addresses. The server must then join that cluster like a new server, and call [`finish_join`].
     ///
     /// # Errors
     /// See [`ImportError`].
-    pub fn run(&self) -> Result<(), ImportError> {
+    pub fn run(&self) -> Result<Option<Vec<Address>>, ImportError> {
         layout::settle(self.dir).map_err(Failure::from)?;
         // Each pass resumes from the stage found on disk. A pass ends when the import is complete,
         // or when etcd's files were moved back and the import must start over.
         loop {
             let importer = match self.files().moved().map_err(self.failed())? {
                 Some(_) if self.files().kept_dir().try_exists().map_err(self.failed())? => {
-                    return self.finish();
+                    self.finish()?;
+                    continue;
                 }
                 Some(agreement) => self.resume(agreement)?,
                 None if has_etcd_data(self.dir) => self.begin()?,
-                None => return Ok(()),
+                None => break,
             };
             self.files().sync().map_err(self.failed())?;
             if self.force_new_cluster {
@@ -134,6 +164,29 @@ impl Import<'_> {
                 self.import_with_others(importer)?;
             }
         }
+        let Some(addresses) = self.files().join_addresses().map_err(self.failed())? else {
+            return Ok(None);
+        };
+        Ok(Some(addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?))
+    }
+
+    /// Returns `true` if [`Self::run`] may take long, because it has to read etcd's files or to wait
+    /// for other members.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        // `run` reports an agreement that cannot be read.
+        has_etcd_data(self.dir) || self.files().moved().is_ok_and(|moved| moved.is_some())
+    }
+
+    /// Checks that no etcd is running on the directory.
+    ///
+    /// # Errors
+    /// Returns [`ImportError::Locked`] if etcd or another import is using the directory.
+    pub fn refuse_running_etcd(&self) -> Result<(), ImportError> {
+        if has_etcd_data(self.dir) {
+            offer::lock_database(&self.files().database())?;
+        }
+        Ok(())
     }
 
     fn files(&self) -> Files<'_> {
@@ -141,25 +194,43 @@ impl Import<'_> {
     }
 
     /// Locks and reads etcd's files, which have not been moved yet. Reuses the files prepared by an
-    /// earlier run if this member's offer is unchanged.
+    /// earlier run if etcd's files are unchanged.
     fn begin(&self) -> Result<Importer, ImportError> {
         self.check_settings()?;
-        let database = offer::lock_database(&self.files().database())?;
+        let lock = offer::lock_database(&self.files().database())?;
         info!(target: "raft", "importing the etcd data in {}", self.dir.display());
-        let offer = self.read_offer(&database)?;
-        let prepared = self.files().prepared().map_err(self.failed())?;
-        let (stage, cluster) = match prepared.filter(|agreement| agreement.own == offer) {
-            Some(agreement) => (Stage::Prepared(agreement.plan), Some(agreement.cluster)),
-            None => (Stage::Offered, None),
-        };
-        Ok(Importer { status: Status { offer, stage }, cluster, database: Arc::new(database) })
+        let directory = offer::read_directory(self.dir, self.wal_dir)?;
+        for warning in [self.check_v2_keys(&directory)?, self.check_volumes()?].iter().flatten() {
+            warn!(target: "raft", "{warning}");
+        }
+        let path = &directory.database;
+        let database = File::open(path).map_err(|error| ImportError::of_file(path, error))?;
+        let offer = self.offer_of(&directory, offer::hash_database(&database, path)?);
+
+        let is_unchanged =
+            |it: &Agreement| it.own == Offer { attempt: it.own.attempt, ..offer.clone() };
+        let (status, cluster) =
+            match self.files().prepared().map_err(self.failed())?.filter(is_unchanged) {
+                Some(Agreement { own, plan, cluster }) => {
+                    (Status::new(own, Stage::Prepared(plan)), Some(cluster))
+                }
+                None => (Status::new(offer, Stage::Offered), None),
+            };
+        let (database, tail) = (Arc::new(database), directory.tail);
+        Ok(Importer { status, cluster, database, tail, _lock: lock })
     }
 
-    /// Resumes an import in which etcd's files have already been moved.
+    /// Resumes an import in which etcd's files have already been moved. All members of the plan have
+    /// prepared by then, so none of them needs this member's data.
     fn resume(&self, Agreement { own, plan, cluster }: Agreement) -> Result<Importer, ImportError> {
-        let database = offer::lock_database(&self.files().moved_database())?;
-        let status = Status { offer: own, stage: Stage::Moved(plan) };
-        Ok(Importer { status, cluster: Some(cluster), database: Arc::new(database) })
+        let lock = offer::lock_database(&self.files().moved_database())?;
+        Ok(Importer {
+            status: Status::new(own, Stage::Moved(plan)),
+            cluster: Some(cluster),
+            database: Arc::new(lock.try_clone().map_err(self.failed())?),
+            tail: LogTail::default(),
+            _lock: lock,
+        })
     }
 
     /// Rejects imports that the operator cannot have intended.
@@ -177,7 +248,7 @@ impl Import<'_> {
         if self.needs_empty_dir {
             return Err(ImportError::NotEmpty { dir });
         }
-        Ok(())
+        self.files().check_no_leftovers().map_err(self.failed())
     }
 
     /// Fails if the caller has canceled the import. Each stage is durable, so the import resumes at
@@ -191,41 +262,35 @@ impl Import<'_> {
     fn import_with_others(&self, mut own: Importer) -> Result<(), ImportError> {
         let mut peers = self.start_discovery(&own)?;
         let mut wait_log = WaitLog::default();
+        let mut patience = Patience::new(Instant::now());
         loop {
             self.check_cancelled()?;
             let answers = peers.ask_all();
-            let mut statuses = Vec::new();
-            let mut peer_is_serving = false;
-            for (address, answer) in &answers {
-                match answer {
-                    Answer::Importing(other) if other.offer.cluster == own.status.offer.cluster => {
-                        peers.add_members_of(&other.offer, &own.status.offer);
-                        // The new cluster will connect to the address in the offer. Count the
-                        // member only once it has responded at exactly that address.
-                        peers.add_addresses([other.offer.address.clone()]);
-                        if *address == other.offer.address {
-                            statuses.push(Status::clone(other));
-                        }
-                    }
-                    Answer::Node(cluster) => {
-                        peer_is_serving |= cluster.is_some() && *cluster == own.cluster
-                    }
-                    _ => {}
-                }
+            if let Some(addresses) = find_invitation(self.address, &answers) {
+                return self.begin_join(&own, &addresses);
             }
+            let mut round = own.read_answers(&answers, &mut peers);
+            own.status.reaches = round.statuses.iter().map(|it| it.offer.member).collect();
+            patience.adjust(Instant::now(), &own.status, &mut round);
+            // A missing member that has a cluster may be serving newer data.
+            round.gives_up_on_absent &= !answers.values().any(Answer::has_cluster);
 
-            match next_step(&own.status, &statuses, peer_is_serving) {
+            match next_step(&own.status, &round) {
                 Ok(Step::Wait(missing)) => {
                     wait_log.report(&own.status, &missing, &answers);
                     thread::sleep(ROUND_PAUSE);
                 }
                 Ok(Step::Prepare(plan)) => self.prepare(&mut own, *plan, &peers)?,
+                Ok(Step::Withdraw) => {
+                    self.withdraw(&mut own)?;
+                    own.status.offer.attempt = rand::random();
+                }
                 Ok(Step::Move) => self.move_files(&mut own)?,
                 Ok(Step::MoveBack) => {
                     warn!(
                         target: "raft",
-                        "etcd has run again on another member; moving etcd's files back and \
-                         restarting the import"
+                        "another member has left the agreed import, for example to run etcd again; \
+                         moving etcd's files back and restarting the import"
                     );
                     return self.files().swap().map_err(self.failed());
                 }
@@ -237,7 +302,7 @@ impl Import<'_> {
                     return self.finish();
                 }
                 Err(conflict) => {
-                    if !statuses.is_empty() {
+                    if !round.statuses.is_empty() {
                         thread::sleep(CONFLICT_LINGER);
                     }
                     return Err(conflict.into());
@@ -247,13 +312,39 @@ impl Import<'_> {
         }
     }
 
+    /// Gives up this member's etcd data, because the cluster at `addresses` has invited it.
+    fn begin_join(&self, own: &Importer, addresses: &[String]) -> Result<(), ImportError> {
+        if matches!(own.status.stage, Stage::Moved(_)) {
+            self.files().swap().map_err(self.failed())?;
+        }
+        self.files().withdraw().map_err(self.failed())?;
+        self.files().begin_join(addresses).map_err(self.failed())?;
+        info!(
+            target: "raft",
+            "{} have already imported etcd's data; joining their cluster",
+            addresses.join(", ")
+        );
+        Ok(())
+    }
+
+    /// Returns to [`Stage::Offered`], and deletes the prepared files.
+    fn withdraw(&self, own: &mut Importer) -> Result<(), ImportError> {
+        assert!(
+            !matches!(own.status.stage, Stage::Moved(_)),
+            "a member must move etcd's files back before it leaves a plan"
+        );
+        own.status.stage = Stage::Offered;
+        own.cluster = None;
+        self.files().withdraw().map_err(self.failed())
+    }
+
     /// Creates a single-member cluster from this member's database (`--force-new-cluster`), because
     /// the operator has declared the other members lost.
     fn import_alone(&self, mut own: Importer) -> Result<(), ImportError> {
+        let mut peers = self.start_discovery(&own)?;
+        refuse_live_cluster(&own.status.offer, &peers.ask_all())?;
         if !matches!(own.status.stage, Stage::Moved(_)) {
             let plan = Plan::alone(&own.status.offer)?;
-            let peers = self.start_discovery(&own)?;
-            refuse_live_cluster(&own.status.offer, &peers.ask_all())?;
             self.prepare(&mut own, plan, &peers)?;
             self.move_files(&mut own)?;
             // Record that the flag has taken effect. This is skipped if the files had already been
@@ -267,7 +358,9 @@ impl Import<'_> {
     /// Starts serving this member's status, and collects the addresses at which to look for the
     /// other members.
     fn start_discovery(&self, own: &Importer) -> Result<PeerDiscovery, ImportError> {
-        let open = || PeerDiscovery::open((self.builder_in)(self.dir), &own.status, &own.database);
+        let open = || {
+            PeerDiscovery::open((self.builder_in)(self.dir), &own.status, &own.database, &own.tail)
+        };
         let mut is_logged = false;
         let mut peers = loop {
             self.check_cancelled()?;
@@ -285,13 +378,13 @@ impl Import<'_> {
         // Also poll the configured addresses, which may differ from those that etcd used.
         let named = self.initial_members.iter().filter(|other| *other != self.address);
         peers.add_addresses(named.map(Address::to_string));
-        if let Stage::Prepared(plan) | Stage::Moved(plan) = &own.status.stage {
+        if let Some(plan) = own.status.stage.plan() {
             peers.add_members_of(&plan.winner, offer);
         }
         Ok(peers)
     }
 
-    /// Imports the winner's database into a directory next to etcd's files, and enters
+    /// Imports the winner's data into a directory next to etcd's files, and enters
     /// [`Stage::Prepared`].
     ///
     /// If the download fails, returns `Ok` and remains in [`Stage::Offered`], so that the next
@@ -302,45 +395,28 @@ impl Import<'_> {
         plan: Plan,
         peers: &PeerDiscovery,
     ) -> Result<(), ImportError> {
-        assert!(
-            !matches!(own.status.stage, Stage::Moved(_)),
-            "a member must move etcd's files back before it prepares another plan"
-        );
-
-        // Withdraw any earlier agreement before deleting its files.
-        own.status.stage = Stage::Offered;
-        own.cluster = None;
+        self.withdraw(own)?;
         peers.publish(&own.status);
-        let scratch = self.files().begin_again().map_err(self.failed())?;
-        let database = if own.status.offer.content == plan.winner.content {
-            Arc::clone(&own.database)
-        } else {
-            match self.download(&plan.winner, peers, &scratch.join("db")) {
-                Ok(file) => Arc::new(file),
-                Err(error) if error.kind() == ErrorKind::StorageFull => {
-                    return Err(self.failed()(error));
-                }
-                Err(error) => {
-                    warn!(target: "raft", "cannot download etcd's database, retrying: {error}");
-                    thread::sleep(PROGRESS_INTERVAL);
-                    return Ok(());
-                }
+        let scratch = self.files().create_scratch().map_err(self.failed())?;
+        let (database, tail) = match self.fetch(own, &plan.winner, peers, &scratch.join("db")) {
+            Ok(fetched) => fetched,
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                self.withdraw(own)?;
+                return Err(self.failed()(error));
+            }
+            Err(error) => {
+                warn!(target: "raft", "cannot download etcd's data, retrying: {error}");
+                thread::sleep(PROGRESS_INTERVAL);
+                return Ok(());
             }
         };
-
-        let addresses = plan.offers.iter().map(|offer| offer.address.parse());
-        let addresses: Result<Vec<Address>, _> = addresses.collect();
-        let builder = (self.builder_in)(&scratch).cluster(addresses?);
-        let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
-        let restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
-            let Imported { store, users, has_corrupt_alarm, .. } = self.load(&database, &plan)?;
-            if has_corrupt_alarm {
-                warn!(target: "raft", "{CORRUPT_WARNING}");
+        let cluster = match self.create_member(&scratch, &plan, &database, tail) {
+            Ok(cluster) => cluster,
+            Err(error) => {
+                self.withdraw(own)?;
+                return Err(error);
             }
-            Ok::<_, ImportError>((store, users, plan.winner.content))
-        })?;
-        info!(target: "raft", "writing the imported data");
-        let cluster = restore.create()?.id;
+        };
         let agreement = Agreement { own: own.status.offer.clone(), plan, cluster };
         self.files().prepare(&agreement).map_err(self.failed())?;
         own.status.stage = Stage::Prepared(agreement.plan);
@@ -348,32 +424,83 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Downloads the winner's database to `path`, and checks that its content matches the winner's
-    /// offer.
-    fn download(&self, winner: &Offer, peers: &PeerDiscovery, path: &Path) -> io::Result<File> {
+    /// Returns the winner's database and log entries. Downloads those that differ from this member's,
+    /// the database to `path`, and checks that they match the winner's offer.
+    fn fetch(
+        &self,
+        own: &Importer,
+        winner: &Offer,
+        peers: &PeerDiscovery,
+        path: &Path,
+    ) -> io::Result<(Arc<File>, LogTail)> {
         let from = &winner.address;
+        let mismatch =
+            || io::Error::other(format!("the data from {from} does not match its offer"));
+        let has_tail = own.status.offer.tail == winner.tail;
+        let tail = if has_tail { own.tail.clone() } else { peers.download_tail(from)? };
+        if tail.hash() != winner.tail {
+            return Err(mismatch());
+        }
+        if own.status.offer.content == winner.content {
+            return Ok((Arc::clone(&own.database), tail));
+        }
+
         info!(target: "raft", "downloading the newest etcd database from {from}");
         let mut file = File::create_new(path)?;
         peers.download(from, &mut file)?;
         let mut progress = log_progress("checking the download");
-        if Database::open(&file, &mut progress)?.summarize()?.content != winner.content {
-            return Err(io::Error::other(format!(
-                "the database from {from} does not match that member's offer"
-            )));
+        if Database::open_with_wal(&file, &mut progress)?.content_hash()? != winner.content {
+            return Err(mismatch());
         }
-        Ok(file)
+        Ok((Arc::new(file), tail))
     }
 
-    /// Reads an etcd database into a new store.
-    fn load(&self, file: &File, plan: &Plan) -> Result<Imported, ImportError> {
+    /// Writes the files of this member of the new cluster to `dir`. Returns the cluster's ID.
+    fn create_member(
+        &self,
+        dir: &Path,
+        plan: &Plan,
+        database: &File,
+        tail: LogTail,
+    ) -> Result<u128, ImportError> {
+        let addresses = plan.offers.iter().map(|offer| offer.address.parse());
+        let addresses: Vec<Address> = addresses.collect::<Result<_, _>>()?;
+        let builder = (self.builder_in)(dir).cluster(addresses.clone());
+        let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
+        let mut restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
+            let Imported { store, users, has_corrupt_alarm, .. } =
+                self.load(database, tail, plan)?;
+            if has_corrupt_alarm {
+                warn!(target: "raft", "{CORRUPT_WARNING}");
+            }
+            Ok::<_, ImportError>((store, users, plan.winner.content))
+        })?;
+        for member in plan.invited() {
+            let listed: Vec<Address> =
+                member.addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
+            // Another member may have moved to the address of a lost one.
+            if let Some(address) = Address::any_of(listed)
+                && !addresses.iter().any(|taken| taken.is_same_address(&address))
+            {
+                restore.invite(&address, member.is_learner);
+            }
+        }
+        info!(target: "raft", "writing the imported data");
+        Ok(restore.create()?.id)
+    }
+
+    /// Reads an etcd database into a new store, and applies the log entries that it lacks.
+    fn load(&self, file: &File, tail: LogTail, plan: &Plan) -> Result<Imported, ImportError> {
         let mut progress = log_progress("reading etcd's database");
         let files = (scratch_files(self.dir).map_err(self.failed())?, Storage::new(self.storage));
-        let imported = Database::open(file, &mut progress).and_then(|mut database| {
+        let imported = Database::open_with_wal(file, &mut progress).and_then(|mut database| {
             // Derive user IDs from the content hash, which is the same on all members even if their
             // files are laid out differently.
             database.origin = plan.winner.content as u64;
             database.files = Some(files);
-            database.import(plan.keeps_revisions, self.quota)
+            database.tail = tail;
+            // Like etcd, start even above the quota, so that clients can delete keys.
+            database.import(plan.keeps_revisions, u64::MAX)
         });
         imported.map_err(|error| ImportError::of_file(&self.files().database(), error))
     }
@@ -393,26 +520,55 @@ impl Import<'_> {
         info!(
             target: "raft",
             "imported etcd's data up to log index {} for {members}; revisions {revisions}",
-            plan.winner.consistent_index
+            plan.winner.last_index
         );
+        for member in plan.invited() {
+            let address = member.addresses.join(",");
+            warn!(
+                target: "raft",
+                "etcd's member at {address} joins as soon as this server runs there; if it is lost, \
+                 remove it with etcdctl member remove"
+            );
+        }
         own.status.stage = Stage::Moved(plan);
         Ok(())
     }
 
     fn finish(&self) -> Result<(), ImportError> {
         self.files().finish().map_err(self.failed())?;
-        info!(
-            target: "raft",
-            "the import is complete; etcd's old files are in {} and can be deleted. To return to \
-             etcd, take a new snapshot and restore it there",
-            self.files().kept_dir().display()
-        );
+        log_completion(self.files());
         Ok(())
     }
 
     /// Returns a function for `map_err` that wraps an I/O error in the data directory.
     fn failed(&self) -> impl Fn(io::Error) -> ImportError {
         |source| ImportError::Io { dir: self.dir.into(), source }
+    }
+}
+
+impl Importer {
+    /// Extracts what the protocol needs from one round of answers, and extends the list of addresses
+    /// to poll with those that they reveal.
+    fn read_answers(&self, answers: &BTreeMap<String, Answer>, peers: &mut PeerDiscovery) -> Round {
+        let mut round = Round::default();
+        for (address, answer) in answers {
+            match answer {
+                Answer::Importing(other) if other.offer.cluster == self.status.offer.cluster => {
+                    peers.add_members_of(&other.offer, &self.status.offer);
+                    // The new cluster will connect to the address in the offer. Count the member
+                    // only once it has responded at exactly that address.
+                    peers.add_addresses([other.offer.address.clone()]);
+                    if *address == other.offer.address {
+                        round.statuses.push(Status::clone(other));
+                    }
+                }
+                Answer::Node(node) => {
+                    round.peer_is_serving |= node.cluster.is_some() && node.cluster == self.cluster;
+                }
+                _ => {}
+            }
+        }
+        round
     }
 }
 
@@ -427,80 +583,37 @@ fn log_progress(doing: &'static str) -> impl FnMut(u64, u64) {
     }
 }
 
-/// Logs which members the import is waiting for, without repeating the message in every round.
-#[derive(Default)]
-struct WaitLog {
-    /// The description of the missing members from the last round.
-    text: String,
-    /// When `text` last changed, or `None` if it has already been logged.
-    since: Option<Instant>,
+/// Returns the addresses of the other members of a cluster that has invited the server at `own`.
+fn find_invitation(own: &Address, answers: &BTreeMap<String, Answer>) -> Option<Vec<String>> {
+    let is_own = |it: &KnownMember| it.address.parse().is_ok_and(|at| own.is_same_address(&at));
+    answers.values().find_map(|answer| {
+        let Answer::Node(status) = answer else { return None };
+        let is_invited = status.members.iter().any(|member| member.invited && is_own(member));
+        let started = status.members.iter().filter(|member| !member.invited);
+        is_invited.then(|| started.map(|member| member.address.clone()).collect())
+    })
 }
 
-impl WaitLog {
-    /// Logs why the import is waiting, once the reason has stayed the same for five poll intervals.
-    fn report(
-        &mut self,
-        own: &Status,
-        missing: &BTreeMap<u64, Listed>,
-        answers: &BTreeMap<String, Answer>,
-    ) {
-        let describe = |address: &String| {
-            let why = match answers.get(address) {
-                Some(Answer::Importing(other)) if other.offer.cluster != own.offer.cluster => {
-                    "its data belongs to a different etcd cluster"
-                }
-                Some(Answer::Importing(other))
-                    if !matches!(answers.get(&other.offer.address), Some(Answer::Importing(_))) =>
-                {
-                    &format!(
-                        "it cannot be reached at {}; correct its --initial-advertise-peer-urls",
-                        other.offer.address
-                    )
-                }
-                Some(Answer::Importing(_)) => "it is not ready yet",
-                Some(Answer::Node(_)) => "it was started without etcd's data",
-                Some(Answer::Other(why) | Answer::Silent(why)) => why,
-                None => "it has not been contacted yet",
-            };
-            format!(" at {address}: {why}")
-        };
-        let members = missing.iter().map(|(id, member)| {
-            let reasons: Vec<_> = member.addresses.iter().map(describe).collect();
-            format!("etcd member {id:x}{}", reasons.join(","))
-        });
-        let text = members.collect::<Vec<_>>().join("; and for ");
-        if text != self.text {
-            *self = Self { text, since: Some(Instant::now()) };
-        } else if self.since.take_if(|since| since.elapsed() >= ROUND_PAUSE * 5).is_some() {
-            let advice = match own.stage {
-                Stage::Moved(_) => "All members have agreed on the import, so restart the missing \
-                                    server. If it is permanently lost, stop all other servers and \
-                                    start one of them with --force-new-cluster"
-                    .into(),
-                _ if own.offer.is_restored => {
-                    "Restore the same snapshot on all members, and start this server on each".into()
-                }
-                _ => {
-                    format!(
-                        "etcd's files are unchanged, and no clients are served. {MIGRATION_ADVICE}"
-                    )
-                }
-            };
-            warn!(target: "raft", "the import is waiting for {text}. {advice}");
-        }
-    }
-}
-
-/// Fails if a majority of etcd's voting members appear to be still running. Forcing a new cluster
-/// would then cause split brain.
+/// Fails if a forced cluster could cause split brain or lose writes without need. That is the case if
+/// a majority of etcd's voters appear to be running, or if a majority could import together.
 fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), ImportError> {
-    let runs = |address: &String| matches!(answers.get(address), Some(Answer::Other(_)));
-    let voters = own.members.values().filter(|member| !member.is_learner);
-    let running = voters.clone().filter(|member| member.addresses.iter().any(runs)).count();
-    if 2 * running <= voters.count() {
-        return Ok(());
+    let (mut voters, mut running, mut importing) = (0, 0, 0);
+    for (_, voter) in own.voters() {
+        let found = || voter.addresses.iter().filter_map(|address| answers.get(address));
+        let imports = found().any(|answer| {
+            matches!(answer, Answer::Importing(other)
+                if other.offer.cluster == own.cluster && other.offer.member != own.member)
+        });
+        let serves =
+            found().any(|answer| matches!(answer, Answer::Other(_)) || answer.has_cluster());
+        voters += 1;
+        running += usize::from(imports || serves);
+        importing += usize::from(imports);
     }
-    Err(ImportError::EtcdRuns)
+    if 2 * running > voters || (importing > 0 && 2 * (importing + 1) > voters) {
+        return Err(ImportError::EtcdRuns);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,18 +1,21 @@
-//! Reads etcd's database and WAL to build this member's [`Offer`], the summary that the members
-//! compare to choose which database to import.
+//! Reads etcd's files to build this member's [`Offer`], the summary that the members compare to
+//! choose whose data to import.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufReader, ErrorKind};
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use raftwright::Address;
-use raftwright_etcd::{Database, StoredMember, WalSummary};
+use raftwright_etcd::{Database, Directory, DirectoryError, StoredMember, wal_files};
 use raftwright_log::layout::MEMBER_DIR;
 
-use super::{Import, ImportError, log_progress, open_database};
+use super::{Import, ImportError, has_etcd_data, log_progress};
 use crate::import::{Listed, Offer};
+
+/// Number of v2 keys that a message names.
+const V2_KEYS_SHOWN: usize = 3;
 
 /// Opens and locks etcd's database. As long as the file stays open, neither etcd nor another import
 /// can start on this directory.
@@ -29,50 +32,126 @@ pub(super) fn lock_database(path: &Path) -> Result<File, ImportError> {
 #[must_use]
 pub fn etcd_member_address(dir: &Path, wal_dir: Option<&Path>) -> Option<Address> {
     // The import reads the same files again, and reports any error.
-    let database = open_database(dir).ok()??;
-    let (wal, _) = read_wal(&choose_wal_dir(dir, wal_dir)).ok()?;
-    let listed = Database::open(database, &mut |_, _| {}).ok()?.members().ok()?;
-    let id = wal.ids?.member_id;
-    let own = members(wal, listed).into_iter().find(|member| member.id == id)?;
-    Address::any_of(own.peer_urls.iter().filter_map(|url| peer_address(url)))
+    let directory = has_etcd_data(dir).then(|| read_directory(dir, wal_dir))?.ok()?;
+    let own = directory.members.iter().find(|member| member.id == directory.member_id)?;
+    Address::any_of(peer_addresses(own))
+}
+
+/// Reads etcd's files in the data directory `dir`, except for the keys and leases.
+pub(super) fn read_directory(dir: &Path, wal_dir: Option<&Path>) -> Result<Directory, ImportError> {
+    let (member_dir, wal_dir) = (dir.join(MEMBER_DIR), choose_wal_dir(dir, wal_dir));
+    // After a restore without `--wal-dir`, that directory still has a log from before the restore.
+    let default = member_dir.join("wal");
+    if wal_dir != default
+        && let Ok(directory) = Directory::read(&member_dir, &default)
+        && directory.is_restored
+    {
+        return Ok(directory);
+    }
+    Directory::read(&member_dir, &wal_dir).map_err(|error| match error {
+        DirectoryError::MissingWal => ImportError::MissingWal { wal_dir, member_dir },
+        DirectoryError::File(path, source) => ImportError::File { path, source },
+    })
+}
+
+/// Reads a whole database and returns the hash of its content.
+pub(super) fn hash_database(file: &File, path: &Path) -> Result<u128, ImportError> {
+    let mut progress = log_progress("checking etcd's database");
+    let hash = Database::open_with_wal(file, &mut progress).and_then(Database::content_hash);
+    hash.map_err(|error| ImportError::of_file(path, error))
 }
 
 impl Import<'_> {
-    /// Builds this member's offer. etcd's files must not have been moved yet.
-    pub(super) fn read_offer(&self, database: &File) -> Result<Offer, ImportError> {
-        let path = self.files().database();
-        let failed = |error| ImportError::of_file(&path, error);
-        let mut progress = log_progress("checking etcd's database");
-        let summary = Database::open(database, &mut progress).and_then(Database::summarize);
-        let summary = summary.map_err(failed)?;
-        let written_at = database.metadata().and_then(|file| file.modified()).map_err(failed)?;
-        let written_at = written_at.duration_since(UNIX_EPOCH).unwrap_or_default();
-
-        let wal_dir = choose_wal_dir(self.dir, self.wal_dir);
-        let (wal, is_whole) =
-            read_wal(&wal_dir).map_err(|error| ImportError::of_file(&wal_dir, error))?;
-        let Some(ids) = wal.ids else {
-            return Err(ImportError::MissingWal { wal_dir, member_dir: self.dir.join(MEMBER_DIR) });
-        };
-        let listed = |member: StoredMember| {
-            let addresses = member.peer_urls.iter().filter_map(|url| peer_address(url));
-            let addresses = addresses.map(|address| address.to_string()).collect();
-            (member.id, Listed { addresses, is_learner: member.is_learner })
-        };
-        Ok(Offer {
-            cluster: ids.cluster_id,
-            member: ids.member_id,
+    /// Builds this member's offer. `content` is the hash of its database.
+    pub(super) fn offer_of(&self, directory: &Directory, content: u128) -> Offer {
+        Offer {
+            cluster: directory.cluster_id,
+            member: directory.member_id,
             address: self.address.to_string(),
-            written_at: written_at.as_nanos() as u64,
-            consistent_index: summary.consistent_index,
-            last_change: if is_whole { wal.last_change() } else { u64::MAX },
-            last_index: wal.last_index,
-            content: summary.content,
-            is_restored: wal.is_restored(),
-            has_corrupt_alarm: summary.has_corrupt_alarm,
-            members: members(wal, summary.members).into_iter().map(listed).collect(),
-        })
+            attempt: rand::random(),
+            consistent_index: directory.consistent_index,
+            last_term: directory.last_term,
+            last_index: directory.last_index,
+            content,
+            tail: directory.tail.hash(),
+            is_restored: directory.is_restored,
+            has_corrupt_alarm: directory.has_corrupt_alarm,
+            members: listed_members(directory),
+            is_changing_members: directory.is_changing_members,
+        }
     }
+
+    /// Returns a warning if some of etcd's files are on another volume than the new files will be.
+    ///
+    /// # Errors
+    /// Fails if `member/` is a mount point.
+    pub(super) fn check_volumes(&self) -> Result<Option<String>, ImportError> {
+        let device = |path: &Path| fs::metadata(path).map(|it| it.dev());
+        let own = device(self.dir).map_err(self.failed())?;
+        let member = self.dir.join(MEMBER_DIR);
+        let is_elsewhere = |path: &Path| device(path).is_ok_and(|device| device != own);
+        if !member.is_symlink() && (is_elsewhere(&member) || is_mount_point(&member)) {
+            return Err(ImportError::MemberIsMounted(member));
+        }
+        let paths = [member.join("snap"), choose_wal_dir(self.dir, self.wal_dir)];
+        Ok(paths.iter().find(|path| is_elsewhere(path)).map(|path| {
+            format!(
+                "{} is on another volume, but all new files will be on the volume of {}",
+                path.display(),
+                self.dir.display()
+            )
+        }))
+    }
+
+    /// Returns a warning if the import leaves data of etcd's v2 API behind.
+    ///
+    /// # Errors
+    /// Fails instead if etcd was serving that data, because its clients still depend on it.
+    pub(super) fn check_v2_keys(
+        &self,
+        directory: &Directory,
+    ) -> Result<Option<String>, ImportError> {
+        let keys = &directory.v2_keys;
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        let shown = keys.iter().take(V2_KEYS_SHOWN).map(|key| key.escape_debug().to_string());
+        let mut names = shown.collect::<Vec<_>>().join(", ");
+        if keys.len() > V2_KEYS_SHOWN {
+            names += &format!(" and {} more", keys.len() - V2_KEYS_SHOWN);
+        }
+        if self.etcd_serves_v2 {
+            return Err(ImportError::V2Keys(names));
+        }
+        Ok(Some(format!(
+            "etcd has v2 keys, which are not imported and exist only in its files: {names}"
+        )))
+    }
+}
+
+/// Recognizes a bind mount, which can have the same device as its parent directory.
+#[cfg(target_os = "linux")]
+fn is_mount_point(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+    found.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn is_mount_point(_: &Path) -> bool {
+    false
+}
+
+fn listed_members(directory: &Directory) -> BTreeMap<u64, Listed> {
+    let listed = |member: &StoredMember| {
+        let addresses = peer_addresses(member).map(|address| address.to_string()).collect();
+        (member.id, Listed { addresses, is_learner: member.is_learner })
+    };
+    directory.members.iter().map(listed).collect()
+}
+
+pub(super) fn peer_addresses(member: &StoredMember) -> impl Iterator<Item = Address> {
+    member.peer_urls().iter().filter_map(|url| peer_address(url))
 }
 
 /// Converts an etcd peer URL into an address to connect to. Returns `None` for a Unix socket. An
@@ -86,12 +165,6 @@ fn peer_address(url: &str) -> Option<Address> {
     }
 }
 
-/// Returns the members of the etcd cluster. After a restore they are taken from the WAL, because
-/// etcd 3.4 leaves the old cluster's members in a restored database.
-fn members(wal: WalSummary, in_database: Vec<StoredMember>) -> Vec<StoredMember> {
-    if wal.is_restored() { wal.initial_members } else { in_database }
-}
-
 /// Returns the directory of etcd's WAL: `named` if it contains WAL files, and the default location
 /// otherwise. The fallback is needed because a restore may have been run without the server's
 /// `--wal-dir`.
@@ -101,37 +174,6 @@ fn choose_wal_dir(dir: &Path, named: Option<&Path>) -> PathBuf {
         Some(named) if !wal_files(named).is_ok_and(|files| files.is_empty()) => named.to_owned(),
         _ => dir.join(MEMBER_DIR).join("wal"),
     }
-}
-
-/// Reads etcd's WAL up to the first corrupt or truncated record. Also returns whether the whole WAL
-/// could be read.
-fn read_wal(dir: &Path) -> io::Result<(WalSummary, bool)> {
-    let mut wal = WalSummary::default();
-    for path in wal_files(dir)? {
-        match wal.read_file(BufReader::new(File::open(path)?)) {
-            Ok(()) => {}
-            Err(error) if error.kind() == ErrorKind::InvalidData => return Ok((wal, false)),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok((wal, true))
-}
-
-/// Returns the WAL files in a directory, oldest first. A missing directory has none.
-fn wal_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    let mut files = Vec::new();
-    for entry in entries {
-        let path = entry?.path();
-        if path.extension() == Some("wal".as_ref()) {
-            files.push(path);
-        }
-    }
-    files.sort();
-    Ok(files)
 }
 
 #[cfg(test)]
@@ -159,6 +201,5 @@ mod tests {
         // A link to itself cannot be listed, even by root.
         std::os::unix::fs::symlink("named", &named).unwrap();
         assert_eq!(choose_wal_dir(temp.path(), Some(&named)), named);
-        assert!(read_wal(&named).is_err());
     }
 }

@@ -232,6 +232,9 @@ impl Member {
             status.cluster = Some(self.me.cluster);
             status.claims = self.claims.iter().cloned().collect();
             status.signals.other_address = self.unexpected_address();
+            for contact in &mut status.signals.contacts {
+                contact.is_inbound_connected = self.connections.inbound(contact.id).is_some();
+            }
             status.signals.file_error = self.space.file_error(now);
             status.snapshots.transfers = self.transfers();
             self.add_member_data(&mut status.members);
