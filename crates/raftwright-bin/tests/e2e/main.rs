@@ -22,6 +22,7 @@ mod copies;
 mod crash;
 mod crowd;
 mod damage;
+mod declared;
 mod dev;
 mod directory;
 mod early;

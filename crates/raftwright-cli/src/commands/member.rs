@@ -7,6 +7,7 @@ mod finish_upgrade;
 mod init;
 mod join_token;
 mod move_leader;
+mod prepare_rollout;
 mod resync;
 
 use clap::{Args, Subcommand};
@@ -115,6 +116,12 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Remove the members that are not listed, unless a rolling restart would then lose the quorum
+    ///
+    /// Run this before a deployment tool restarts the listed servers one at a time, from the last to
+    /// the first, and deletes all others. It succeeds if no cluster is running. Give it endpoints that
+    /// reach all current members.
+    PrepareRollout(prepare_rollout::PrepareRolloutArgs),
     /// Transfer leadership to another member
     MoveLeader(move_leader::MoveLeaderArgs),
     /// Finish a rolling upgrade: switch the cluster to the newest format version
@@ -140,6 +147,7 @@ impl MemberCommand {
             Self::List(client) => return list_members(&client.load(context)?, &context.output),
             Self::Init(client) => return init::run(client, context),
             Self::JoinToken(args) => return args.run(context),
+            Self::PrepareRollout(args) => return args.run(context),
             Self::MoveLeader(args) => return args.run(context),
             Self::FinishUpgrade(client) => return finish_upgrade::run(client, context),
             Self::Resync { member, client } => return resync::run(&member, client, context),
