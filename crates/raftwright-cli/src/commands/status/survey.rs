@@ -4,6 +4,7 @@
 //! The survey runs in rounds. The first round queries the endpoints in parallel, and each later
 //! round queries the members that the responses so far have revealed.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftwright::client::{Client, ClientOptions};
@@ -63,7 +64,46 @@ pub(in crate::commands) fn survey_others(
     for _ in 1..ROUNDS_MAX {
         seen.extend(ask_servers(config, &members_not_asked(&seen), sections)?);
     }
+    if !config.route.uses_client_urls() {
+        ask_again_by_ip(config, &mut seen, sections)?;
+    }
     Ok(seen)
+}
+
+/// Queries the members that were not found by name at the IP addresses at which their peers reach
+/// them. After a member has moved, this machine's DNS may return a stale answer for a while.
+fn ask_again_by_ip(
+    config: &ClientConfig,
+    seen: &mut [SurveyedServer],
+    sections: Sections,
+) -> Result<(), Problem> {
+    let mut found: Vec<(usize, Address)> = Vec::new();
+    for (position, server) in seen.iter().enumerate() {
+        let name = server.address.to_string();
+        let socket_at = |peer: &NodeStatus| {
+            let id = peer.members.iter().find(|member| member.address == name)?.id?;
+            let contact = peer.signals.contacts.iter().find(|contact| contact.id == id)?;
+            // An address that cannot be parsed cannot be queried either.
+            let remote: SocketAddr = contact.socket.as_ref()?.parse().ok()?;
+            // If the member has opened the connection, the remote port is not the one it listens on.
+            address(&SocketAddr::new(remote.ip(), server.address.port()).to_string()).ok()
+        };
+        if server.answer.is_err()
+            && server.address.host().is_some()
+            && let Some(socket) = seen.iter().filter_map(SurveyedServer::status).find_map(socket_at)
+            && socket != server.address
+        {
+            found.push((position, socket));
+        }
+    }
+    let (positions, sockets): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+    for (position, again) in positions.into_iter().zip(ask_servers(config, &sockets, sections)?) {
+        let server = &mut seen[position];
+        if again.status().is_some_and(|status| status.address == server.address.to_string()) {
+            server.answer = again.answer;
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the client URL of each responding server with its member address, so that it can be
