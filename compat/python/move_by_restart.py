@@ -1,177 +1,428 @@
 #!/usr/bin/env python3
-"""Stops a three-member etcd cluster under load, and starts Raftwright on its data directories with the same flags.
+"""Replaces etcd with Raftwright under a random load, on the same data directories and with the same flags.
 
-In each round, the migration must complete and preserve exactly etcd's data. If Raftwright refuses to start, the check
-follows the remedy in the error message, after which the migration must succeed.
+Each round picks an etcd version, a cluster size, authentication, and the order and the signals in which the members
+stop. No import may be refused, and no acknowledged write may be lost. A single member must serve exactly what etcd
+serves from a copy of its directory.
 """
 
-import filecmp
 import http.client
-import itertools
 import json
+import multiprocessing
 import random
 import shutil
 import signal
+import subprocess
 import sys
 import threading
-from pathlib import Path
+import traceback
 
-from harness.servers import TIMEOUT, WORK, Cluster, Parser, encode, isolate, run, wait_for
+from harness.servers import RAFT, ROOT, WORK, Parser, encode, isolate, run, wait_for
 
 HOME = WORK / "move-by-restart"
-MEMBERS, WRITERS = range(3), 6
-REMEDY = "start etcd"
+VERSIONS = ["3.4", "3.6", "3.7"]
+ALL_KEYS = {"key": encode("\0"), "range_end": encode("\0")}
+USERS, ROLES, PASSWORDS = ["alice", "bob", "carol"], ["left", "right"], ["first", "second"]
+LEASES = range(1, 7)
 
 
-def expect(is_true, failure):
-    if not is_true:
-        sys.exit(f"error: {failure}\nlogs and data: {HOME}")
+def etcd_of(version):
+    return "etcd" if version == "3.7" else run(ROOT / "compat/go/older-etcd", version).strip()
 
 
-class Moving(Cluster):
-    """A cluster that can switch between etcd and Raftwright. Each start of a member writes a separate log file."""
+class Client:
+    """A connection to the JSON gateway of one member. It reconnects and logs in again whenever necessary."""
 
-    def __init__(self):
-        shutil.rmtree(HOME, ignore_errors=True)
-        self.starts = 0
-        super().__init__("etcd", HOME / "0-etcd-0.log")
+    def __init__(self, port, user=None):
+        self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+        self.user, self.token = user, None
 
-    def server(self, member):
-        return super().server(member) | {"DataDir": str(HOME / f"data/{member}")}
+    def post(self, path, request):
+        headers = {"Authorization": self.token} if self.token else {}
+        try:
+            self.connection.request("POST", "/v3/" + path, json.dumps(request), headers)
+            response = self.connection.getresponse()
+            body = response.read()
+        except (OSError, http.client.HTTPException):
+            self.connection.close()
+            self.token = None
+            return None
+        if response.status == 401:
+            self.token = None
+        return json.loads(body) if response.status == 200 else None
 
-    def log_of(self, member):
-        return HOME / f"{self.starts}-{self.kind}-{member}.log"
+    def log_in(self, name, password):
+        return (self.post("auth/authenticate", {"name": name, "password": password}) or {}).get("token")
 
-    def start(self, member):
-        self.log.close()
-        self.log = self.log_of(member).open("w")
-        return super().start(member)
+    def call(self, path, **request):
+        """Returns the response, or None if the request has failed or its outcome is unknown."""
+        if self.user and not self.token:
+            self.token = self.log_in(self.user, PASSWORDS[0]) or self.log_in(self.user, PASSWORDS[1])
+        return self.post(path, request)
 
-    def stop(self, how):
-        for process in self.processes:
-            process.send_signal(how)
-        wait_for(f"the end of {self.kind}", lambda: not self.running())
-
-    def serves_as(self, kind):
-        """Starts all members as `kind`. Returns True once all of them serve requests, or False once all have exited."""
-
-        def outcome():
-            running = self.running()
-            healthy = [member for member in running if self.is_healthy(member)]
-            expect(len(running) == len(MEMBERS) or not healthy, f"{kind} serves, although one of its members has ended")
-            return "ended" if not running else "serves" if len(healthy) == len(MEMBERS) else None
-
-        self.kind, self.starts = kind, self.starts + 1
-        self.processes = [self.start(member) for member in MEMBERS]
-        is_serving = wait_for(f"all members of {kind} to serve or to end, see {HOME}", outcome) == "serves"
-        expect(is_serving or all(process.returncode != 0 for process in self.processes), f"{kind} ended with code 0")
-        return is_serving
+    def must(self, path, **request):
+        return wait_for(f"{path} at port {self.connection.port}", lambda: self.call(path, **request))
 
     def contents(self):
-        """Returns the revision, and all keys with their values and revisions. All members must agree."""
-        answers = [
-            self.ask(member, "/v3/kv/range", {"key": encode("\0"), "range_end": encode("\0")}) for member in MEMBERS
-        ]
-        contents = [
-            (int(answer["header"]["revision"]), {kv["key"]: kv for kv in answer.get("kvs", [])}) for answer in answers
-        ]
-        expect(all(other == contents[0] for other in contents), f"the members of {self.kind} differ")
-        return contents[0]
+        """Returns everything that an import must preserve."""
+        answer = self.must("kv/range", **ALL_KEYS)
+        found = {"revision": int(answer["header"]["revision"])}
+        found |= {kv["key"]: kv for kv in answer.get("kvs", [])}
+        for lease in self.must("lease/leases").get("leases", []):
+            answer = self.must("lease/timetolive", ID=lease["ID"], keys=True)
+            found[f"lease {lease['ID']}"] = answer["grantedTTL"], sorted(answer.get("keys", []))
+        for role in self.must("auth/role/list").get("roles", []):
+            permissions = self.must("auth/role/get", role=role).get("perm", []) if role != "root" else []
+            found[f"role {role}"] = sorted(sorted(permission.items()) for permission in permissions)
+        for user in self.must("auth/user/list").get("users", []):
+            found[f"user {user}"] = sorted(self.must("auth/user/get", name=user).get("roles", []))
+            if self.user:
+                anonymous = Client(self.connection.port)
+                found[f"password of {user}"] = [word for word in PASSWORDS if anonymous.log_in(user, word)]
+        return found
 
 
-def write(port, writer, acknowledged):
-    """Puts new keys until the first failure, and records the revision of each acknowledged put."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
-    try:
-        for number in itertools.count():
-            key = encode(f"{writer}/{number}")
-            connection.request("POST", "/v3/kv/put", json.dumps({"key": key, "value": key}))
-            response = connection.getresponse()
-            if response.status != 200:
-                return
-            acknowledged[key] = json.load(response)["header"]["revision"]
-    except (OSError, http.client.HTTPException):
-        return
-    finally:
-        connection.close()
+class Requests:
+    """Generates requests on a few keys, leases, users and roles, so that many of them fail when they are applied."""
 
+    def __init__(self, seed, version):
+        self.random = random.Random(seed)
+        self.revision = 1
+        # Before 3.7, only the member that received a transaction checks its outermost reads. If one of them fails, the
+        # other members still apply the writes, and so does that member after a restart. etcd then disagrees with itself.
+        self.has_outermost_reads = version == "3.7"
 
-def stop_under_load(cluster, how):
-    """Stops the cluster with the signal `how` while clients are writing, and returns the acknowledged writes."""
-    acknowledged, count = {}, random.randrange(200, 1000)
-    writers = [
-        threading.Thread(target=write, args=(cluster.ports[writer % len(MEMBERS)], writer, acknowledged))
-        for writer in range(WRITERS)
-    ]
-    for writer in writers:
-        writer.start()
-    wait_for(f"{count} writes", lambda: len(acknowledged) >= count, interval=0.01)
-    expect(any(writer.is_alive() for writer in writers), "the load has ended before etcd")
-    cluster.stop(how)
-    for writer in writers:
-        writer.join()
-    return acknowledged
+    def chance(self, probability):
+        return self.random.random() < probability
 
+    def key(self):
+        return encode(f"{self.random.choice(ROLES)}/{self.random.randrange(12)}")
 
-def apply_remedy(cluster):
-    """Checks that the failed start left etcd's files unchanged, and applies the remedy. Returns etcd's contents."""
-    for member in MEMBERS:
-        log = cluster.log_of(member)
-        expect(REMEDY in log.read_text().lower(), f'raft has ended without the words "{REMEDY}" in {log.name}')
-    for copy in filter(Path.is_file, (HOME / "copy").rglob("*")):
-        file = HOME / "data" / copy.relative_to(HOME / "copy")
-        expect(file.is_file() and filecmp.cmp(file, copy, shallow=False), f"raft has refused, but changed {file}")
-    expect(cluster.serves_as("etcd"), "etcd does not start after the refusal")
-    contents = cluster.contents()
-    cluster.stop(signal.SIGTERM)
-    expect(cluster.serves_as("raft"), "raft does not start after the remedy")
-    return contents
+    def keys(self):
+        return {"key": self.key()} | ({"range_end": self.key()} if self.chance(0.15) else {})
 
+    def near_revision(self):
+        return max(1, self.revision + self.random.randrange(-60, 10))
 
-def contents_of_copy(cluster):
-    """Starts etcd on the copy of its data directories from before the migration, and returns its contents."""
-    (HOME / "data").rename(HOME / "moved")
-    (HOME / "copy").rename(HOME / "data")
-    expect(cluster.serves_as("etcd"), "etcd does not start on the copy of its directories")
-    return cluster.contents()
+    def put(self):
+        put = {"key": self.key(), "prev_kv": self.chance(0.2)}
+        put |= {"ignore_value": True} if self.chance(0.1) else {"value": encode(str(self.random.randrange(3)))}
+        if self.chance(0.4):
+            put |= {"ignore_lease": True} if self.chance(0.3) else {"lease": self.random.choice(LEASES)}
+        return put
 
-
-def move(cluster, how):
-    """Runs one migration, and returns a description of the result."""
-    acknowledged = stop_under_load(cluster, how)
-    run("cp", "-a", "--sparse=always", HOME / "data", HOME / "copy")
-    from_remedy = None if cluster.serves_as("raft") else apply_remedy(cluster)
-    revision, keys = moved = cluster.contents()
-    for key, written in acknowledged.items():
-        found = keys.get(key, {})
-        expect(
-            (found.get("value"), found.get("mod_revision")) == (key, written),
-            f"the write of {key} at revision {written} was acknowledged, but raft has {found}",
+    def compare(self):
+        target, operand = self.random.choice(
+            [
+                ("VERSION", {"version": self.random.randrange(3)}),
+                ("CREATE", {"create_revision": self.near_revision()}),
+                ("MOD", {"mod_revision": self.near_revision()}),
+                ("VALUE", {"value": encode(str(self.random.randrange(3)))}),
+                ("LEASE", {"lease": self.random.choice([0, *LEASES])}),
+            ]
         )
-    put = cluster.ask(0, "/v3/kv/put", {"key": encode("moved")})
-    expect(int(put["header"]["revision"]) == revision + 1, f"a write after revision {revision} got {put}")
-    latest = cluster.contents()
+        result = self.random.choice(["EQUAL", "NOT_EQUAL", "LESS", "GREATER"])
+        return self.keys() | operand | {"target": target, "result": result}
 
-    cluster.stop(how)
-    expect(not cluster.serves_as("etcd"), "etcd starts on the directories of raft")
-    expect(cluster.serves_as("raft"), "raft does not start after etcd's attempt")
-    expect(cluster.contents() == latest, "raft has other data after etcd's attempt")
-    cluster.stop(signal.SIGKILL)
+    def operation(self, depth):
+        match self.random.randrange(10):
+            case 0 if depth < 2:
+                return {"request_txn": self.txn(depth + 1)}
+            case 1 | 2 if depth > 0 or self.has_outermost_reads:
+                return {"request_range": self.keys() | {"revision": self.near_revision() if self.chance(0.5) else 0}}
+            case 3:
+                return {"request_delete_range": self.keys()}
+        return {"request_put": self.put()}
 
-    of_etcd = from_remedy or contents_of_copy(cluster)
-    expect(moved == of_etcd, f"raft's data at revision {revision} differ from etcd's at revision {of_etcd[0]}")
-    return f"{len(acknowledged):5} writes, moved {'after the remedy' if from_remedy else 'at once'}"
+    def txn(self, depth=0):
+        def operations():
+            return [self.operation(depth) for _ in range(self.random.randrange(4))]
+
+        compares = [self.compare() for _ in range(self.random.randrange(3))]
+        return {"compare": compares, "success": operations(), "failure": operations()}
+
+    def of_a_client(self):
+        match self.random.randrange(20):
+            case 0 | 1:
+                return "lease/grant", {"ID": self.random.choice(LEASES), "TTL": self.random.randrange(3600, 7200)}
+            case 2:
+                return "lease/revoke", {"ID": self.random.choice(LEASES)}
+            case 3 | 4:
+                return "kv/deleterange", self.keys() | {"prev_kv": self.chance(0.3)}
+            case 5 | 6 | 7 | 8 | 9 | 10:
+                return "kv/put", self.put()
+        return "kv/txn", self.txn()
+
+    def of_an_administrator(self):
+        user, role, password = (self.random.choice(names) for names in (USERS, ROLES, PASSWORDS))
+        prefix = self.random.choice(ROLES)
+        keys = {"key": encode(prefix + "/"), "range_end": encode(prefix + "0")}
+        kind = self.random.choice(["READ", "WRITE", "READWRITE", "READWRITE"])
+        creations = [
+            ("auth/user/add", {"name": user, "password": password}),
+            ("auth/user/grant", {"user": user, "role": role}),
+            ("auth/role/add", {"name": role}),
+            ("auth/role/grant", {"name": role, "perm": keys | {"permType": kind}}),
+            ("kv/compaction", {"revision": self.near_revision()}),
+        ]
+        removals = [
+            ("auth/user/delete", {"name": user}),
+            ("auth/user/changepw", {"name": user, "password": password}),
+            ("auth/user/revoke", {"name": user, "role": role}),
+            ("auth/role/delete", {"role": role}),
+            ("auth/role/revoke", {"role": role} | keys),
+        ]
+        return self.random.choice(creations if self.chance(0.85) else removals)
+
+
+class Load:
+    """Clients that send random requests, and write a ledger of keys that nobody changes afterward."""
+
+    def __init__(self, swap):
+        self.swap = swap
+        self.ledger = {}
+        self.is_stopped, self.is_administered = threading.Event(), True
+        users = ["root", *USERS[:2], "root"] if swap.has_auth else [None] * 4
+        self.threads = [threading.Thread(target=self.administer, daemon=True)]
+        for number, user in enumerate(users):
+            self.threads.append(threading.Thread(target=self.write, args=(number, user), daemon=True))
+        for thread in self.threads:
+            thread.start()
+
+    def write(self, number, user):
+        client = self.swap.client(number % self.swap.size, user)
+        requests = Requests(f"{self.swap.seed}/{number}", self.swap.version)
+        count = 0
+        while not self.is_stopped.is_set():
+            path, request = requests.of_a_client()
+            client.call(path, **request)
+            count += 1
+            key = encode(f"ledger/{number}/{count}")
+            if answer := client.call("kv/put", key=key, value=key):
+                self.ledger[key] = requests.revision = int(answer["header"]["revision"])
+            else:
+                self.is_stopped.wait(0.01)
+
+    def administer(self):
+        client, requests = self.swap.administrator(0), Requests(self.swap.seed, self.swap.version)
+        learner = None
+        while self.is_administered and not self.is_stopped.wait(0.005):
+            requests.revision = max(self.ledger.copy().values(), default=1)
+            if requests.chance(0.03):
+                for action in ["ACTIVATE", "DEACTIVATE"]:
+                    client.call("maintenance/alarm", action=action, alarm="NOSPACE", memberID=1)
+            elif not requests.chance(0.03):
+                path, request = requests.of_an_administrator()
+                client.call(path, **request)
+            elif learner:
+                client.call("cluster/member/remove", ID=learner["member"]["ID"])
+                learner = None
+            else:
+                learner = client.call("cluster/member/add", peerURLs=[self.swap.url(9)], isLearner=True)
+
+    def wait_for_writes(self, count):
+        target = len(self.ledger) + count
+        wait_for(f"{count} writes", lambda: len(self.ledger) >= target, interval=0.005)
+
+    def stop(self):
+        self.is_stopped.set()
+        for thread in self.threads:
+            thread.join()
+
+    def check_ledger(self, contents):
+        for key, revision in self.ledger.items():
+            found = contents.get(key, {})
+            is_intact = (found.get("value"), found.get("mod_revision")) == (key, str(revision))
+            assert is_intact, f"the write of {key} at revision {revision} was acknowledged, but raft has {found}"
+
+
+class Swap:
+    """One round. The seed determines the setup and the requests, but not their timing."""
+
+    def __init__(self, seed):
+        self.seed, self.random = seed, random.Random(seed)
+        self.version = VERSIONS[seed % len(VERSIONS)]
+        self.size = self.random.choice([1, 3])
+        self.members = range(self.size)
+        self.has_auth = self.random.random() < 0.5
+        self.home = HOME / str(seed)
+        self.programs = {"etcd": [etcd_of(self.version)], "raft": [RAFT, "etcd"]}
+        self.processes = {}
+        self.story = [f"etcd {self.version}", f"{self.size} of them"] + ["authentication"] * self.has_auth
+        shutil.rmtree(self.home, ignore_errors=True)
+        self.home.mkdir(parents=True)
+
+    def port(self, number):
+        return 10000 + self.seed % 1000 * 10 + number
+
+    def url(self, number):
+        return f"http://127.0.0.1:{self.port(number)}"
+
+    def client(self, member, user):
+        return Client(self.port(member), user)
+
+    def administrator(self, member):
+        return self.client(member, "root" if self.has_auth else None)
+
+    def start(self, kind, member, data="data"):
+        client, peer = self.url(member), self.url(5 + member)
+        flags = {
+            "name": f"m{member}",
+            "data-dir": self.home / f"{data}/{member}",
+            "listen-client-urls": client,
+            "advertise-client-urls": client,
+            "listen-peer-urls": peer,
+            "initial-advertise-peer-urls": peer,
+            "initial-cluster": ",".join(f"m{other}={self.url(5 + other)}" for other in self.members),
+            "strict-reconfig-check": "false",
+            "bcrypt-cost": 4,
+        }
+        with (self.home / f"{kind}-{member}.log").open("a") as log:
+            command = [*self.programs[kind], *(f"--{name}={value}" for name, value in flags.items())]
+            self.processes[member] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def stop(self, *members):
+        for member in members:
+            how = self.random.choice([signal.SIGTERM, signal.SIGKILL])
+            self.story.append(f"{how.name[3:]} m{member}")
+            self.processes[member].send_signal(how)
+        for member in members:
+            self.processes[member].wait()
+
+    def kill_all(self):
+        for process in self.processes.values():
+            process.kill()
+            process.wait()
+
+    def wait_until_serving(self, members):
+        def serves(member):
+            assert self.processes[member].poll() is None, f"m{member} has exited"
+            return self.administrator(member).call("kv/range", key=encode("any"))
+
+        wait_for("the members to serve", lambda: all(map(serves, members)))
+
+    def contents(self):
+        self.wait_until_serving(self.members)
+        first, *others = (self.administrator(member).contents() for member in self.members)
+        for other in others:
+            expect_equal("two members", first, other)
+        return first
+
+    def set_up_etcd(self):
+        for member in self.members:
+            self.start("etcd", member)
+        client = self.client(0, None)
+        client.must("auth/user/add", name="root", password=PASSWORDS[0])
+        client.must("auth/role/add", name="root")
+        client.must("auth/user/grant", user="root", role="root")
+        if self.has_auth:
+            client.must("auth/enable")
+        self.wait_until_serving(self.members)
+
+    def copy_database(self, member):
+        """Returns etcd's database as it would be after a crash at this moment."""
+        process = self.processes[member]
+        process.send_signal(signal.SIGSTOP)
+        wait_for("etcd to pause", lambda: run("ps", "-o", "state=", "-p", str(process.pid)).strip() == "T", 0.005)
+        database = self.database(member).read_bytes()
+        process.send_signal(signal.SIGCONT)
+        return database
+
+    def database(self, member):
+        return self.home / f"data/{member}/member/snap/db"
+
+    def let_a_lease_expire(self):
+        client = self.administrator(0)
+        lease = client.must("lease/grant", TTL=2)["ID"]
+        client.call("kv/put", key=encode("expiring"), lease=lease)
+        wait_for("a lease to expire", lambda: {"ID": lease} not in client.must("lease/leases").get("leases", []))
+        self.story.append("expiry")
+
+    def swap(self, load):
+        """Replaces etcd on all members, in a random order and in random groups."""
+        # etcd's database is normally at most 100 ms behind its WAL. An older one makes the import apply many entries.
+        old_databases = {member: self.copy_database(member) for member in self.members if self.random.random() < 0.8}
+        if self.random.random() < 0.3:
+            self.let_a_lease_expire()
+        load.wait_for_writes(self.random.randrange(50, 400))
+
+        remaining = self.random.sample(self.members, self.size)
+        while remaining:
+            count = self.random.randint(1, len(remaining))
+            group, remaining = remaining[:count], remaining[count:]
+            if len(remaining) < 2:
+                load.is_administered = self.size == 1
+            self.stop(*group)
+            for member in set(group) & set(old_databases):
+                self.database(member).write_bytes(old_databases[member])
+            if self.size == 1:
+                load.stop()
+                run("cp", "-a", "--sparse=always", self.home / "data", self.home / "copy")
+            for member in group:
+                self.start("raft", member)
+            self.story.append("start")
+            if len(remaining) == 1 and self.random.random() < 0.25:
+                self.story.append("the majority goes ahead")
+                self.wait_until_serving(set(self.members) - set(remaining))
+
+    def run(self):
+        self.set_up_etcd()
+        load = Load(self)
+        load.wait_for_writes(self.random.randrange(1, 100))
+        self.swap(load)
+        self.wait_until_serving(self.members)
+        load.stop()
+
+        imported = self.contents()
+        load.check_ledger(imported)
+        self.kill_all()
+        if self.size == 1:
+            self.start("etcd", 0, "copy")
+            expect_equal("etcd and raft", self.contents(), imported)
+            self.kill_all()
+
+        for member in self.members:
+            self.start("etcd", member)
+        for process in self.processes.values():
+            assert process.wait(60) != 0, "etcd starts on the directories of raft"
+        for member in self.members:
+            self.start("raft", member)
+        expect_equal("raft before and after its restart", imported, self.contents())
+        self.story.append(f"{len(load.ledger)} writes")
+
+
+def expect_equal(what, left, right):
+    names = sorted(name for name in left | right if left.get(name) != right.get(name))
+    assert not names, f"{what} differ:" + "".join(f"\n  {it}: {left.get(it)} and {right.get(it)}" for it in names[:8])
+
+
+def play(seed):
+    """Runs one round, prints its result, and returns whether it has passed."""
+    swap = Swap(seed)
+    try:
+        swap.run()
+    except (AssertionError, OSError, subprocess.TimeoutExpired):
+        failure = f"{traceback.format_exc()}logs and data: {swap.home}"
+        print(f"FAILED round {seed:3}: {', '.join(swap.story)}\n{failure}", flush=True)
+        return False
+    finally:
+        swap.kill_all()
+    print(f"ok     round {seed:3}: {', '.join(swap.story)}", flush=True)
+    shutil.rmtree(swap.home)
+    return True
 
 
 def main():
     parser = Parser(__doc__)
-    parser.add_argument("--rounds", type=int, default=20, metavar="N", help="number of migrations (default 20)")
+    parser.add_argument("--rounds", type=int, default=100, metavar="N", help="number of rounds (default 100)")
+    parser.add_argument("--first", type=int, default=0, metavar="SEED", help="seed of the first round (default 0)")
     options = parser.parse_args()
-    isolate()
-    for number, how in zip(range(1, options.rounds + 1), itertools.cycle([signal.SIGTERM, signal.SIGKILL])):
-        with Moving() as cluster:
-            print(f"ok     round {number:2}, {how.name}: {move(cluster, how)}", flush=True)
-    shutil.rmtree(HOME, ignore_errors=True)
+    isolate(lambda: [etcd_of(version) for version in VERSIONS])
+    # A round mostly waits for elections, so several can run at once.
+    with multiprocessing.Pool(3, maxtasksperchild=1) as pool:
+        results = pool.map(play, range(options.first, options.first + options.rounds), chunksize=1)
+    print(f"{sum(results)} of {len(results)} rounds passed")
+    sys.exit(not all(results))
 
 
 if __name__ == "__main__":
