@@ -7,12 +7,9 @@ image:
   tag: ""
   pullSecrets: []
 
-# Number of pods. After scaling up, add each new pod to the cluster with `raft member add`.
-# Before scaling down, remove the affected members from the cluster.
+# Number of members, usually 1, 3 or 5. Members are added and removed when this value changes.
+# With 0, all members stop and keep their data.
 replicas: 3
-# Number of pods that bootstrap the cluster, or restore its backup, when all their volumes are empty.
-# If you set this to 1, run `raft member init` once to create the cluster.
-initialReplicas: 3
 
 storage:
   # Size of each member's volume. The storage quota defaults to three quarters of this size.
@@ -27,10 +24,15 @@ resources:
 # Name of an existing Secret that contains the cluster secret under the key `secret`. If empty, one is generated.
 secretName: ""
 
+auth:
+  # Name of an existing Secret that contains the password of the user root under the key `password`. If empty, one is
+  # generated. Authentication is always enabled.
+  rootPasswordSecretName: ""
+
 tls:
   # Name of an existing Secret with tls.crt, tls.key and ca.crt for the client port. If empty, one is generated.
   secretName: ""
-  # If true, every client needs a certificate that is signed by ca.crt. If false, clients use passwords.
+  # If true, every client needs a certificate that is signed by ca.crt.
   clientCertificates: false
 
 backup:

@@ -3,14 +3,23 @@ app.kubernetes.io/name: raft
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The restore pod does not get the component label, so no Service routes traffic to it. */}}
+{{/* The pods of Jobs have another component label, so no Service routes traffic to them. */}}
 {{- define "raft.memberLabels" -}}
 {{ include "raft.labels" . }}
 app.kubernetes.io/component: member
 {{- end }}
 
-{{- define "raft.initialMembers" -}}
-{{- range $pod := until (int .Values.initialReplicas) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
+{{/* The number of member pods that should run. */}}
+{{- define "raft.replicas" -}}
+{{ ternary 0 (int .Values.replicas) .Values.restore.enabled }}
+{{- end }}
+
+{{- define "raft.rootPasswordSecretName" -}}
+{{ .Values.auth.rootPasswordSecretName | default (printf "%s-root" .Release.Name) }}
+{{- end }}
+
+{{- define "raft.members" -}}
+{{- range $pod := until (int .Values.replicas) }}{{ if $pod }},{{ end }}{{ $.Release.Name }}-{{ $pod }}.{{ $.Release.Name }}:9990{{ end }}
 {{- end }}
 
 {{- define "raft.claim" -}}
@@ -22,7 +31,7 @@ resources:
   requests: {storage: {{ .Values.storage.size }}}
 {{- end }}
 
-{{/* Pod settings shared by the members and the restore Job. It ends with the volumes, so a caller can add more. */}}
+{{/* Pod settings shared by the members and the Jobs. It ends with the list of Secrets, so a caller can add more. */}}
 {{- define "raft.pod" -}}
 # Service links would add variables such as RAFT_CLIENT_PORT, which look like misspelled settings.
 enableServiceLinks: false
@@ -45,7 +54,6 @@ volumes:
       defaultMode: 0440
       sources:
         - secret: {name: {{ .Values.secretName | default .Release.Name }}}
-        - secret: {name: {{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}}
         {{- with .Values.backup.credentialsSecretName }}
         - secret: {name: {{ . }}}
         {{- end }}
@@ -54,11 +62,10 @@ volumes:
         {{- end }}
 {{- end }}
 
-{{/* Container settings shared by the members and the restore Job. */}}
+{{/* Container settings shared by the members and the Jobs. It ends with the variables, so a caller can add more. */}}
 {{- define "raft.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 command: [raft]
-resources: {{ toJson .Values.resources }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true

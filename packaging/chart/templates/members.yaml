@@ -1,4 +1,17 @@
-{{- if lt (int .Values.initialReplicas) 1 }}{{ fail "initialReplicas must be at least 1" }}{{ end }}
+{{- $replicas := int (include "raft.replicas" .) }}
+{{- if not (regexMatch "^([013-9]|[1-9][0-9]+)$" (toString .Values.replicas)) }}
+{{- fail "replicas must be 0, 1, or at least 3. Two members would lose their quorum whenever one of them restarts" }}
+{{- end }}
+{{- include "raft.checkVolumes" . }}
+# The list is not part of the pod template, so that scaling does not restart the members that stay.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "raft.labels" . | nindent 4 }}
+data:
+  members: {{ include "raft.members" . | quote }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -6,7 +19,7 @@ metadata:
   labels: {{- include "raft.labels" . | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}
-  replicas: {{ ternary 0 .Values.replicas .Values.restore.enabled }}
+  replicas: {{ $replicas }}
   # Start all pods at once, because no member becomes ready until a quorum is running.
   podManagementPolicy: Parallel
   selector:
@@ -16,6 +29,10 @@ spec:
       labels: {{- include "raft.memberLabels" . | nindent 8 }}
     spec:
       {{- include "raft.pod" . | nindent 6 }}
+              - secret: {name: {{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}}
+              - secret:
+                  name: {{ include "raft.rootPasswordSecretName" . }}
+                  items: [{key: password, path: root-password}]
       terminationGracePeriodSeconds: 30
       {{- with .Values.spreading.nodeLabel }}
       affinity:
@@ -36,18 +53,36 @@ spec:
       containers:
         - name: raft
           {{- include "raft.container" . | nindent 10 }}
+            - name: MEMBERS
+              valueFrom:
+                configMapKeyRef: {name: {{ .Release.Name }}, key: members}
+            # These variables make `raft` and `etcdctl` work without flags under `kubectl exec`.
+            - {name: RAFT_ENDPOINTS, value: "127.0.0.1:9990"}
+            - {name: ETCDCTL_ENDPOINTS, value: "https://localhost:2379"}
+            - {name: ETCDCTL_CACERT, value: /etc/raft/ca.crt}
+            {{- if .Values.tls.clientCertificates }}
+            - {name: ETCDCTL_CERT, value: /etc/raft/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etc/raft/tls.key}
+            {{- end }}
+            - {name: ETCDCTL_USER, value: root}
+            - name: ETCDCTL_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: {{ include "raft.rootPasswordSecretName" . }}, key: password}
+          resources: {{ toJson .Values.resources }}
           args:
             - server
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/raft
-            - --cluster={{ include "raft.initialMembers" . }}
+            - --cluster=$(MEMBERS)
+            - --cluster-state=auto
             - --listen=$(POD_NAME).{{ .Release.Name }}:9990
             - --bind=0.0.0.0:9990
             # Without this flag, anyone who can use kubectl port-forward would have root access.
             - --local-users=none
+            - --root-password-file=/etc/raft/root-password
             - --http=0.0.0.0:2379
             - --client-url=https://$(POD_NAME).{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
-            - --health=0.0.0.0:9991
+            - --health=0.0.0.0:2381
             - --cert=/etc/raft/tls.crt
             - --key=/etc/raft/tls.key
             {{- if .Values.tls.clientCertificates }}
@@ -62,7 +97,7 @@ spec:
           ports:
             - {name: raft, containerPort: 9990}
             - {name: client, containerPort: 2379}
-            - {name: health, containerPort: 9991}
+            - {name: health, containerPort: 2381}
           # Allow up to 10 minutes for startup, because the member may have to replay a long log.
           startupProbe:
             httpGet: {path: /livez, port: health}
@@ -72,10 +107,17 @@ spec:
             httpGet: {path: /livez, port: health}
             timeoutSeconds: 5
             failureThreshold: 6
+          # Kubernetes stops the next pod as soon as this one is ready, so it must be connected to all others by then.
           readinessProbe:
-            httpGet: {path: /readyz, port: health}
+            httpGet: {path: "/readyz?rollout", port: health}
             timeoutSeconds: 5
-            periodSeconds: 5
+            periodSeconds: 2
+          {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+          # Keep serving until the Service has stopped sending new connections here.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 3}
+          {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -87,6 +129,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "raft.labels" . | nindent 4 }}
 spec:
-  maxUnavailable: 1
+  # Unlike maxUnavailable, this still counts the members that `kubectl scale` has stopped without removing them.
+  minAvailable: {{ max 0 (sub $replicas 1) }}
   selector:
     matchLabels: {{- include "raft.memberLabels" . | nindent 6 }}

@@ -11,14 +11,16 @@ spec: {{- include "raft.claim" . | nindent 2 }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # Jobs are immutable, so each attempt gets a new name.
-  name: {{ .Release.Name }}-restore-{{ .Release.Revision }}
+  # Jobs are immutable, so different values need a different name.
+  name: {{ .Release.Name }}-restore-{{ toJson .Values | sha256sum | trunc 6 }}
   labels: {{- include "raft.labels" . | nindent 4 }}
 spec:
   backoffLimit: 0
   template:
     metadata:
-      labels: {{- include "raft.labels" . | nindent 8 }}
+      labels:
+        {{- include "raft.labels" . | nindent 8 }}
+        app.kubernetes.io/component: restore
     spec:
       {{- include "raft.pod" . | nindent 6 }}
         - name: data
@@ -27,6 +29,7 @@ spec:
       containers:
         - name: raft
           {{- include "raft.container" . | nindent 10 }}
+          resources: {{ toJson .Values.resources }}
           args:
             - backup
             - restore

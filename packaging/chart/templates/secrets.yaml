@@ -1,4 +1,7 @@
-{{- /* Both Secrets are generated only once. Like the volumes, they are kept when the release is uninstalled. */}}
+{{- /*
+The Secrets are generated only once. Like the volumes, they are kept when the release is uninstalled. A tool that renders
+the chart without access to the cluster generates new ones each time, so they are immutable: such a change must fail.
+*/}}
 {{- $name := .Release.Name }}
 {{- $namespace := .Release.Namespace }}
 {{- if not .Values.secretName }}
@@ -9,7 +12,20 @@ metadata:
   name: {{ $name }}
   labels: {{- include "raft.labels" . | nindent 4 }}
   annotations: {helm.sh/resource-policy: keep}
+immutable: true
 data: {{ $old.data | default (dict "secret" (randAlphaNum 32 | b64enc)) | toJson }}
+{{- end }}
+{{- if not .Values.auth.rootPasswordSecretName }}
+{{- $old := lookup "v1" "Secret" $namespace (printf "%s-root" $name) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-root
+  labels: {{- include "raft.labels" . | nindent 4 }}
+  annotations: {helm.sh/resource-policy: keep}
+immutable: true
+data: {{ $old.data | default (dict "password" (randAlphaNum 24 | b64enc)) | toJson }}
 {{- end }}
 {{- if not .Values.tls.secretName }}
 {{- if .Values.tls.clientCertificates }}{{ fail "tls.clientCertificates requires tls.secretName, which must name a Secret with the CA that issues the client certificates" }}{{ end }}
@@ -28,5 +44,6 @@ metadata:
   name: {{ $name }}-tls
   labels: {{- include "raft.labels" . | nindent 4 }}
   annotations: {helm.sh/resource-policy: keep}
+immutable: true
 data: {{ $old.data | default (dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $own.Cert) "tls.key" (b64enc $own.Key)) | toJson }}
 {{- end }}
