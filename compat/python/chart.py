@@ -1,345 +1,279 @@
 #!/usr/bin/env python3
-"""Tests the Helm chart by running the commands in docs/operate/kubernetes.md.
+"""Tests the Helm chart on real kubelets, by running the commands in docs/operate/kubernetes.md.
 
-The API server and the controller manager are real. There is no kubelet, so this check runs each pod itself, as a podman
-container.
+A client writes a ledger and holds a lease throughout. Pods get new IP addresses, and DNS answers are up to 30 s stale.
 """
 
 import base64
+import contextlib
+import http.client
 import json
 import os
-import re
 import shutil
+import ssl
 import subprocess
 import threading
 import time
-import urllib.request
 
-from harness import podman
+from harness import kubernetes, podman
+from harness.kubernetes import GATEWAY
 from harness.podman import until_success
-from harness.servers import (
-    ROOT,
-    TARGET,
-    WORK,
-    Cluster,
-    Parser,
-    install_conda,
-    install_debian,
-    isolate,
-    run,
-    succeeds,
-    wait_for,
-)
+from harness.servers import ROOT, TARGET, WORK, encode, install_conda, install_debian, run, succeeds, wait_for
 
-FOLDER = WORK / "chart"
-PAGE = "docs/operate/kubernetes.md"
-HELM = "kubernetes-helm=4.2.0"
-DOMAIN = "default.svc.cluster.local"
-# The DNS server and the S3 server listen on the pods' gateway address.
-SUBNET, GATEWAY = "198.18.0.0/24", "198.18.0.1"
+PAGE, CHART = "docs/operate/kubernetes.md", ROOT / "packaging/chart"
 S3 = {"AWS_ACCESS_KEY_ID": "raft", "AWS_SECRET_ACCESS_KEY": "beer", "AWS_ENDPOINT_URL": f"http://{GATEWAY}:8333"}
+PAUSE_MAX = 2.0
 
-KUBECTL = """kubectl() {
-    [[ $1 == exec ]] || { command kubectl "$@"; return; }
-    [[ $2 != -i ]] || shift
-    podman exec --interactive --env RAFT_TIMEOUT=2m "$2" "${@:4}"
-}
+# Five members have to fit on three nodes that share this machine's processors.
+SMALL = "spreading.nodeLabel=,resources.requests.cpu=50m,resources.requests.memory=128Mi"
+HELM = f"""helm() {{
+    [[ $1 != install ]] || set -- "$@" --set {SMALL}
+    command helm "$@"
+}}
 """
+UPGRADE = "helm upgrade raft packaging/chart --reuse-values --wait"
 
 
 def install():
-    install_debian(*podman.PACKAGES, "dnsmasq-base", "openssl", "curl")
-    install_conda("helm", HELM)
-    run(ROOT / "compat/suites/build", "programs", env=os.environ | {"CARGO_TARGET_DIR": str(TARGET)})
+    install_debian("curl")
     if not shutil.which("weed") and not (TARGET / "seaweedfs").exists():
         install_conda("seaweedfs", "seaweedfs=4.18")
 
 
-def start(*command, **options):
-    """Starts a background server, which is killed when the check exits."""
-    log = (FOLDER / f"{command[0]}.log").open("w")
-    subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=FOLDER, **options)
+def start_s3(cluster):
+    folders = TARGET / "seaweedfs", WORK / "seaweedfs/env"
+    os.environ["PATH"] = ":".join([os.environ["PATH"], *(f"{folder}/bin" for folder in folders)])
+    data = cluster.folder / "s3"
+    shutil.rmtree(data, ignore_errors=True)
+    data.mkdir()
+    options = f"-ip={GATEWAY}", "-master.telemetry=false", "-volume.max=100", f"-dir={data}"
+    cluster.start("weed", "server", "-s3", *options, env=os.environ | S3, cwd=data)
+    login = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer"
+    until_success("curl", "--fail", *login, "-X", "PUT", f"{S3['AWS_ENDPOINT_URL']}/backups")
+    (cluster.folder / "s3.env").write_text("".join(f"{key}={value}\n" for key, value in S3.items()))
 
 
-def get(*what):
-    """Returns the parsed result of `kubectl get`, or None if the object does not exist."""
-    found = run("kubectl", "get", "--ignore-not-found", "--output", "json", *what)
-    return json.loads(found) if found.strip() else None
+class Client:
+    """Sends requests to the chart's Service for clients. Like etcd's client, it reconnects after a failure."""
+
+    def __init__(self, release):
+        context = ssl.create_default_context(cadata=release.secret("raft-tls")["ca.crt"])
+        context.check_hostname = False
+        address = release.cluster.get("service", "raft-client")["spec"]["clusterIP"]
+        self.connection = http.client.HTTPSConnection(address, 2379, timeout=1, context=context)
+        self.passwords, self.token = [release.secret("raft-root")["password"], "PASSWORD"], None
+
+    def post(self, path, request):
+        try:
+            headers = {"Authorization": self.token} if self.token else {}
+            self.connection.request("POST", "/v3/" + path, json.dumps(request), headers)
+            response = self.connection.getresponse()
+            body = response.read()
+        except (OSError, http.client.HTTPException):
+            self.connection.close()
+            return None
+        if response.status == 200:
+            return json.loads(body)
+        if response.status >= 500:
+            self.connection.close()
+        else:
+            self.token = None
+        return None
+
+    def call(self, path, **request):
+        """Returns the response, or None if the request has failed or its outcome is unknown."""
+        for password in self.passwords:
+            login = {"name": "root", "password": password}
+            self.token = self.token or (self.post("auth/authenticate", login) or {}).get("token")
+        return self.token and self.post(path, request)
+
+    def must(self, path, **request):
+        return wait_for(path, lambda: self.call(path, **request))
 
 
-def items(kind):
-    return (get(kind) or {"items": []})["items"]
+class Writer(threading.Thread):
+    """Writes new keys, keeps a lease of 10 s alive, and measures the longest time without a successful write."""
 
-
-def address(pod):
-    ordinal = re.fullmatch(r"raft-(\d)", pod)
-    return f"198.18.0.{10 + int(ordinal[1]) if ordinal else 9}"
-
-
-def start_control_plane(store):
-    run("openssl", "genrsa", "-out", FOLDER / "accounts.key")
-    (FOLDER / "tokens").write_text("token,admin,admin,system:masters\n")
-    start(
-        "kube-apiserver",
-        f"--etcd-servers={store.urls[0]}",
-        "--cert-dir=.",
-        "--token-auth-file=tokens",
-        f"--advertise-address={GATEWAY}",
-        "--service-cluster-ip-range=198.19.0.0/24",
-        "--service-account-issuer=raft",
-        "--service-account-key-file=accounts.key",
-        "--service-account-signing-key-file=accounts.key",
-    )
-    os.environ["KUBECONFIG"] = str(FOLDER / "kubeconfig")
-    for setting in (
-        "set-cluster c --server https://127.0.0.1:6443 --insecure-skip-tls-verify",
-        "set-credentials u --token token",
-        "set-context c --cluster c --user u",
-        "use-context c",
-    ):
-        run("kubectl", "config", *setting.split())
-    until_success("kubectl", "get", "namespace", "default")
-    start("kube-controller-manager", "--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
-    run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
-    wait_for("the controller manager", lambda: get("serviceaccount", "default"))
-
-
-def start_network():
-    """Starts the pod network, S3 and DNS. Only fully qualified names resolve, so pods must use their search domain."""
-    run("podman", "network", "create", "--disable-dns", "--subnet", SUBNET, "pods")
-    run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
-    records = [f"--host-record=raft-{pod}.raft.{DOMAIN},{address(f'raft-{pod}')}" for pod in range(5)]
-    start(
-        "dnsmasq",
-        "--no-daemon",
-        "--no-resolv",
-        "--no-hosts",
-        "--conf-file=",
-        "--local=/#/",
-        *records,
-        f"--host-record=raft-client.{DOMAIN},{address('raft-1')}",
-    )
-    (FOLDER / "s3").mkdir()
-    start(
-        "weed",
-        "server",
-        "-s3",
-        f"-ip={GATEWAY}",
-        "-master.telemetry=false",
-        "-volume.max=100",
-        "-dir=s3",
-        env=os.environ | S3,
-    )
-    bucket = (
-        "--aws-sigv4",
-        "aws:amz:us-east-1:s3",
-        "--user",
-        "raft:beer",
-        "-X",
-        "PUT",
-        f"{S3['AWS_ENDPOINT_URL']}/backups",
-    )
-    until_success("curl", "--fail", *bucket)
-
-
-def secret(name):
-    return {key: base64.b64decode(value).decode() for key, value in get("secret", name)["data"].items()}
-
-
-class Kubelet(threading.Thread):
-    """A minimal kubelet that runs a container for each pod, and reports its status. It never restarts a container."""
-
-    def __init__(self):
+    def __init__(self, release):
         super().__init__(daemon=True)
-        self.started, self.alive, self.reported = {}, set(), {}
+        self.client, self.ledger = Client(release), release.ledger
+        self.lease = self.client.must("lease/grant", TTL=10)["ID"]
+        self.is_stopped, self.pause = threading.Event(), 0
 
     def run(self):
-        while True:
-            pods = {pod["metadata"]["uid"]: pod for pod in items("pods")}
-            for uid in self.started.keys() - pods.keys():
-                run("podman", "rm", "--force", "--time", "30", self.started[uid])
-                del self.started[uid]
-            for uid, pod in pods.items():
-                if uid in self.started:
-                    self.report(uid, pod)
-                elif mounts := self.mounts(pod):
-                    self.start_container(pod, mounts)
-                    self.started[uid] = pod["metadata"]["name"]
-            time.sleep(0.5)
-
-    def has_settled(self):
-        """Returns whether exactly the desired pods exist, and each has passed its startup probe or completed."""
-        assert self.is_alive(), "the kubelet has failed"
-        pods, wanted = items("pods"), sum(members["spec"]["replicas"] for members in items("statefulsets"))
-        uids = {pod["metadata"]["uid"] for pod in pods}
-        members = [pod for pod in pods if "hostname" in pod["spec"]]
-        return len(members) == wanted and uids == set(self.started) and uids <= self.alive
-
-    def mounts(self, pod):
-        """Returns a host directory for each of the pod's volumes, or None while a volume claim is missing."""
-        folders, group = {}, pod["spec"]["securityContext"]["fsGroup"]
-        for volume in pod["spec"]["volumes"]:
-            owner = pod
-            if "persistentVolumeClaim" in volume:
-                owner = get("pvc", volume["persistentVolumeClaim"]["claimName"])
-                if not owner or "deletionTimestamp" in owner["metadata"]:
-                    return None
-            folder = folders[volume["name"]] = FOLDER / "volumes" / owner["metadata"]["uid"] / volume["name"]
-            folder.mkdir(parents=True, exist_ok=True)
-            for source in volume.get("projected", {}).get("sources", []):
-                for key, text in secret(source["secret"]["name"]).items():
-                    (folder / key).write_text(text)
-                    (folder / key).chmod(volume["projected"]["defaultMode"])
-            run("chgrp", "-R", str(group), folder)
-            folder.chmod(0o2775)
-        return folders
-
-    def start_container(self, pod, folders):
-        name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
-        variables = {
-            key: value
-            for source in container.get("envFrom", [])
-            for key, value in secret(source["secretRef"]["name"]).items()
-        }
-        variables |= {variable["name"]: variable.get("value", name) for variable in container["env"]}
-        user, limits = pod["spec"]["securityContext"], container["securityContext"]
-        assert limits["readOnlyRootFilesystem"] and limits["capabilities"] == {"drop": ["ALL"]}
-        options = [
-            "--name",
-            name,
-            "--hostname",
-            name,
-            "--network",
-            "pods",
-            "--ip",
-            address(name),
-            "--dns",
-            GATEWAY,
-            "--dns-search",
-            DOMAIN,
-            "--dns-option",
-            "ndots:5",
-            "--user",
-            f"{user['runAsUser']}:{user['runAsGroup']}",
-            "--read-only",
-            "--read-only-tmpfs=false",
-            "--cap-drop",
-            "ALL",
-            "--security-opt",
-            "no-new-privileges",
-        ]
-        options += [f"--env={key}={value}" for key, value in variables.items()]
-        options += [
-            f"--volume={folders[mount['name']]}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
-            for mount in container["volumeMounts"]
-        ]
-        words = [
-            re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], word)
-            for word in container["command"] + container["args"]
-        ]
-        run("podman", "run", "--detach", *options, container["image"], *words)
-
-    def report(self, uid, pod):
-        name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
-        (state,) = [found["State"] for found in json.loads(run("podman", "inspect", name))]
-        if state["ExitCode"] != 0:
-            subprocess.run(["podman", "logs", name], check=False)
-            raise RuntimeError(f"{name} has ended with code {state['ExitCode']}")
-
-        def passes(probe):
-            if probe not in container:
-                return False
-            request = container[probe]["httpGet"]
-            (port,) = [port["containerPort"] for port in container["ports"] if port["name"] == request["port"]]
-            try:
-                return (
-                    urllib.request.urlopen(f"http://{address(name)}:{port}{request['path']}", timeout=5).status == 200
-                )
-            except OSError:
-                return False
-
-        if not state["Running"] or passes("startupProbe") and passes("livenessProbe"):
-            self.alive.add(uid)
-        status = {
-            "phase": "Running" if state["Running"] else "Succeeded",
-            "conditions": [{"type": "Ready", "status": str(passes("readinessProbe"))}],
-        }
-        # Include the UID, so that the patch fails if the pod has been deleted in the meantime.
-        patch = json.dumps({"metadata": {"uid": uid}, "status": status})
-        if self.reported.get(uid) != status and succeeds(
-            "kubectl", "patch", "pod", name, "--subresource=status", "-p", patch
-        ):
-            self.reported[uid] = status
+        written = renewed = time.monotonic()
+        while not self.is_stopped.wait(0.05):
+            key = encode(f"ledger/{time.time_ns()}")
+            answer = self.client.call("kv/put", key=key)
+            self.pause = max(self.pause, time.monotonic() - written)
+            if answer:
+                self.ledger[key], written = answer["header"]["revision"], time.monotonic()
+            if written > renewed + 2 and self.client.call("lease/keepalive", ID=self.lease):
+                renewed = written
 
 
-def follow(heading, kubelet, image):
-    """Runs the commands under a heading, then checks that all members are ready and serve an authenticated client."""
-    for command, output in podman.commands(PAGE, heading):
-        podman.shell(command, output, KUBECTL, cwd=FOLDER)
-        wait_for("the pods", kubelet.has_settled, interval=0.5)
-    wanted = get("statefulset", "raft")["spec"]["replicas"]
-    wait_for("ready pods", lambda: get("statefulset", "raft")["status"].get("readyReplicas") == wanted, interval=0.5)
-    (FOLDER / "ca.crt").write_text(secret("raft-tls")["ca.crt"])
-    client = (
-        f"podman run --rm --network pods --dns {GATEWAY} --dns-search {DOMAIN} "
-        f"--volume {FOLDER}/ca.crt:/ca.crt {image} "
-        "etcdctl --endpoints https://raft-client:2379 --cacert /ca.crt --dial-timeout 1m --command-timeout 1m"
-    ).split()
-    assert not succeeds(*client, "get", "beer"), "a client needs no login"
-    assert run(*client, "--user", "admin:PASSWORD", "get", "beer").split() == ["beer", "cold"]
-    voters = [
-        row for row in run(*client, "--user", "admin:PASSWORD", "member", "list").splitlines() if row.endswith("false")
-    ]
-    assert len(voters) == wanted, voters
+class Release:
+    """The release "raft", and the writes that it has acknowledged."""
+
+    def __init__(self, cluster):
+        self.cluster, self.ledger = cluster, {}
+
+    def secret(self, name):
+        data = self.cluster.get("secret", name)["data"]
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+    def shell(self, command, output=""):
+        return podman.shell(command, output, HELM, cwd=self.cluster.folder)
+
+    def follow(self, heading):
+        for command, output in podman.commands(PAGE, heading):
+            self.shell(command, output)
+
+    def pods(self):
+        found = self.cluster.get("pods", "--selector", "app.kubernetes.io/component=member") or {"items": []}
+        return {pod["metadata"]["name"]: pod for pod in found["items"]}
+
+    def wait_until_ready(self, count):
+        def is_ready(pod):
+            statuses = pod["status"].get("containerStatuses", [{}])
+            return statuses[0].get("ready") and "deletionTimestamp" not in pod["metadata"]
+
+        wait_for(f"{count} ready pods", lambda: list(map(is_ready, self.pods().values())) == [True] * count, 0.5)
+
+    def check(self, count):
+        """Checks that exactly `count` pods are healthy voters, and that no acknowledged write is missing."""
+        self.wait_until_ready(count)
+        client = Client(self)
+        assert not client.post("kv/range", {"key": encode("beer")}), "a client needs no login"
+        members = client.must("cluster/member/list")["members"]
+        assert sorted(it["name"] for it in members if not it.get("isLearner")) == sorted(self.pods()), members
+        assert len(members) == count, members
+        found = client.must("kv/range", key=encode("ledger/"), range_end=encode("ledger0")).get("kvs", [])
+        lost = self.ledger.items() - {(kv["key"], kv["mod_revision"]) for kv in found}
+        assert not lost, f"{len(lost)} of {len(self.ledger)} acknowledged writes are lost"
+        for name, pod in self.pods().items():
+            assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, f"{name} has crashed"
+            # A busy machine causes warnings about pauses, so this only requires a response from every member.
+            status = subprocess.run(["kubectl", "exec", name, "--", "raft", "status"], capture_output=True, check=False)
+            assert b"leader" in status.stdout and b"no response" not in status.stdout, status
+
+    @contextlib.contextmanager
+    def under_load(self, what, count):
+        """Runs a writer during the block, after which the cluster must have `count` members."""
+        writer = Writer(self)
+        writer.start()
+        yield
+        self.wait_until_ready(count)
+        writer.is_stopped.set()
+        writer.join()
+        assert int(writer.client.must("lease/timetolive", ID=writer.lease).get("TTL", 0)) > 0, f"{what} lost a lease"
+        self.check(count)
+        assert writer.pause <= PAUSE_MAX, f"{what} paused the writes for {writer.pause:.1f} s"
+        print(f"ok     {what}: longest pause {writer.pause:.2f} s, {len(self.ledger)} writes so far", flush=True)
+
+    def uninstall(self):
+        self.shell("helm uninstall raft --wait --ignore-not-found; kubectl delete job,pvc,secret --all")
+        self.ledger.clear()
+
+
+def check_templates():
+    everything = (
+        "restore.enabled=true,backup.target=s3://a/b,backup.keySecretName=key,secretName=own,tls.secretName=own,"
+        "auth.rootPasswordSecretName=own,tls.clientCertificates=true,storage.className=fast,env.RAFT_QUOTA=1GiB"
+    )
+    run("helm", "lint", "--strict", CHART)
+    run("helm", "lint", "--strict", CHART, "--set", everything, "--set", "monitoring.enabled=true")
+    assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
+    rendered = run("helm", "template", "other", CHART, "--set", everything)
+    run("kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", "-", input=rendered)
+
+
+def check_sizes(release):
+    release.shell("helm install raft packaging/chart --wait --set replicas=5")
+    release.check(5)
+    with release.under_load("scaling from 5 to 1", 1):
+        release.shell(f"{UPGRADE} --set replicas=1")
+    with release.under_load("scaling from 1 to 3 with old volumes", 3):
+        release.shell(f"{UPGRADE} --set replicas=3")
+    release.uninstall()
+
+    release.shell("helm install raft packaging/chart --wait --set replicas=1")
+    release.check(1)
+    with release.under_load("scaling from 1 to 3", 3):
+        release.shell(f"{UPGRADE} --set replicas=3")
+    release.follow("Recover from the loss of most volumes")
+    release.check(3)
+    release.uninstall()
+
+
+def check_drains(release):
+    for node in sorted({pod["spec"]["nodeName"] for pod in release.pods().values()}):
+        with release.under_load(f"draining {node}", 3):
+            members = "--pod-selector app.kubernetes.io/name=raft"
+            release.shell(f"kubectl drain {node} --delete-emptydir-data {members} && kubectl uncordon {node}")
+
+
+def check_unsafe_changes(release):
+    """With the first member down, neither Helm nor an eviction may stop another one."""
+    with release.under_load("refusing unsafe changes", 3):
+        release.shell("kubectl cordon node1 node2 node3 && kubectl delete pod raft-0")
+        # Let the Job run, although no member can be scheduled.
+        tolerant = """--set-json 'tolerations=[{"operator": "Exists"}]'"""
+        for change in "replicas=1", "env.RAFT_QUOTA=1GiB":
+            command = f"{UPGRADE} {tolerant} --set {change}"
+            done = subprocess.run(command, shell=True, capture_output=True, text=True, cwd=ROOT, check=False)
+            assert done.returncode != 0 and "raft-0.raft:9990 is down" in done.stderr, done
+        release.shell(f"{UPGRADE} --set replicas=1,storage.size=30Gi 2>&1 | grep 'cannot change the storage'")
+        release.shell(f"{UPGRADE} --set restore.enabled=true 2>&1 | grep 'delete data-raft-1, data-raft-2'")
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "raft-1"}}
+        (release.cluster.folder / "eviction.json").write_text(json.dumps(eviction))
+        evict = "kubectl create --raw /api/v1/namespaces/default/pods/raft-1/eviction -f eviction.json"
+        release.shell(f"{evict} 2>&1 | grep 'disruption budget'")
+        release.shell("kubectl uncordon node1 node2 node3")
+
+
+def check_restores(release):
+    def wait_for_backup():
+        revision = Client(release).must("kv/put", key=encode("last"))["header"]["revision"]
+        restore = "raft", "backup", "restore", "s3://backups/shop", f"--to-revision={revision}", "--listen=:1"
+        until_success("kubectl", "exec", "raft-0", "--", *restore, f"--data-dir=/var/tmp/{revision}")
+        return revision
+
+    wait_for_backup()
+    release.follow("Recover from the loss of all volumes")
+    release.check(3)
+
+    os.environ["REVISION"] = wait_for_backup()
+    release.shell("kubectl exec raft-0 -- raft put beer warm")
+    release.follow("Restore an earlier point in time")
+    release.check(3)
 
 
 def main():
-    Parser(__doc__).parse_args()
-    isolate(install)
-    folders = WORK / "helm/env", WORK / "kubernetes-programs", TARGET / "seaweedfs", WORK / "seaweedfs/env"
-    os.environ["PATH"] = ":".join([os.environ["PATH"], *(f"{folder}/bin" for folder in folders)])
-    image = podman.prepare(FOLDER)
-    os.environ |= {f"HELM_{kind}_HOME": str(FOLDER / "helm") for kind in ("CACHE", "CONFIG", "DATA")}
-    (FOLDER / "packaging").symlink_to(ROOT / "packaging")
-    (FOLDER / "s3.env").write_text("".join(f"{key}={value}\n" for key, value in S3.items()))
-    everything = (
-        "monitoring.enabled=true,restore.enabled=true,backup.target=s3://a/b,backup.keySecretName=key,secretName=own,"
-        "tls.secretName=own,tls.clientCertificates=true,storage.className=fast,env.RAFT_QUOTA=1GiB"
-    )
-    run("helm", "lint", "--strict", ROOT / "packaging/chart")
-    run("helm", "lint", "--strict", ROOT / "packaging/chart", "--set", everything)
+    options = kubernetes.Parser(__doc__).parse_args()
+    with kubernetes.cluster("chart", options, install) as cluster:
+        (cluster.folder / "packaging").unlink(missing_ok=True)
+        (cluster.folder / "packaging").symlink_to(ROOT / "packaging")
+        cluster.kubectl("label", "--overwrite", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+        cluster.add_volumes(20)
+        cluster.tag_image("raft:next")
+        start_s3(cluster)
+        release = Release(cluster)
+        release.uninstall()
+        check_templates()
 
-    start_network()
-    with Cluster("raft", FOLDER / "store.log", size=1) as store:
-        start_control_plane(store)
-        rendered = run(
-            "helm",
-            "template",
-            "other",
-            ROOT / "packaging/chart",
-            "--set",
-            everything,
-            "--set",
-            "monitoring.enabled=false",
-        )
-        run(
-            "kubectl",
-            "apply",
-            "--dry-run=server",
-            "--validate=strict",
-            "--warnings-as-errors",
-            "-f",
-            "-",
-            input=rendered,
-        )
-        kubelet = Kubelet()
-        kubelet.start()
-        follow("Install", kubelet, image)
-        generated = secret("raft"), secret("raft-tls")
-        restores = "Restore an earlier point in time", "Recover from the loss of all volumes"
-        for heading in "Add members", "Remove members", "Replace a lost volume", *restores:
-            follow(heading, kubelet, image)
-        assert generated == (secret("raft"), secret("raft-tls")), "an upgrade has replaced a secret"
+        release.follow("Install")
+        release.check(3)
+        generated = [release.secret(name) for name in ("raft", "raft-tls", "raft-root")]
+        for heading in "Use your own Secrets", "Scale", "Replace a lost volume", "Upgrade":
+            with release.under_load(heading, 3):
+                release.follow(heading)
+        check_drains(release)
+        check_unsafe_changes(release)
+        check_restores(release)
+        assert generated == [release.secret(name) for name in ("raft", "raft-tls", "raft-root")], "a Secret changed"
+        release.uninstall()
+        check_sizes(release)
     print("ok")
 
 
