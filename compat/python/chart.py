@@ -46,8 +46,10 @@ def start_s3(cluster):
     data = cluster.folder / "s3"
     shutil.rmtree(data, ignore_errors=True)
     data.mkdir()
-    options = f"-ip={GATEWAY}", "-master.telemetry=false", "-volume.max=100", f"-dir={data}"
-    cluster.start("weed", "server", "-s3", *options, env=os.environ | S3, cwd=data)
+    options = f"-ip={GATEWAY}", "-master.telemetry=false", "-volume.max=100", "-dir=."
+    # SeaweedFS has sockets with fixed names in /tmp, through which it would find the servers of another check.
+    private = "unshare", "--mount", "sh", "-ec", 'mount -t tmpfs tmp /tmp; exec weed "$@"', "weed"
+    cluster.start(*private, "server", "-s3", *options, env=os.environ | S3, cwd=data)
     login = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "raft:beer"
     until_success("curl", "--fail", *login, "-X", "PUT", f"{S3['AWS_ENDPOINT_URL']}/backups")
     (cluster.folder / "s3.env").write_text("".join(f"{key}={value}\n" for key, value in S3.items()))

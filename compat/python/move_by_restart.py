@@ -89,7 +89,7 @@ class Requests:
         self.random = random.Random(seed)
         self.revision = 1
         # Before 3.7, only the member that received a transaction checks its outermost reads. If one of them fails, the
-        # other members still apply the writes, and so does that member after a restart. etcd then disagrees with itself.
+        # other members still apply the writes, and so does that member after a restart.
         self.has_outermost_reads = version == "3.7"
 
     def chance(self, probability):
