@@ -188,8 +188,13 @@ pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
         // A serving member no longer reports a status, but it only started serving after it saw that
         // all members had moved.
         Stage::Moved(_) if round.peer_is_serving => Ok(Step::Serve),
-        Stage::Moved(plan) if plan.is_dead(&all) => Ok(Step::MoveBack),
         Stage::Moved(plan) => {
+            // A member that was restored since may have served the new cluster before.
+            let mut all = all;
+            all.retain(|_, it| plan.winner.is_restored || !it.offer.is_restored);
+            if plan.is_dead(&all) {
+                return Ok(Step::MoveBack);
+            }
             let has_moved = |stage: &Stage| matches!(stage, Stage::Moved(it) if it == plan);
             Ok(plan.wait_for(&all, has_moved).unwrap_or(Step::Serve))
         }

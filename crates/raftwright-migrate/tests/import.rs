@@ -75,6 +75,10 @@ fn a_plan_is_abandoned_if_any_member_shows_that_etcd_has_run_since() {
     own.stage = Stage::Moved(plan_of(step_of(&own, &[offered(1, 7)], true)));
     assert!(matches!(step_of(&own, &[offered(2, 7)], true), Ok(Step::Wait(_))));
     assert_eq!(step_of(&own, &[offered(2, 8)], true), Ok(Step::MoveBack));
+
+    let mut restored = offered(1, 3);
+    restored.offer.is_restored = true;
+    assert!(matches!(step_of(&own, &[restored], true), Ok(Step::Wait(_))));
 }
 
 #[test]

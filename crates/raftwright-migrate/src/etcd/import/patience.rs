@@ -14,7 +14,14 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// prepares, for example because its disk is full, and is restarted by its supervisor.
 const DISAPPEARANCES_MAX: u32 = 2;
 
+/// A member is also treated as absent if it takes this much longer to prepare than three times what
+/// this member took. Its disk may hang.
+const PREPARE_SLACK: Duration = Duration::from_secs(60);
+
 pub(super) struct Patience {
+    last_round: Instant,
+    /// When the others should have prepared, if this member has.
+    prepare_deadline: Option<Instant>,
     /// The members that responded in the last round.
     responding: BTreeSet<u64>,
     disappearances: BTreeMap<u64, u32>,
@@ -23,9 +30,10 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    pub(super) const fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         let counted = (BTreeSet::new(), now);
-        Self { responding: BTreeSet::new(), disappearances: BTreeMap::new(), counted }
+        let (responding, disappearances) = (BTreeSet::new(), BTreeMap::new());
+        Self { last_round: now, prepare_deadline: None, responding, disappearances, counted }
     }
 
     /// Removes the responses of unreliable or badly connected members from `round`, and decides
@@ -37,6 +45,16 @@ impl Patience {
             *self.disappearances.entry(*member).or_default() += 1;
         }
         self.responding = responding;
+
+        // This member prepares between two rounds.
+        let deadline = now + 2 * (now - self.last_round) + PREPARE_SLACK;
+        self.last_round = now;
+        self.prepare_deadline = own.stage.plan().map(|_| self.prepare_deadline.unwrap_or(deadline));
+        if self.prepare_deadline.is_some_and(|deadline| now >= deadline) {
+            for slow in round.statuses.iter().filter(|status| status.stage == Stage::Offered) {
+                self.disappearances.insert(slow.offer.member, DISAPPEARANCES_MAX);
+            }
+        }
 
         // The members of a plan must all reach each other. Of two that do not, keep the lower ID.
         round.statuses.sort_by_key(|status| status.offer.member);
@@ -69,16 +87,17 @@ impl Patience {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::{Listed, Offer};
+    use crate::import::{Listed, Offer, Plan};
+
+    fn status(member: u64, reaches: &[u64]) -> Status {
+        let members = (0..3).map(|id| (id, Listed::default())).collect();
+        let offer = Offer { member, members, ..Offer::default() };
+        Status { offer, stage: Stage::Offered, reaches: reaches.iter().copied().collect() }
+    }
 
     /// Runs one round per second as member 0 of three. Returns the last round.
     fn last_round(responding: impl Fn(u64) -> &'static [u64], reached_by_1: &[u64]) -> Round {
-        let status = |member| {
-            let members = (0..3).map(|id| (id, Listed::default())).collect();
-            let reaches = if member == 1 { reached_by_1 } else { &[0, 1, 2] };
-            let offer = Offer { member, members, ..Offer::default() };
-            Status { offer, stage: Stage::Offered, reaches: reaches.iter().copied().collect() }
-        };
+        let status = |member| status(member, if member == 1 { reached_by_1 } else { &[0, 1, 2] });
         let start = Instant::now();
         let (mut patience, mut round) = (Patience::new(start), Round::default());
         for second in 0..=20 {
@@ -101,6 +120,21 @@ mod tests {
         for (reached_by_1, counted) in [(&[0][..], 1), (&[], 2)] {
             let round = last_round(|_| &[1, 2], reached_by_1);
             assert!(round.statuses.iter().map(|it| it.offer.member).eq([counted]));
+        }
+    }
+
+    #[test]
+    fn a_member_that_does_not_prepare_is_overlooked_in_the_end() {
+        let mut own = status(0, &[1, 2]);
+        own.stage = Stage::Prepared(Plan::alone(&own.offer).unwrap());
+        let prepared = Status { stage: own.stage.clone(), ..status(1, &[0, 2]) };
+        let start = Instant::now();
+        let mut patience = Patience::new(start);
+        for (second, counted) in [(10, 2), (89, 2), (90, 1)] {
+            let statuses = vec![prepared.clone(), status(2, &[0, 1])];
+            let mut round = Round { statuses, ..Round::default() };
+            patience.adjust(start + Duration::from_secs(second), &own, &mut round);
+            assert_eq!(round.statuses.len(), counted, "after {second} s");
         }
     }
 }

@@ -77,11 +77,17 @@ fn describe_wait(
         let reasons: Vec<_> = member.addresses.iter().map(describe).collect();
         format!("etcd member {id:x}{}", reasons.join(","))
     });
+    let has_run = |it: &Answer| matches!(it, Answer::Importing(other) if !other.offer.is_restored);
     let advice = match own.stage {
         Stage::Moved(_) => {
             "The members have agreed on the import, so restart the missing server. If it is \
              permanently lost and etcd has not run since, stop all other servers and start one of them \
              with --force-new-cluster"
+        }
+        _ if own.offer.is_restored && answers.values().any(has_run) => {
+            "This member was restored from a snapshot, but etcd has run on others. If that was \
+             after the restore, start this server on a majority of them, and this member joins \
+             later. Otherwise, restore the same snapshot there"
         }
         _ if own.offer.is_restored => {
             "Restore the same snapshot on all members, and start this server on each"
