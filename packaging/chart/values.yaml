@@ -36,7 +36,7 @@ tls:
   clientCertificates: false
 
 backup:
-  # Set this to s3://BUCKET/PREFIX to enable the continuous backup.
+  # Set this to s3://BUCKET/PREFIX to enable the continuous backup. To turn it off again, set this to "off", not "".
   target: ""
   retention: 2d
   # How often new changes are uploaded. A restore may lack this much.
