@@ -610,7 +610,12 @@ fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Resul
         running += usize::from(imports || serves);
         importing += usize::from(imports);
     }
-    if 2 * running > voters || (importing > 0 && 2 * (importing + 1) > voters) {
+    // A cluster that has imported without some voters has a smaller quorum.
+    let has_leader = |answer: &Answer| matches!(answer, Answer::Node(it) if it.leader.is_some());
+    if answers.values().any(has_leader)
+        || 2 * running > voters
+        || (importing > 0 && 2 * (importing + 1) > voters)
+    {
         return Err(ImportError::EtcdRuns);
     }
     Ok(())
@@ -618,7 +623,20 @@ fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use raftwright_protocol::{NodeStatus, fill};
+
     use super::*;
+
+    #[test]
+    fn no_cluster_is_forced_beside_one_that_has_a_leader() {
+        let members = (0..5).map(|id| (id, crate::import::Listed::default())).collect();
+        let own = Offer { members, ..Offer::default() };
+        let leader = Some((raftwright::NodeId(1), "a:1".into()));
+        let status = fill!(NodeStatus { leader });
+        let answers = [("a:1".to_owned(), Answer::Node(Box::new(status)))].into();
+        assert!(refuse_live_cluster(&own, &answers).is_err());
+        assert!(refuse_live_cluster(&own, &BTreeMap::new()).is_ok());
+    }
 
     #[test]
     fn an_unreadable_database_does_not_count_as_absent() {
