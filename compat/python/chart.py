@@ -186,6 +186,8 @@ def check_templates():
     run("helm", "lint", "--strict", CHART)
     run("helm", "lint", "--strict", CHART, "--set", everything, "--set", "monitoring.enabled=true")
     assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
+    forced_alone = "--set", "replicas=1", "--set-string", "env.RAFT_FORCE_NEW_CLUSTER=true"
+    assert not succeeds("helm", "template", CHART, *forced_alone), "a member that checks no other can force a cluster"
     rendered = run("helm", "template", "other", CHART, "--set", everything)
     run("kubectl", "apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", "-", input=rendered)
 

@@ -22,6 +22,12 @@ chart can read the cluster.
 {{- fail (printf "a restore needs empty volumes for all members, or the old cluster would come back; delete %s" (join ", " $unused)) }}
 {{- end }}
 
+{{- /* The member that forces a new cluster can check only the pods that are running for data. */}}
+{{- $force := lower (toString (dig "RAFT_FORCE_NEW_CLUSTER" "false" .Values.env)) }}
+{{- if and $replicas (not (has $force (list "false" "0" "no" "off" ""))) (or $unused (eq $replicas 1)) }}
+{{- fail "to force a new cluster, use as many replicas as the old cluster had, and delete the volumes of all members but one" }}
+{{- end }}
+
 {{- $isRunning := and $set (gt (int $set.spec.replicas) 0) }}
 {{- if and $replicas $unused (not $used) (not $isRunning) }}
 {{- fail (printf "this would start an empty cluster, although %s may have data; raise replicas, or delete those claims" (join ", " $unused)) }}
