@@ -28,9 +28,10 @@ chart can read the cluster.
 {{- fail "to force a new cluster, use as many replicas as the old cluster had, and delete the volumes of all members but one" }}
 {{- end }}
 
+{{- /* No member is running that could say which volumes have data, and a claim that exists may be empty. */}}
 {{- $isRunning := and $set (gt (int $set.spec.replicas) 0) }}
-{{- if and $replicas $unused (not $used) (not $isRunning) }}
-{{- fail (printf "this would start an empty cluster, although %s may have data; raise replicas, or delete those claims" (join ", " $unused)) }}
+{{- if and $replicas $unused (not $isRunning) (or (not $used) (ge (len $unused) $replicas)) }}
+{{- fail (printf "this may start an empty cluster while the data is in %s; raise replicas, or delete those claims" (join ", " $unused)) }}
 {{- end }}
 
 {{- if $set }}
