@@ -275,7 +275,7 @@ class Check:
 
 
 def running_servers(node):
-    """Returns the binary of each process named etcd: raft in the Raftwright image, and etcd in etcd's image."""
+    """Returns the name of the binary behind each process named etcd, which shows whose image is running."""
     return node.shell('for pid in $(pgrep -x etcd); do basename "$(readlink /proc/$pid/exe)"; done').split()
 
 
