@@ -204,7 +204,7 @@ fn a_majority_serves_and_the_last_member_joins_when_it_is_swapped() {
     last.wait_err("the import is complete");
     last.wait_err(READY);
     assert_eq!(fixture.etcdctl(2, "get beer"), "beer\ngone\n");
-    assert_eq!(fixture.etcdctl(2, "member list").matches("started").count(), 3);
+    assert_eq!(fixture.etcdctl(2, "member list").matches(", started,").count(), 3);
     stop([last]);
     assert_ne!(fixture.etcd(2).wait_end().code(), Some(0), "etcd refuses the directory");
 }
