@@ -74,8 +74,9 @@ impl Import<'_> {
             Err(ImportError::File { source, .. })
                 if is_running && source.kind() != ErrorKind::InvalidInput =>
             {
-                let text = "etcd changed its database during the check, so not all keys were read";
-                preview.facts.push(text.into());
+                preview.warnings.push(format!(
+                    "not all keys could be read, probably because etcd is changing them: {source}"
+                ));
             }
             Err(error) => return Err(error),
         }

@@ -14,8 +14,9 @@ const LOG_DELAY: Duration = Duration::from_millis(500);
 /// Advice for an operator whose import is waiting for other members.
 const MIGRATION_ADVICE: &str = "etcd's files are unchanged, and no clients are served. Stop etcd on \
     the other members and start this server on their data directories; a majority of the members is \
-    enough. If no majority has data, start one member with --force-new-cluster. To migrate while etcd is serving instead, restart etcd here, set up a standby, and run \
-    raft standby cutover";
+    enough. Only if a majority is permanently lost or has never started, start one member with \
+    --force-new-cluster. To migrate while etcd is serving instead, restart etcd here, set up a \
+    standby, and run raft standby cutover";
 
 /// Logs which members the import is waiting for, without repeating the message in every round.
 #[derive(Default)]
