@@ -78,7 +78,10 @@ async fn keep_asking(client: &Client, own: String, first_delay: Duration) -> ! {
                 }
             }
             Ok(Err(why)) => log(format!("not a member yet: {why}")),
-            Err(_) => log("not a member yet: no other server has a leader".into()),
+            Err(error) => log(format!(
+                "not a member yet: no other server has a leader, or none accepts this one: {}",
+                error.what
+            )),
         }
         sleep(RETRY).await;
     }
