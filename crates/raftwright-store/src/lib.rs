@@ -93,8 +93,9 @@ pub use lsm::{ReadMode, Storage, StorageOptions};
 pub use message_files::has_messages;
 pub use messages::{Messages, View};
 pub use mvcc::{
-    BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView, RECORD_BYTES,
-    ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress, SalvageSummary, SizeOf,
+    Activity, BATCH_BYTES, BATCH_KEYS, Batch, KeyChange, Lease, Loss, MapImport, MapView,
+    RECORD_BYTES, ReadError, ReadView, Record, RecordMeta, Salvage, SalvageProgress,
+    SalvageSummary, SizeOf,
 };
 pub use permissions::{permits_leases, permits_txn};
 pub use raftwright_server::FileStats;
@@ -223,6 +224,12 @@ impl Store {
     #[must_use]
     pub fn key_count(&self) -> u64 {
         self.map.key_count()
+    }
+
+    /// Returns the counts of the operations that this member has applied.
+    #[must_use]
+    pub const fn activity(&self) -> Activity {
+        self.map.activity
     }
 
     /// Returns measurements of the files and the cache, without reading the disk.

@@ -326,6 +326,7 @@ fn transactions_that_exceed_a_limit_change_nothing() {
     put(&mut store, "a", "1");
     let long = Bytes::from(vec![b'k'; KEY_BYTES_MAX + 1]);
     let twice = |keys| vec![Op::Put("a".into(), "2".into()), Op::Delete(keys)];
+    let keep_value = Op::Update { key: "a".into(), value: None, lease: Some(0) };
     let many = |count| (0..count).map(|n: usize| Op::Put(n.to_string().into(), Bytes::new()));
     let cases = [
         (many(LARGE_OPS_MAX + 1).collect(), Refusal::TooManyOps),
@@ -334,7 +335,8 @@ fn transactions_that_exceed_a_limit_change_nothing() {
         (vec![Op::Put(long, Bytes::new())], Refusal::KeyTooLong),
         (twice(one("a")), Refusal::DuplicateKey),
         (twice(Keys::prefix("")), Refusal::DuplicateKey),
-        (twice(Keys::prefix("")).into_iter().rev().collect(), Refusal::DuplicateKey),
+        (twice(Keys::prefix("a")).into_iter().rev().collect(), Refusal::DuplicateKey),
+        (vec![Op::Delete(Keys::prefix("")), keep_value], Refusal::DuplicateKey),
         ([many(1), many(1)].into_iter().flatten().collect(), Refusal::DuplicateKey),
     ];
     for (ops, refusal) in cases {

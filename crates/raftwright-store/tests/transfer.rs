@@ -63,7 +63,7 @@ fn changes_must_follow_from_each_other_after_the_compaction() {
     assert_eq!(revisions(9, &[[5, 2, 3], [10, 2, 4]]), Some((9, 10)));
     assert_eq!(revisions(9, &[[9, 0, 0], [10, 10, 1]]), Some((9, 10)), "a first deletion");
     assert_eq!(revisions(0, &[[2, 2, 1], [3, 2, 2], [3, 0, 0], [4, 4, 1]]), Some((3, 4)), "twice");
-    assert_eq!(revisions(0, &[[2, 2, 1], [3, 0, 0], [3, 3, 1], [4, 3, 2]]), Some((3, 4)), "twice");
+    assert_eq!(revisions(0, &[[2, 2, 1], [3, 0, 0], [3, 3, 1], [4, 3, 2]]), Some((1, 4)), "again");
     for wrong in [[11, 2, 4], [10, 2, 5], [10, 10, 1], [9, 2, 9], [u64::MAX, 2, 4]] {
         assert_eq!(revisions(9, &[[5, 2, 3], wrong]), None, "{wrong:?}");
     }

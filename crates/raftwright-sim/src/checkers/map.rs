@@ -98,9 +98,12 @@ impl MapModel {
         left.min_by_key(|(_, left)| *left)
     }
 
-    /// Returns the record that a key had right before a revision, if it existed.
-    pub(super) fn record_before(&self, key: &Bytes, revision: u64) -> Option<Record> {
-        self.records_at(&Keys::One(key.clone()), revision - 1).pop()
+    /// Returns the record that `change` replaced, if its key existed. One revision may delete a key
+    /// and then put it again.
+    pub(super) fn record_before(&self, change: &Record) -> Option<Record> {
+        let order = |record: &Record| (record.mod_revision(), !record.is_deleted());
+        let last = self.keys.get(change.key())?.iter().rfind(|old| order(old) < order(change));
+        last.filter(|old| !old.is_deleted()).cloned()
     }
 
     /// Applies the next command of the log to the model, and compares the result with the store's

@@ -49,8 +49,8 @@ pub(crate) struct WatchHistory {
     known: u64,
     /// Revision of the last progress notification.
     progress: u64,
-    /// Revision and key of each event.
-    received: BTreeSet<(u64, Bytes)>,
+    /// Revision and key of each event, and whether it was a deletion.
+    received: BTreeSet<(u64, Bytes, bool)>,
 }
 
 impl WatchHistory {
@@ -114,13 +114,13 @@ impl WatchHistory {
     fn check_event(&mut self, map: &MapModel, event: &WatchEvent) -> NamedCheckResult {
         let WatchEvent { record, previous } = event;
         let (revision, key) = (record.mod_revision(), Bytes::copy_from_slice(record.key()));
-        let before = map.record_before(&key, revision);
+        let before = map.record_before(record);
         let has_previous = self.selection.has_previous && revision > self.selection.compacted;
         let (checker, what) = if !self.wants(record) {
             ("watch filter", "that does not match its filter")
         } else if revision < self.start {
             ("watch resumable", "from before its start revision")
-        } else if !self.received.insert((revision, key)) {
+        } else if !self.received.insert((revision, key, record.is_deleted())) {
             ("watch unique", "for the second time")
         } else if revision <= self.progress {
             ("watch bookmarkable", "after a progress notification that covers it")

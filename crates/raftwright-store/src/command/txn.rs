@@ -386,6 +386,9 @@ impl Txn {
 
 /// Validates one branch of a transaction: all keys must be valid, and no key may be put twice, or
 /// both put and deleted.
+///
+/// As in etcd, there is one exception. A put may follow the deletion of a range without an end, so
+/// that one transaction can replace all keys.
 fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
     for op in ops {
         match op {
@@ -407,11 +410,13 @@ fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
 #[derive(Default)]
 struct ChangedKeys<'a> {
     put: BTreeSet<&'a [u8]>,
+    /// Those keys in `put` that keep their value or lease, and so must exist.
+    updated: BTreeSet<&'a [u8]>,
     deleted: Vec<&'a Keys>,
 }
 
 impl<'a> ChangedKeys<'a> {
-    /// Collects the keys that `ops` change. Fails if a key is put twice, or both put and deleted.
+    /// Collects the keys that `ops` change. Fails if they conflict (see [`check_branch`]).
     fn of(ops: &'a [Op]) -> Result<Self, Refusal> {
         let each = ops.iter().map(Self::of_op).collect::<Result<Vec<_>, _>>()?;
 
@@ -421,17 +426,23 @@ impl<'a> ChangedKeys<'a> {
         if each.iter().any(|changed| !changed.deleted.is_empty()) {
             let mut later = Self::default();
             for changed in each.iter().rev() {
-                if later.puts_any(&changed.deleted) {
+                let conflicts = |keys: &&Keys| match keys {
+                    Keys::From(_) => contains_any(&later.updated, keys),
+                    _ => contains_any(&later.put, keys),
+                };
+                if changed.deleted.iter().any(conflicts) {
                     return Err(Refusal::DuplicateKey);
                 }
                 later.put.extend(&changed.put);
+                later.updated.extend(&changed.updated);
             }
         }
 
         // The second pass checks each put and each delete against the puts that precede it.
         let mut all = Self::default();
         for more in each {
-            if !all.put.is_disjoint(&more.put) || all.puts_any(&more.deleted) {
+            let deletes_a_put = more.deleted.iter().any(|keys| contains_any(&all.put, keys));
+            if deletes_a_put || !all.put.is_disjoint(&more.put) {
                 return Err(Refusal::DuplicateKey);
             }
             all.add(more);
@@ -442,8 +453,12 @@ impl<'a> ChangedKeys<'a> {
     fn of_op(op: &'a Op) -> Result<Self, Refusal> {
         let mut changed = Self::default();
         match op {
-            Op::Put(key, _) | Op::Update { key, .. } => {
+            Op::Put(key, _) | Op::Update { key, value: Some(_), lease: Some(_) } => {
                 changed.put.insert(key);
+            }
+            Op::Update { key, .. } => {
+                changed.put.insert(key);
+                changed.updated.insert(key);
             }
             Op::Delete(keys) => changed.deleted.push(keys),
             Op::Get(_) => {}
@@ -457,19 +472,18 @@ impl<'a> ChangedKeys<'a> {
         Ok(changed)
     }
 
-    /// Returns `true` if any key that is put lies in one of these selections.
-    fn puts_any(&self, selections: &[&Keys]) -> bool {
-        selections.iter().any(|keys| {
-            let mut from_first = self.put.range::<[u8], _>((Included(keys.first()), Unbounded));
-            from_first.next().is_some_and(|key| keys.contains(key))
-        })
-    }
-
     fn add(&mut self, mut more: Self) {
         // Use `extend`, because `BTreeSet::append` would rebuild the whole set for each operation.
         self.put.extend(more.put);
+        self.updated.extend(more.updated);
         self.deleted.append(&mut more.deleted);
     }
+}
+
+/// Returns `true` if any key of `set` is among `keys`.
+fn contains_any(set: &BTreeSet<&[u8]>, keys: &Keys) -> bool {
+    let mut from_first = set.range::<[u8], _>((Included(keys.first()), Unbounded));
+    from_first.next().is_some_and(|key| keys.contains(key))
 }
 
 impl Op {

@@ -231,7 +231,7 @@ impl MvccMap {
                 let histories = || self.layers.memtables().map(|memtable| &memtable.history);
                 let keys = present
                     + histories().map(|it| it.deleted.count(&range.keys) as u64).sum::<u64>();
-                // A key changes at most once per revision, which bounds the changes to undo.
+                // A key rarely changes twice in a revision, which bounds the changes to undo.
                 let changes = keys.saturating_mul(self.revision - revision);
                 keys + changes.min(histories().map(|it| it.count_after(revision)).sum())
             }

@@ -161,6 +161,29 @@ pub(crate) struct MvccMap {
     flusher: Option<Flusher>,
     /// Reusable buffer for building records.
     scratch: Vec<u8>,
+    pub(crate) activity: Activity,
+}
+
+/// Counts what one member's store has applied, for metrics. The counts are not replicated, and
+/// restart from zero whenever the store is loaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// Transactions that ran. A single put or delete is a transaction too.
+    pub transactions: u64,
+    /// Put operations.
+    pub puts: u64,
+    /// Total size of the keys and values that were put, in bytes.
+    pub put_bytes: u64,
+    /// Delete operations, regardless of how many keys each has deleted.
+    pub deletes: u64,
+    /// Leases that were granted.
+    pub leases_granted: u64,
+    /// Renewals of existing leases.
+    pub leases_renewed: u64,
+    /// Leases that were revoked or have expired.
+    pub leases_revoked: u64,
+    /// Leases that have expired.
+    pub leases_expired: u64,
 }
 
 impl Default for MvccMap {
@@ -179,6 +202,7 @@ impl Default for MvccMap {
             leases: Leases::default(),
             flusher: None,
             scratch: Vec::new(),
+            activity: Activity::default(),
         }
     }
 }
@@ -241,7 +265,10 @@ impl MvccMap {
     /// Creates a lease that expires `ttl_ms` after the cluster time `now`.
     pub(crate) fn grant_lease(&mut self, id: u64, ttl_ms: u64, now: u64) -> Answer {
         match self.leases.grant(id, ttl_ms, now.saturating_add(ttl_ms)) {
-            Ok(()) => Answer::Changed { revision: self.revision },
+            Ok(()) => {
+                self.activity.leases_granted += 1;
+                Answer::Changed { revision: self.revision }
+            }
             Err(refusal) => Answer::Refused(refusal),
         }
     }
@@ -249,7 +276,8 @@ impl MvccMap {
     /// Renews leases at the cluster time `now`. The response has the TTL of each lease, or 0 if the
     /// lease does not exist.
     pub(crate) fn renew_leases(&mut self, ids: &[u64], now: u64) -> Answer {
-        let ttls_ms = ids.iter().map(|id| self.leases.renew(*id, now)).collect();
+        let ttls_ms: Vec<u64> = ids.iter().map(|id| self.leases.renew(*id, now)).collect();
+        self.activity.leases_renewed += ttls_ms.iter().filter(|ttl| **ttl > 0).count() as u64;
         Answer::Renewed { revision: self.revision, ttls_ms }
     }
 
@@ -258,6 +286,7 @@ impl MvccMap {
         let Some(lease) = self.leases.remove(id) else {
             return Ok(Answer::Refused(Refusal::LeaseNotFound));
         };
+        self.activity.leases_revoked += 1;
         for key in lease.keys {
             self.delete(&Keys::One(key))?;
         }
@@ -268,6 +297,7 @@ impl MvccMap {
     /// Revokes all leases that have expired by the cluster time `now`.
     pub(crate) fn end_leases(&mut self, now: u64) -> io::Result<()> {
         while let Some(id) = self.leases.ended(now) {
+            self.activity.leases_expired += 1;
             self.revoke_lease(id)?;
         }
         Ok(())

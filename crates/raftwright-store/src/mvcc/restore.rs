@@ -187,7 +187,10 @@ impl MvccMap {
                 return Err(damage_error(&what));
             }
             let in_order = match changes.last() {
-                Some(last) if last.revision == revision => last.change.record.key() != before.key(),
+                // Within a revision, a key changes again only by a put that follows its deletion.
+                Some(last) if last.revision == revision => {
+                    before.is_deleted() || last.change.record.key() != before.key()
+                }
                 _ => newest < revision,
             };
             if !in_order {

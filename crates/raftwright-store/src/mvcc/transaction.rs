@@ -58,6 +58,7 @@ impl MvccMap {
         }
         let done = self.run(&plan, &mut Budget::of_txn(txn))?;
         self.commit_changes()?;
+        self.activity.transactions += 1;
         Ok(Answer::Txn { revision: self.revision, succeeded: plan.succeeded, done })
     }
 
@@ -115,6 +116,7 @@ impl MvccMap {
     /// Checks that every operation in `plan` can succeed. Adds the size of the records that they
     /// write to `bytes`, which must not exceed [`CHANGE_BYTES_MAX`].
     fn check_plan(&self, plan: &TxnPlan<'_>, bytes: &mut usize) -> Checked<()> {
+        let mut inner = plan.inner.iter();
         for op in plan.ops {
             let added = match op {
                 Op::Put(key, value) => Ok(RECORD_BYTES + key.len() + value.len()),
@@ -122,17 +124,16 @@ impl MvccMap {
                 Op::Update { key, value, lease } => {
                     self.check_update(key, value.as_ref(), *lease)?
                 }
-                Op::Delete(_) | Op::Txn(_) => Ok(0),
+                Op::Delete(_) => Ok(0),
+                Op::Txn(_) => {
+                    let plan = inner.next().expect("each nested transaction has a plan");
+                    self.check_plan(plan, bytes)?.map(|()| 0)
+                }
             };
             match added {
                 Ok(added) if *bytes + added <= CHANGE_BYTES_MAX => *bytes += added,
                 Ok(_) => return Ok(Err(Refusal::TooLarge)),
                 Err(refusal) => return Ok(Err(refusal)),
-            }
-        }
-        for inner in &plan.inner {
-            if let Err(refusal) = self.check_plan(inner, bytes)? {
-                return Ok(Err(refusal));
             }
         }
         Ok(Ok(()))
@@ -146,15 +147,16 @@ impl MvccMap {
         value: Option<&Bytes>,
         lease: Option<u64>,
     ) -> Checked<usize> {
+        // etcd reports a missing lease before a missing key.
+        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
+            return Ok(Err(Refusal::LeaseNotFound));
+        }
         let mut old_size = 0;
         if value.is_none() || lease.is_none() {
             let Some(old) = self.layers.get(key, NEWEST, ReadMode::Blocking)? else {
                 return Ok(Err(Refusal::KeyNotFound));
             };
             old_size = old.size() as usize;
-        }
-        if lease.is_some_and(|lease| lease != NO_LEASE && self.leases.get(lease).is_none()) {
-            return Ok(Err(Refusal::LeaseNotFound));
         }
         Ok(Ok(value.map_or(old_size, |value| RECORD_BYTES + key.len() + value.len())))
     }
@@ -191,6 +193,7 @@ impl MvccMap {
     pub(crate) fn apply_put(&mut self, key: &[u8], value: &[u8]) -> io::Result<u64> {
         self.put(key, value, NO_LEASE)?;
         self.commit_changes()?;
+        self.activity.transactions += 1;
         Ok(self.revision)
     }
 
@@ -220,12 +223,15 @@ impl MvccMap {
             Record::new(&mut self.scratch, key, value, meta)
         });
         self.count_change(&record, replaced, true);
+        self.activity.puts += 1;
+        self.activity.put_bytes += (key.len() + value.len()) as u64;
         Ok(())
     }
 
     /// Deletes `keys` and returns how many of them existed. A range is deleted in batches, so
     /// memory usage is bounded however large the range is.
     pub(super) fn delete(&mut self, keys: &Keys) -> io::Result<u64> {
+        self.activity.deletes += 1;
         let revision = self.revision + 1;
         let deletion = |version: Version<'_>| {
             (Record::deleted(version.key(), revision), version.as_replaced())

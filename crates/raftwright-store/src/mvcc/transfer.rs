@@ -180,9 +180,9 @@ impl MapImport {
             ));
         }
 
-        if last.is_some_and(|last| last.mod_revision == revision) {
-            // Nested transactions in etcd can change a key twice in one revision. The history
-            // cannot represent that, so it must start after this revision.
+        if last.is_some_and(|last| last.mod_revision == revision && last.version > 0) {
+            // A transaction in etcd can put a key and then delete it. The history cannot represent
+            // a record that is visible at no revision, so it must start after this revision.
             self.oldest = self.oldest.max(revision);
         }
         // Flushes take their records from the history. If the store has files, even the compacted
@@ -309,12 +309,14 @@ impl MvccMap {
     /// Adds all changes of the next revision. If any of them causes a [`Rejection`], none is added.
     pub(crate) fn copy_revision(&mut self, records: &[Record]) -> io::Result<()> {
         let mut changed = BTreeMap::new();
+        let mut hides_a_put = false;
         for record in records {
             let before = match changed.insert(record.key(), record.meta()) {
                 None => self.layers.last_change(record.key())?,
                 earlier => earlier,
             };
             let before = before.filter(|old| old.version > 0);
+            hides_a_put |= before.is_some_and(|old| old.mod_revision > self.revision);
             check_change(record, before, self.revision + 1, 0)?;
             if record.mod_revision() != self.revision + 1 {
                 let what = "is not of the next revision";
@@ -326,8 +328,8 @@ impl MvccMap {
             self.ensure_lease(record.lease());
             self.copy_change(record.clone(), true)?;
         }
-        if changed.len() < records.len() {
-            // As in an import, the history cannot represent a key that changes twice in one
+        if hides_a_put {
+            // As in an import, the history cannot represent a record that is visible at no
             // revision.
             self.compact(self.revision)?;
         }

@@ -241,15 +241,15 @@ fn a_no_op_changes_nothing() {
 }
 
 #[test]
-fn a_key_that_changes_twice_in_a_revision_ends_the_history() {
+fn a_key_that_is_put_and_then_deleted_in_a_revision_ends_the_history() {
     let deleted = [("a", [2, 3, 2, 0]), ("a", [0, 3, 0, 0])];
     let put_again = [("a", [0, 3, 0, 0]), ("a", [3, 3, 1, 0])];
-    for (twice, version) in [(deleted, None), (put_again, Some(1))] {
+    for (twice, version, oldest) in [(deleted, None, 3), (put_again, Some(1), 1)] {
         let store = following(&[publish(&twice), publish(&[("b", [4, 4, 1, 0])])]);
         let mut again = Store::default();
         again.restore(&mut &*saved(&store)).expect("a valid snapshot");
         for store in [store, again] {
-            assert_eq!((store.oldest_revision(), store.revision()), (3, 4));
+            assert_eq!((store.oldest_revision(), store.revision()), (oldest, 4));
             let record = store.read_view(0).get(b"a", raftwright_store::ReadMode::Fast).unwrap();
             assert_eq!(record.as_ref().map(Record::version), version);
         }

@@ -56,6 +56,21 @@ impl Chance {
         }
     }
 
+    /// Sometimes returns a transaction that deletes a key and all later ones, and then puts that key
+    /// and others again.
+    fn replacement(&mut self) -> Option<Txn> {
+        if self.below(32) > 0 {
+            return None;
+        }
+        let mut keys: Vec<Bytes> = (0..6).map(|_| self.key()).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let keys = keys.split_off(keys.len() - 1 - self.below(keys.len() as u64) as usize / 2);
+        let mut success = vec![Op::Delete(Keys::From(keys[0].clone()))];
+        success.extend(keys.into_iter().map(|key| Op::Put(key, self.value())));
+        Some(Txn { success, ..Txn::default() })
+    }
+
     fn compare(&mut self, revision: u64) -> Compare {
         let is = [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater]
             [self.below(4) as usize];
@@ -73,6 +88,9 @@ impl Chance {
     /// Returns a valid transaction that may use every kind of operation, but no leases. It may read
     /// the revisions from `oldest` to `newest`.
     pub fn full_txn(&mut self, oldest: u64, newest: u64) -> Txn {
+        if let Some(txn) = self.replacement() {
+            return txn;
+        }
         loop {
             let txn = self.full_parts(oldest, newest, 2);
             let encoded = Command::Txn(txn.clone()).encode();
@@ -120,6 +138,9 @@ impl Chance {
 
     /// Returns a valid transaction. Most contain a single put or delete.
     pub fn txn(&mut self, revision: u64) -> Txn {
+        if let Some(txn) = self.replacement() {
+            return txn;
+        }
         loop {
             let length = if self.below(2) == 0 { 1 } else { self.below(5) };
             let compares = (0..self.below(3)).map(|_| self.compare(revision)).collect();
