@@ -71,7 +71,7 @@ fn keys_history_leases_and_users_are_read() {
         assert_eq!((lease.ttl_ms, lease.ends_at, lease.keys.len()), (1_000_000, 1_000_000, 1));
 
         let all = users.whole_view();
-        assert!(all.token_key.is_some() && all.users["robot"].password_hash.is_empty());
+        assert!(all.auth_enabled_at.is_some() && all.users["robot"].password_hash.is_empty());
         assert!(bcrypt::verify("pw", &all.users["alice"].password_hash).unwrap());
         let may = |name: &str, access, key: &[u8]| {
             let user = all.users[name].id(name);

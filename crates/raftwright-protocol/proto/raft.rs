@@ -873,7 +873,7 @@ pub struct ChangeOutcome {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdminCommand {
-    #[prost(oneof = "admin_command::Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 13")]
+    #[prost(oneof = "admin_command::Command", tags = "1, 2, 3, 4, 5, 6, 7, 13, 14, 15, 16, 17, 18")]
     pub command: ::core::option::Option<admin_command::Command>,
 }
 /// Nested message and enum types in `AdminCommand`.
@@ -894,15 +894,28 @@ pub mod admin_command {
         IfUnchanged(super::IfUnchanged),
         #[prost(message, tag = "7")]
         SetPassword(super::SetPassword),
-        #[prost(message, tag = "8")]
-        RequireLogins(super::RequireLogins),
-        #[prost(message, tag = "11")]
-        RevokeTokens(super::Empty),
-        #[prost(bytes, tag = "12")]
-        SetTokenKey(::prost::bytes::Bytes),
         #[prost(message, tag = "13")]
         ChangeRole(super::RoleChange),
+        #[prost(bool, tag = "14")]
+        SetAuthEnabled(bool),
+        #[prost(message, tag = "15")]
+        AddUser(super::SetPassword),
+        #[prost(string, tag = "16")]
+        AddRole(::prost::alloc::string::String),
+        #[prost(message, tag = "17")]
+        ChangeUser(super::UserChange),
+        #[prost(message, tag = "18")]
+        AddTokens(super::Tokens),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserChange {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub granted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "3")]
+    pub revoked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RoleChange {
@@ -925,10 +938,17 @@ pub struct SetPassword {
     #[prost(string, tag = "2")]
     pub hash: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tokens {
+    #[prost(message, repeated, tag = "1")]
+    pub tokens: ::prost::alloc::vec::Vec<Token>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RequireLogins {
-    #[prost(bytes = "bytes", optional, tag = "1")]
-    pub token_key: ::core::option::Option<::prost::bytes::Bytes>,
+pub struct Token {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub expiry: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
@@ -978,10 +998,12 @@ pub struct Users {
     pub roles: ::prost::alloc::vec::Vec<Role>,
     #[prost(message, repeated, tag = "3")]
     pub audit_records: ::prost::alloc::vec::Vec<AuditRecord>,
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    pub token_key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, optional, tag = "4")]
+    pub auth_enabled_at: ::core::option::Option<u64>,
     #[prost(uint64, tag = "6")]
     pub imported_revision: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub tokens: ::prost::alloc::vec::Vec<Token>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DialBack {

@@ -147,6 +147,28 @@ pub enum AdminCommand {
         /// Names of the roles.
         roles: BTreeSet<String>,
     },
+    /// Creates a user without roles. Fails if the user exists.
+    #[display("add user {name}")]
+    AddUser {
+        /// Name of the user.
+        name: String,
+        /// Salted hash of the password, or empty for a user without a password.
+        hash: String,
+    },
+    /// Grants and revokes some of a user's roles. Fails if the user lacks a role to revoke.
+    #[display(
+        "change user {name}, granted: {}; revoked: {}",
+        join_or_none(granted),
+        join_or_none(revoked)
+    )]
+    ChangeUser {
+        /// Name of the user.
+        name: String,
+        /// Names of the roles to grant.
+        granted: Vec<String>,
+        /// Names of the roles to revoke.
+        revoked: Vec<String>,
+    },
     /// Removes a user.
     #[display("remove user {name}")]
     RemoveUser {
@@ -161,8 +183,17 @@ pub enum AdminCommand {
         /// The permissions.
         permissions: Vec<Permission>,
     },
-    /// Appears only in the audit log, and is rejected as a command. The audit log uses it in place
-    /// of a [`Self::SetRole`] if the difference is shorter than the full list of permissions.
+    /// Creates a role without permissions. Fails if the role exists.
+    #[display("add role {name}")]
+    AddRole {
+        /// Name of the role.
+        name: String,
+    },
+    /// Grants and revokes some of a role's permissions, which are identified by their scope. Fails
+    /// if the role lacks a permission to revoke.
+    ///
+    /// The audit log also uses this in place of a [`Self::SetRole`] if the difference is shorter
+    /// than the full list of permissions.
     #[display(
         "change role {name}, granted: {}; revoked: {}",
         join_or_none(granted),
@@ -171,9 +202,9 @@ pub enum AdminCommand {
     ChangeRole {
         /// Name of the role.
         name: String,
-        /// The permissions that were added to the role.
+        /// The permissions to add.
         granted: Vec<Permission>,
-        /// The permissions that were removed from the role.
+        /// The permissions to remove.
         revoked: Vec<Permission>,
     },
     /// Removes a role, and revokes it from all users who have it.
@@ -188,7 +219,7 @@ pub enum AdminCommand {
     /// Executes several commands, unless users or roles have changed after the index `since`.
     /// Execution stops at the first command that is rejected.
     ///
-    /// This is the only way to give the user `root` a password or roles.
+    /// [`Self::SetUser`] and [`Self::SetRole`] accept the name `root` only inside this command.
     #[display("{}", commands.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     IfUnchanged {
         /// Index of the last change that the administrator has seen.
@@ -205,24 +236,16 @@ pub enum AdminCommand {
         hash: String,
     },
     /// Enables or disables authentication for the front end (the etcd API).
-    #[display(
-        "{} authentication for etcd's API",
-        if token_key.is_some() { "enable" } else { "disable" }
-    )]
-    RequireLogins {
-        /// A new random key for authentication tokens, or `None` to disable authentication. The key
-        /// is empty in audit records.
-        token_key: Option<Bytes>,
-    },
-    /// Revokes all authentication tokens by deleting their key. The cluster does this automatically
-    /// when a member is removed.
-    #[display("revoke all tokens because a member was removed")]
-    RevokeTokens,
-    /// Sets a new random key for authentication tokens, if authentication is enabled. The key is
-    /// empty in audit records.
-    #[display("create a new key for tokens")]
-    SetTokenKey(Bytes),
+    #[display("{} authentication for etcd's API", if *_0 { "enable" } else { "disable" })]
+    SetAuthEnabled(bool),
+    /// Makes all members accept these auth tokens, or extends their lifetime. This leaves no audit
+    /// record.
+    #[display("add {} auth tokens", _0.len())]
+    AddTokens(Tokens),
 }
+
+/// The digests of auth tokens, each with the token's expiry in seconds since the Unix epoch.
+pub type Tokens = BTreeMap<[u8; 16], u64>;
 
 /// The record of a change that an administrator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -269,9 +292,11 @@ pub struct UsersView {
     pub roles: BTreeMap<String, Permissions>,
     /// Audit records, oldest first.
     pub audit_records: Vec<AuditRecord>,
-    /// The key for authentication tokens, which is never sent to clients. `None` if authentication
-    /// is disabled. After [`AdminCommand::RevokeTokens`], the key is empty until the next login.
-    pub token_key: Option<Bytes>,
+    /// The log index at which authentication was enabled, or `None` if it is disabled. It is never
+    /// sent to clients.
+    pub auth_enabled_at: Option<Index>,
+    /// The auth tokens that all members accept. They are never sent to clients.
+    pub tokens: Tokens,
     /// etcd's auth revision at the time when the users were imported, or 0.
     pub imported_revision: u64,
 }

@@ -1,5 +1,5 @@
 //! The cluster's users, roles and audit log. They are part of the replicated state, so they change
-//! only when a committed [`AdminCommand`] or membership change is applied.
+//! only when a committed [`AdminCommand`] is applied.
 //!
 //! The audit log doubles as the change history: the revision of the users, and whether a user has
 //! changed since a token was issued, are both derived from its records.
@@ -10,10 +10,10 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, User,
-    UserId, UsersView,
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, Tokens,
+    User, UserId, UsersView,
 };
-use raftwright_protocol::wire::encode_admin_command;
+use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 use raftwright_protocol::{Reason, fill};
 
 /// Number of audit records that are kept. Like the limits on users and permissions below, it
@@ -29,6 +29,9 @@ const USERS_MAX: usize = 10_000;
 
 /// Maximum number of permissions per role. The same limit applies to roles per user.
 const PERMISSIONS_MAX: usize = 1000;
+
+/// Maximum number of auth tokens. A member issues about ten per user within a token's lifetime.
+const TOKENS_MAX: usize = 100_000;
 
 /// The users and roles of a cluster, and its most recent audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,13 +82,14 @@ impl Users {
     /// # Errors
     /// Returns a human-readable reason if the command is rejected.
     pub fn apply_imported(&mut self, origin: u64, command: AdminCommand) -> Result<(), String> {
-        self.apply_one(Index(0), origin, UserId::ROOT, command)?;
-        self.view.audit_records.pop();
-        Ok(())
+        let audit_records = mem::take(&mut self.view.audit_records);
+        let result = self.apply_one(Index(0), origin, UserId::ROOT, command);
+        self.view.audit_records = audit_records;
+        result
     }
 
     /// Returns the users and roles in a form that is safe to send to clients, without password
-    /// hashes or the token key.
+    /// hashes or tokens.
     ///
     /// The result includes the last `audit_records` audit records, or fewer if they would exceed
     /// about 8 MiB.
@@ -109,7 +113,7 @@ impl Users {
         for user in users.values_mut() {
             user.password_hash.clear();
         }
-        fill!(UsersView { users, roles: roles.clone(), audit_records, token_key: None })
+        fill!(UsersView { users, roles: roles.clone(), audit_records })
     }
 
     /// Returns the audit records of the log entries after `index`.
@@ -118,7 +122,7 @@ impl Users {
         self.view.audit_records[first..].iter()
     }
 
-    /// Returns the complete data, including password hashes and the token key. Use this only for
+    /// Returns the complete data, including password hashes and token digests. Use this only for
     /// snapshots and to authenticate clients on this server.
     #[must_use]
     pub const fn whole_view(&self) -> &UsersView {
@@ -159,7 +163,7 @@ impl Users {
             AdminCommand::SetUser { name, .. } | AdminCommand::SetPassword { name, .. } => {
                 name == user
             }
-            AdminCommand::RequireLogins { token_key } => token_key.is_none(),
+            AdminCommand::SetAuthEnabled(is_on) => !is_on,
             _ => false,
         };
         let Some(index) = revision.0.checked_sub(self.view.imported_revision).map(Index) else {
@@ -175,6 +179,12 @@ impl Users {
         if records.len() < AUDIT_RECORDS_MAX { Index(0) } else { records[0].at }
     }
 
+    /// Returns `true` if clients of etcd's API must authenticate.
+    #[must_use]
+    pub const fn is_auth_enabled(&self) -> bool {
+        self.view.auth_enabled_at.is_some()
+    }
+
     /// Authorizes a request. The check passes if the user is root, has the root role, or has
     /// permissions for which `permits` returns `true`. The anonymous user passes while
     /// authentication is disabled.
@@ -186,8 +196,7 @@ impl Users {
         user: UserId,
         permits: impl FnOnce(&Permissions) -> bool,
     ) -> Result<(), Reason> {
-        let is_auth_enabled = self.view.token_key.is_some();
-        if user.is_root() || (user == UserId::ANONYMOUS && !is_auth_enabled) {
+        if user.is_root() || (user == UserId::ANONYMOUS && !self.is_auth_enabled()) {
             return Ok(());
         }
 
@@ -211,21 +220,9 @@ impl Users {
         }
     }
 
-    /// Revokes all auth tokens, because a member that knows the token key leaves the cluster at log
-    /// index `at`.
-    ///
-    /// The key is only cleared here, and the next login generates a new one. A key that was derived
-    /// while applying an entry would be deterministic, so the departing member could compute it
-    /// too.
-    pub(crate) fn revoke_tokens(&mut self, at: Index) {
-        if self.view.token_key.is_some() {
-            // A configuration entry has no timestamp. Use that of the last audit record, which is
-            // usually the record of this membership change.
-            let date_ms = self.view.audit_records.last().map_or(0, |record| record.date_ms);
-            // This command is never rejected for root.
-            let _never_refused =
-                self.apply_one(at, date_ms, UserId::ROOT, AdminCommand::RevokeTokens);
-        }
+    /// Revokes all auth tokens.
+    pub(crate) fn revoke_tokens(&mut self) {
+        self.view.tokens.clear();
     }
 
     /// Applies an administrator's command from the log entry at `at`, and adds it to the audit log.
@@ -255,7 +252,7 @@ impl Users {
 
     /// Rejects a command that would change the built-in `root` user or role. Both exist without
     /// being stored. Only etcd's API distinguishes between a stored and an implicit `root`, and its
-    /// commands bypass this check through [`AdminCommand::IfUnchanged`].
+    /// commands bypass this check.
     fn refuse_root(&self, command: &AdminCommand) -> Result<(), String> {
         let what = match command {
             AdminCommand::SetUser { name, .. } if name == ROOT_ROLE => "user",
@@ -293,8 +290,14 @@ impl Users {
                 let before = self.set_role(name, permissions)?;
                 command = role_diff(name, &before.0, permissions).unwrap_or(command);
             }
-            AdminCommand::ChangeRole { .. } => {
-                return Err("cannot change part of a role; set all of its permissions".into());
+            AdminCommand::AddUser { .. }
+            | AdminCommand::ChangeUser { .. }
+            | AdminCommand::AddRole { .. }
+            | AdminCommand::ChangeRole { .. } => {
+                for command in self.resolve(command)? {
+                    self.apply_one(at, date_ms, user, command)?;
+                }
+                return Ok(());
             }
             AdminCommand::RemoveRole { name } => {
                 self.view.roles.remove(name).ok_or_else(|| format!("there is no role {name}"))?;
@@ -307,19 +310,16 @@ impl Users {
                 // Move the hash out of the command so that it does not end up in the audit record.
                 user.password_hash = mem::take(hash);
             }
-            AdminCommand::RequireLogins { token_key } => {
-                self.view.token_key = token_key.as_mut().map(mem::take);
+            AdminCommand::SetAuthEnabled(true) => {
+                self.view.auth_enabled_at.get_or_insert(at);
             }
-            AdminCommand::RevokeTokens => {
-                if let Some(token_key) = &mut self.view.token_key {
-                    token_key.clear();
-                }
+            AdminCommand::SetAuthEnabled(false) => {
+                self.view.auth_enabled_at = None;
+                self.revoke_tokens();
             }
-            AdminCommand::SetTokenKey(key) => {
-                let Some(token_key) = &mut self.view.token_key else {
-                    return Err("cannot set a token key while authentication is disabled".into());
-                };
-                *token_key = mem::take(key);
+            AdminCommand::AddTokens(tokens) => {
+                self.add_tokens(date_ms, tokens);
+                return Ok(());
             }
             AdminCommand::IfUnchanged { .. } => {
                 return Err("conditional commands cannot be nested".into());
@@ -330,6 +330,76 @@ impl Users {
         audit_records.push(AuditRecord::new(at, date_ms, author, command));
         audit_records.drain(..audit_records.len().saturating_sub(AUDIT_RECORDS_MAX));
         Ok(())
+    }
+
+    /// Translates a command that is relative to the current state into commands that state the
+    /// result. Concurrent relative commands do not overwrite each other, so they need no retries.
+    fn resolve(&self, command: AdminCommand) -> Result<Vec<AdminCommand>, String> {
+        let UsersView { users, roles, .. } = &self.view;
+        Ok(match command {
+            AdminCommand::AddUser { name, .. } if users.contains_key(&name) => {
+                return Err(format!("the user {name} already exists"));
+            }
+            AdminCommand::AddUser { name, hash } => {
+                let add = AdminCommand::SetUser { name: name.clone(), roles: BTreeSet::new() };
+                if hash.is_empty() {
+                    vec![add]
+                } else {
+                    vec![add, AdminCommand::SetPassword { name, hash }]
+                }
+            }
+            AdminCommand::ChangeUser { name, granted, revoked } => {
+                let user = users.get(&name).ok_or_else(|| format!("there is no user {name}"))?;
+                let mut roles = user.roles.clone();
+                for role in revoked {
+                    if !roles.remove(&role) {
+                        return Err(format!("the user {name} does not have the role {role}"));
+                    }
+                }
+                roles.extend(granted);
+                vec![AdminCommand::SetUser { name, roles }]
+            }
+            AdminCommand::AddRole { name } if roles.contains_key(&name) => {
+                return Err(format!("the role {name} already exists"));
+            }
+            AdminCommand::AddRole { name } => {
+                vec![AdminCommand::SetRole { name, permissions: Vec::new() }]
+            }
+            AdminCommand::ChangeRole { name, granted, revoked } => {
+                let role = roles.get(&name).ok_or_else(|| format!("there is no role {name}"))?;
+                let present: BTreeSet<_> = role.0.iter().map(|it| &it.scope).collect();
+                if let Some(missing) = revoked.iter().find(|it| !present.contains(&it.scope)) {
+                    return Err(format!("the role {name} has no permission for {}", missing.scope));
+                }
+                let replaced: BTreeSet<_> =
+                    granted.iter().chain(&revoked).map(|it| &it.scope).collect();
+                let kept = role.0.iter().filter(|it| !replaced.contains(&it.scope));
+                let permissions = kept.chain(&granted).cloned().collect();
+                let command = AdminCommand::SetRole { name, permissions };
+                // A role must stay small enough to be copied to a standby in one command.
+                if encode_admin_command(&command).len() > ADMIN_COMMAND_BYTES_MAX {
+                    return Err("the permissions of a role may take at most 512 KiB".into());
+                }
+                vec![command]
+            }
+            absolute => vec![absolute],
+        })
+    }
+
+    /// Adds tokens or extends their lifetime, and removes those that have expired at `date_ms`.
+    fn add_tokens(&mut self, date_ms: u64, added: &Tokens) {
+        let tokens = &mut self.view.tokens;
+        let mut expired_at = date_ms / 1000;
+        if let Some(excess) = (tokens.len() + added.len()).checked_sub(TOKENS_MAX + 1) {
+            let mut expiries: Vec<u64> = tokens.values().copied().collect();
+            expiries.sort_unstable();
+            expired_at = expired_at.max(expiries.get(excess).copied().unwrap_or(u64::MAX));
+        }
+        tokens.retain(|_, expiry| *expiry > expired_at);
+        for (digest, expiry) in added {
+            let known = tokens.entry(*digest).or_default();
+            *known = (*known).max(*expiry);
+        }
     }
 
     /// Creates a user or replaces an existing user's roles. `number` is only assigned if the user
@@ -440,7 +510,7 @@ mod tests {
         let mut users = Users::default();
         let roles = [ROOT_ROLE.into()].into();
         let set_user = AdminCommand::SetUser { name: "alice".into(), roles };
-        for command in [set_user, AdminCommand::RequireLogins { token_key: Some("key".into()) }] {
+        for command in [set_user, AdminCommand::SetAuthEnabled(true)] {
             users.apply(Index(1), 0, UserId::ROOT, command).unwrap();
         }
         assert_eq!(Users::new(users.whole_view().clone()), users);
@@ -475,6 +545,6 @@ mod tests {
     #[test]
     fn limits_that_are_equal_on_all_members() {
         assert_eq!((AUDIT_RECORDS_MAX, USERS_MAX, PERMISSIONS_MAX), (10_000, 10_000, 1000));
-        assert_eq!(NAME_BYTES_MAX, 256);
+        assert_eq!((NAME_BYTES_MAX, TOKENS_MAX), (256, 100_000));
     }
 }

@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 
 use raftwright_testkit::e2e::etcd::start_raft;
+use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{ask, log_in};
-use raftwright_testkit::e2e::{Cluster, TestDir, raft, run, shell};
+use raftwright_testkit::e2e::{Cluster, Signal, TestDir, raft, run, shell};
 
 /// Creates the users root and alice, and enables authentication. alice may read and write the keys
 /// under `b/`.
@@ -48,22 +49,41 @@ fn a_user_neither_sees_nor_renews_nor_revokes_the_leases_of_others() {
 }
 
 #[test]
-fn a_member_that_leaves_takes_no_key_for_tokens_with_it() {
+fn tokens_outlive_a_member_but_a_removed_member_issues_none() {
     let mut cluster = Cluster::new(3);
     let ports = cluster.add_http_addresses();
     cluster.start_all();
     let (leaving, port) = (cluster.follower(), ports[cluster.leader()]);
     require_logins(port);
-    let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"a"}"#)["error"].clone();
-    let old = log_in(port, "root");
-    assert_eq!(read(&old), Value::Null);
-    let [address, leader] =
-        [leaving, cluster.leader()].map(|server| cluster.servers[server].address());
-    let remove = raft(["member", "remove", &address, "--endpoints", &leader]);
+    let read = |token: &str| ask(port, token, "kv/range", r#"{"key":"b/"}"#)["error"].clone();
+    let old = log_in(ports[leaving], "root");
+
+    // The others remove the server without its knowledge, so it keeps all users and passwords.
+    let others = [(leaving + 1) % 3, (leaving + 2) % 3];
+    let kill_others = |cluster: &mut Cluster| others.map(|at| cluster.servers[at].kill());
+    let start_others = |cluster: &mut Cluster| {
+        cluster.servers[leaving].process().signal(Signal::STOP);
+        others.iter().for_each(|at| _ = cluster.servers[*at].start(&cluster.test_dir));
+        cluster.leader_among(&others.map(|at| cluster.port(at)))
+    };
+    kill_others(&mut cluster);
+    let leader = start_others(&mut cluster);
+    let [address, endpoint] = [leaving, leader].map(|server| cluster.servers[server].address());
+    let remove = raft(["member", "remove", &address, "--endpoints", &endpoint]);
     run(&cluster.test_dir, remove).exits(0);
-    let new = log_in(port, "root");
-    assert_eq!(read(&old), "etcdserver: invalid auth token");
-    assert_eq!(read(&new), Value::Null);
+    assert_eq!(read(&old), Value::Null);
+
+    kill_others(&mut cluster);
+    cluster.servers[leaving].process().signal(Signal::CONT);
+    // An administrator can log in without a quorum, once the server has noticed that it has none.
+    let (mut new, login) = (String::new(), r#"{"name":"root","password":"pw"}"#);
+    wait_until("a token", || {
+        let response = ask(ports[leaving], "", "auth/authenticate", login);
+        response["token"].as_str().map(|token| new = token.into()).is_some()
+    });
+    start_others(&mut cluster);
+    assert_eq!(read(&new), "etcdserver: invalid auth token");
+    assert_eq!(read(&old), Value::Null);
 }
 
 #[test]

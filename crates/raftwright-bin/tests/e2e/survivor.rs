@@ -95,7 +95,7 @@ fn only_an_administrator_logs_in_and_saves_the_state_of_a_survivor() {
 }
 
 #[test]
-fn an_administrator_logs_in_at_a_survivor_after_a_removal_has_ended_all_tokens() {
+fn old_and_new_tokens_work_at_a_survivor_after_a_removal() {
     let (mut cluster, port) = start();
     let old = require_logins(port, "app/");
     put(port, &old);
@@ -107,8 +107,7 @@ fn an_administrator_logs_in_at_a_survivor_after_a_removal_has_ended_all_tokens()
     lose_quorum(&mut cluster);
     restart_survivor(&mut cluster);
 
-    let refused = ask(port, &old, "maintenance/snapshot", "{}");
-    assert!(refused["error"].is_object(), "{refused}");
+    check_saves_own_state(&cluster, port, &old);
     check_saves_own_state(&cluster, port, &log_in(port, "root"));
 }
 

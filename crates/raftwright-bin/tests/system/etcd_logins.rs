@@ -70,7 +70,7 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     };
     assert!(run(&test_dir, raft("auth user list")).exits(0).out.contains("alice  app"));
     run(&test_dir, raft("auth user set alice")).exits(0);
-    assert_eq!(read(&token)["error"], "etcdserver: invalid auth token");
+    assert_eq!(read(&token)["error"], "etcdserver: permission denied");
     run(&test_dir, raft("put app/color green")).exits(0);
     let end = watch.find(|line| line.contains("canceled")).expect("the watch ends");
     assert!(end.contains("permission denied") && !end.contains("events"), "{end}");

@@ -219,7 +219,7 @@ impl PeerProgress {
     /// Sends the peer the entries that it lacks, as far as its state and the send window allow.
     pub(crate) fn replicate(&mut self, peer: NodeId, context: &mut SendContext<'_>) {
         // A removed member gets no entries after its removal, because they may contain secrets such
-        // as a new key.
+        // as password hashes.
         let last = self.removal.map_or(context.log.last_index(), |removal| removal.at);
         while self.pause.is_none() {
             if self.next_index <= context.log.start().index {

@@ -97,7 +97,7 @@ impl<'a> Export<'a> {
         let view = self.users.whole_view();
         let revision = self.users.revision().0;
         let auth = [
-            (AUTH_ENABLED.into(), vec![view.token_key.is_some().into()]),
+            (AUTH_ENABLED.into(), vec![view.auth_enabled_at.is_some().into()]),
             ("authRevision".into(), revision.to_be_bytes().into()),
         ];
         let roles = view.roles.iter().map(|(name, role)| {

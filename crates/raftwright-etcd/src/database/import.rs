@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use prost::Message;
 use raftwright::state_machine::StateFiles;
 use raftwright::users::{Permissions, ROOT_ROLE, User, Users, UsersView};
@@ -270,7 +270,7 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
     let above_limit = |what: String| io::Error::new(ErrorKind::InvalidInput, what);
     let mut roles = BTreeMap::new();
     let mut users = BTreeMap::new();
-    let mut token_key = None;
+    let mut auth_enabled_at = None;
     let mut revision = 1;
     let mut without_password = BTreeSet::new();
     reader.visit("auth", |key, mut value| {
@@ -278,9 +278,7 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
             revision = value.try_get_u64().map_err(|_| damaged("authRevision is too short"))?;
         }
         match (key == AUTH_ENABLED, &*value) {
-            // An empty key enables authentication. The real signing key is generated when the first
-            // user authenticates.
-            (true, [1]) => token_key = Some(Bytes::new()),
+            (true, [1]) => auth_enabled_at = Some(raftwright_protocol::Index(0)),
             (true, [0]) | (false, _) => {}
             (true, _) => return Err(damaged("the value of authEnabled is neither 0 nor 1")),
         }
@@ -315,6 +313,6 @@ fn read_auth(reader: &mut BoltReader<'_, impl Read + Seek>, origin: u64) -> io::
         users.insert(name, fill!(User { number, roles, password_hash }));
         Ok(())
     })?;
-    let users = Users::checked(fill!(UsersView { users, roles, token_key }));
+    let users = Users::checked(fill!(UsersView { users, roles, auth_enabled_at }));
     Ok(Auth { users: users.map_err(above_limit)?, revision, without_password, is_bypassed: false })
 }

@@ -122,7 +122,7 @@ pub(super) struct Auth {
 
 impl Auth {
     fn is_enabled(&self) -> bool {
-        self.users.whole_view().token_key.is_some() && !self.is_bypassed
+        self.users.is_auth_enabled() && !self.is_bypassed
     }
 
     fn is_administrator(&self, header: &WalRequestHeader) -> bool {
@@ -320,16 +320,10 @@ impl Replay {
 
         let Auth { users, revision, without_password, .. } = &mut self.auth;
         // A request that etcd rejects, for example because the role does not exist, has no effect.
-        let Ok(commands) = plan(method, body.clone(), hash, users.whole_view()) else {
+        let Ok(Some(command)) = plan(method, body.clone(), hash, users.whole_view()) else {
             return Ok(());
         };
-        let is_counted = match &commands[..] {
-            [] | [AdminCommand::RequireLogins { token_key: Some(_) }] => false,
-            [AdminCommand::SetUser { name, roles }] => {
-                users.whole_view().users.get(name).is_none_or(|user| user.roles != *roles)
-            }
-            _ => true,
-        };
+        let is_counted = !matches!(command, AdminCommand::SetAuthEnabled(true));
         *revision += u64::from(is_counted);
 
         if method == Method::UserAdd {
@@ -340,18 +334,10 @@ impl Replay {
                 without_password.remove(&name);
             }
         }
-        for mut command in commands {
-            match &mut command {
-                AdminCommand::SetPassword { name, .. } if without_password.contains(name) => {
-                    continue;
-                }
-                // The planned key is random, so leave it to the first login to create one.
-                AdminCommand::RequireLogins { token_key: Some(key) } => key.clear(),
-                _ => {}
-            }
-            users.apply_imported(self.origin, command).map_err(above_limit)?;
+        match &command {
+            AdminCommand::SetPassword { name, .. } if without_password.contains(name) => Ok(()),
+            _ => users.apply_imported(self.origin, command).map_err(above_limit),
         }
-        Ok(())
     }
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use raftwright::Node;
 use raftwright::users::{AdminCommand, Users, UsersView};
 use raftwright_etcd::messages::SnapshotResponse;
-use raftwright_etcd::{Database, Method, new_token_key};
+use raftwright_etcd::{Database, Method};
 use raftwright_store::{Record, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
@@ -164,9 +164,9 @@ fn user_sync_commands(own_view: &UsersView, source_view: &UsersView) -> Vec<Admi
         }
     }
 
-    if own_view.token_key.is_some() != source_view.token_key.is_some() {
-        let token_key = source_view.token_key.is_some().then(new_token_key);
-        commands.push(AdminCommand::RequireLogins { token_key });
+    let is_enabled = source_view.auth_enabled_at.is_some();
+    if own_view.auth_enabled_at.is_some() != is_enabled {
+        commands.push(AdminCommand::SetAuthEnabled(is_enabled));
     }
     commands
 }

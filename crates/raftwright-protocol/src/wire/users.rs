@@ -5,9 +5,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use raftwright_core::Index;
 
+use super::pb;
 use super::pb::admin_command::Command as AdminCommandVariant;
-use super::pb::{self, Empty};
-use crate::users::{AdminCommand, AuditRecord, Permission, Permissions, Scope, User, UsersView};
+use crate::users::{
+    AdminCommand, AuditRecord, Permission, Permissions, Scope, Tokens, User, UsersView,
+};
 
 /// Maximum size of an encoded [`AdminCommand`] in bytes. The decoded command can need forty times
 /// as much memory.
@@ -59,8 +61,17 @@ impl From<&AdminCommand> for pb::AdminCommand {
                 AdminCommandVariant::ChangeRole(pb::RoleChange { granted, revoked })
             }
             AdminCommand::RemoveRole { name } => AdminCommandVariant::RemoveRole(name.clone()),
-            AdminCommand::RevokeTokens => AdminCommandVariant::RevokeTokens(Empty {}),
-            AdminCommand::SetTokenKey(key) => AdminCommandVariant::SetTokenKey(key.clone()),
+            AdminCommand::AddUser { name, hash } => {
+                let name = name.clone();
+                let hash = hash.clone();
+                AdminCommandVariant::AddUser(pb::SetPassword { name, hash })
+            }
+            AdminCommand::ChangeUser { name, granted, revoked } => {
+                let name = name.clone();
+                let [granted, revoked] = [granted, revoked].map(Vec::clone);
+                AdminCommandVariant::ChangeUser(pb::UserChange { name, granted, revoked })
+            }
+            AdminCommand::AddRole { name } => AdminCommandVariant::AddRole(name.clone()),
             AdminCommand::Note(what) => AdminCommandVariant::Note(what.clone()),
             AdminCommand::IfUnchanged { since, commands } => {
                 let since = since.0;
@@ -72,9 +83,9 @@ impl From<&AdminCommand> for pb::AdminCommand {
                 let hash = hash.clone();
                 AdminCommandVariant::SetPassword(pb::SetPassword { name, hash })
             }
-            AdminCommand::RequireLogins { token_key } => {
-                let token_key = token_key.clone();
-                AdminCommandVariant::RequireLogins(pb::RequireLogins { token_key })
+            AdminCommand::SetAuthEnabled(is_on) => AdminCommandVariant::SetAuthEnabled(*is_on),
+            AdminCommand::AddTokens(tokens) => {
+                AdminCommandVariant::AddTokens(pb::Tokens { tokens: encode_tokens(tokens) })
             }
         };
         Self { command: Some(command) }
@@ -98,8 +109,13 @@ impl pb::AdminCommand {
                 AdminCommand::ChangeRole { name, granted, revoked }
             }
             AdminCommandVariant::RemoveRole(name) => AdminCommand::RemoveRole { name },
-            AdminCommandVariant::RevokeTokens(Empty {}) => AdminCommand::RevokeTokens,
-            AdminCommandVariant::SetTokenKey(key) => AdminCommand::SetTokenKey(key),
+            AdminCommandVariant::AddUser(pb::SetPassword { name, hash }) => {
+                AdminCommand::AddUser { name, hash }
+            }
+            AdminCommandVariant::ChangeUser(pb::UserChange { name, granted, revoked }) => {
+                AdminCommand::ChangeUser { name, granted, revoked }
+            }
+            AdminCommandVariant::AddRole(name) => AdminCommand::AddRole { name },
             AdminCommandVariant::Note(what) => AdminCommand::Note(what),
             AdminCommandVariant::IfUnchanged(pb::IfUnchanged { since, commands }) => {
                 let commands = commands.into_iter().map(Self::into_command);
@@ -109,11 +125,24 @@ impl pb::AdminCommand {
             AdminCommandVariant::SetPassword(pb::SetPassword { name, hash }) => {
                 AdminCommand::SetPassword { name, hash }
             }
-            AdminCommandVariant::RequireLogins(pb::RequireLogins { token_key }) => {
-                AdminCommand::RequireLogins { token_key }
+            AdminCommandVariant::SetAuthEnabled(is_on) => AdminCommand::SetAuthEnabled(is_on),
+            AdminCommandVariant::AddTokens(pb::Tokens { tokens }) => {
+                AdminCommand::AddTokens(decode_tokens(tokens)?)
             }
         })
     }
+}
+
+fn encode_tokens(tokens: &Tokens) -> Vec<pb::Token> {
+    let encode = |(digest, expiry): (&[u8; 16], &u64)| pb::Token {
+        digest: Bytes::copy_from_slice(digest),
+        expiry: *expiry,
+    };
+    tokens.iter().map(encode).collect()
+}
+
+fn decode_tokens(tokens: Vec<pb::Token>) -> Option<Tokens> {
+    tokens.into_iter().map(|token| Some((*token.digest.as_array()?, token.expiry))).collect()
 }
 
 impl pb::Role {
@@ -158,7 +187,8 @@ impl From<&UsersView> for pb::Users {
             users: view.users.iter().map(user).collect(),
             roles: view.roles.iter().map(|(name, role)| pb::Role::of(name, &role.0)).collect(),
             audit_records: view.audit_records.iter().map(record).collect(),
-            token_key: view.token_key.clone(),
+            auth_enabled_at: view.auth_enabled_at.map(|index| index.0),
+            tokens: encode_tokens(&view.tokens),
             imported_revision: view.imported_revision,
         }
     }
@@ -176,7 +206,8 @@ impl pb::Users {
             users: self.users.into_iter().map(user).collect(),
             roles: self.roles.into_iter().map(pb::Role::into_role).collect(),
             audit_records: self.audit_records.into_iter().map(record).collect::<Option<_>>()?,
-            token_key: self.token_key,
+            auth_enabled_at: self.auth_enabled_at.map(Index),
+            tokens: decode_tokens(self.tokens)?,
             imported_revision: self.imported_revision,
         })
     }

@@ -83,6 +83,6 @@ fn users_without_passwords_need_no_fields_for_them() {
     let view = decode_users(&Bytes::from_static(bytes)).unwrap();
     let alice = fill!(User { number: 9, roles: ["r".into()].into(), password_hash: String::new() });
     assert_eq!(view.users, [("alice".into(), alice)].into());
-    assert_eq!(view.token_key, None);
+    assert_eq!(view.auth_enabled_at, None);
     assert_eq!(&encode_users(&view)[..], bytes);
 }

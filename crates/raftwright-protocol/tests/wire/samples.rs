@@ -315,8 +315,16 @@ fn users_with_passwords() -> UsersView {
     let alice = String::from("alice");
     let commands = [
         AdminCommand::SetPassword { name: alice.clone(), hash: "$hash".into() },
-        AdminCommand::RequireLogins { token_key: Some("key".into()) },
-        AdminCommand::RequireLogins { token_key: None },
+        AdminCommand::SetAuthEnabled(true),
+        AdminCommand::SetAuthEnabled(false),
+        AdminCommand::AddUser { name: alice.clone(), hash: "$hash".into() },
+        AdminCommand::AddRole { name: "r".into() },
+        AdminCommand::ChangeUser {
+            name: alice.clone(),
+            granted: vec!["r".into()],
+            revoked: vec!["s".into()],
+        },
+        AdminCommand::AddTokens([([7; 16], 600)].into()),
         AdminCommand::IfUnchanged {
             since: Index(8),
             commands: vec![AdminCommand::RemoveUser { name: alice.clone() }],
@@ -327,7 +335,8 @@ fn users_with_passwords() -> UsersView {
     fill!(UsersView {
         users: BTreeMap::from([(alice, user)]),
         audit_records: commands.map(record).to_vec(),
-        token_key: Some("key".into())
+        auth_enabled_at: Some(Index(9)),
+        tokens: [([7; 16], 600)].into()
     })
 }
 

@@ -515,10 +515,9 @@ impl Machine {
         revisions: Revisions,
     ) -> io::Result<FrozenState> {
         let membership = Arc::new(initial_members);
-        // Revoke the authentication tokens. The members of the old cluster know the token key, but
-        // do not belong to the new cluster.
+        // The new cluster may lack later changes that have invalidated some of the tokens.
         let mut users = Arc::clone(&self.users);
-        Arc::make_mut(&mut users).revoke_tokens(at.index);
+        Arc::make_mut(&mut users).revoke_tokens();
         let position =
             Snapshot { at, membership_index: Index(0), membership: Arc::clone(&membership) };
         Ok(FrozenState {
@@ -896,12 +895,6 @@ impl Machine {
         }
 
         if !membership.is_joint() {
-            // Revoke the authentication tokens if a member was removed, because it still knows the
-            // token key.
-            let mut before = self.final_membership.1.members.keys();
-            if before.any(|id| !membership.members.contains_key(id)) {
-                self.change_users(|users| users.revoke_tokens(index));
-            }
             Arc::make_mut(&mut self.member_data)
                 .retain(|id, _| membership.members.contains_key(id));
             self.final_membership = (index, Arc::new(membership));

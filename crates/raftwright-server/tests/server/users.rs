@@ -129,13 +129,12 @@ fn rights_follow_the_roles() {
 fn a_login_is_required_from_one_command_to_another() {
     let mut users = History::new();
     let mut apply = |at, command| (users.apply(at, command), users.now());
-    let key = Some(Bytes::from_static(b"key"));
     apply(3, set_user("alice", &["root"])).0.unwrap();
     let set_password = AdminCommand::SetPassword { name: "alice".into(), hash: "$hash".into() };
     apply(4, set_password.clone()).0.unwrap();
     let (_, before) = apply(5, AdminCommand::Note("x".into()));
     assert!(may_do_everything(&before, UserId::ANONYMOUS));
-    let (_, now) = apply(6, AdminCommand::RequireLogins { token_key: key.clone() });
+    let (_, now) = apply(6, AdminCommand::SetAuthEnabled(true));
     assert!(is_unknown(&now, UserId::ANONYMOUS));
     assert!(may_do_everything(&now, UserId::ROOT));
     assert_eq!(
@@ -145,35 +144,86 @@ fn a_login_is_required_from_one_command_to_another() {
     );
 
     let whole = now.whole_view();
-    assert_eq!((&*whole.users["alice"].password_hash, &whole.token_key), ("$hash", &key));
+    assert_eq!(whole.users["alice"].password_hash, "$hash");
     let shown = format!("{:?} {:?}", now.view(9), whole.audit_records);
-    assert!(!shown.contains("$hash") && !shown.contains("key\""), "{shown}");
+    assert!(!shown.contains("$hash"), "{shown}");
 
-    let (_, now) = apply(7, AdminCommand::RequireLogins { token_key: None });
+    let (_, now) = apply(7, AdminCommand::SetAuthEnabled(false));
     assert!(may_do_everything(&now, UserId::ANONYMOUS));
     apply(8, AdminCommand::RemoveUser { name: "alice".into() }).0.unwrap();
     assert!(apply(9, set_password).0.is_err(), "there is no alice");
 }
 
 #[test]
-fn a_key_that_was_created_before_a_member_left_is_refused() {
+fn tokens_outlast_a_removal_and_are_neither_audited_nor_listed() {
     let mut users = History::new();
-    users.remove_member(1);
-    assert_eq!(*users.now(), Users::default(), "no logins are required");
-    let require = AdminCommand::RequireLogins { token_key: Some("first".into()) };
-    users.apply_as(UserId::ANONYMOUS, 2, require).unwrap();
+    users.apply_as(UserId::ANONYMOUS, 1, AdminCommand::SetAuthEnabled(true)).unwrap();
     assert_eq!(users.now().whole_view().audit_records[0].user, "(no login)");
-    users.remove_member(3);
+    for (at, tokens) in [(2, [([1; 16], 0), ([2; 16], 700)]), (3, [([2; 16], 600), ([3; 16], 5)])] {
+        users.apply(at, AdminCommand::AddTokens(tokens.into())).unwrap();
+    }
     users.remove_member(4);
-    assert!(is_unknown(&users.now(), UserId::ANONYMOUS));
-    let mut set_key = |since| {
-        let commands = vec![AdminCommand::SetTokenKey("second".into())];
-        let command = AdminCommand::IfUnchanged { since: Index(since), commands };
-        let _result = users.apply(5, command);
-        users.now().whole_view().token_key.clone()
+    let now = users.now();
+    assert_eq!(now.whole_view().tokens, [([2; 16], 700), ([3; 16], 5)].into());
+    assert_eq!((now.last_change(), now.view(9).tokens.len()), (Index(1), 0));
+    users.apply(5, AdminCommand::SetAuthEnabled(false)).unwrap();
+    assert!(users.now().whole_view().tokens.is_empty());
+}
+
+#[test]
+fn the_tokens_that_expire_first_make_room_for_new_ones() {
+    let mut users = History::new();
+    for batch in 0..11 {
+        let token = |number: u64| (u128::from(number).to_be_bytes(), u64::MAX / 2 + number);
+        let tokens = (batch * 10_000..).take(10_000).map(token).collect();
+        users.apply(batch + 1, AdminCommand::AddTokens(tokens)).unwrap();
+    }
+    let now = users.now();
+    let tokens = &now.whole_view().tokens;
+    assert_eq!((tokens.len(), tokens.values().min()), (100_000, Some(&(u64::MAX / 2 + 10_000))));
+}
+
+#[test]
+fn relative_changes_add_up_and_check_their_own_preconditions() {
+    let mut users = History::new();
+    let read =
+        |key: &str| Permission { scope: Scope::key(key.as_bytes()), read: true, write: false };
+    let write = |key| Permission { write: true, ..read(key) };
+    let add_role = |name: &str| AdminCommand::AddRole { name: name.into() };
+    let add_user = || AdminCommand::AddUser { name: "alice".into(), hash: "$hash".into() };
+    let role = |granted, revoked| AdminCommand::ChangeRole { name: "r".into(), granted, revoked };
+    let user = |granted: &[&str], revoked: &[&str]| {
+        let [granted, revoked] =
+            [granted, revoked].map(|names| names.iter().map(ToString::to_string).collect());
+        AdminCommand::ChangeUser { name: "alice".into(), granted, revoked }
     };
-    assert_eq!([3, 4].map(&mut set_key), [Some("".into()), Some("second".into())]);
-    assert!(!format!("{:?}", users.now().view(9)).contains("second"));
+    let steps = [
+        (role(vec![read("a")], vec![]), false),
+        (add_role("r"), true),
+        (add_role("s"), true),
+        (role(vec![read("a"), read("b")], vec![]), true),
+        (add_role("r"), false),
+        (role(vec![write("a")], vec![]), true),
+        (role(vec![], vec![write("b")]), true),
+        (role(vec![], vec![read("b")]), false),
+        (user(&["r"], &[]), false),
+        (add_user(), true),
+        (user(&["r"], &[]), true),
+        (user(&["s"], &[]), true),
+        (add_user(), false),
+        (user(&["missing"], &[]), false),
+        (user(&[], &["s"]), true),
+        (user(&[], &["s"]), false),
+    ];
+    for (at, (command, succeeds)) in (1..).zip(steps) {
+        assert_eq!(users.apply(at, command).is_ok(), succeeds, "step {at}");
+    }
+    let now = users.now();
+    let view = now.whole_view();
+    assert_eq!(view.roles["r"].0, [write("a")]);
+    assert_eq!(view.users["alice"].roles, ["r".into()].into());
+    assert_eq!(view.users["alice"].password_hash, "$hash");
+    assert!(!format!("{:?}", view.audit_records).contains("$hash"));
 }
 
 #[test]

@@ -8,7 +8,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftwright::users::{AdminCommand, ROOT_ROLE, Users};
 use raftwright::{Leadership, Node};
 use raftwright_etcd::{hash_password, is_hash_of};
@@ -96,9 +95,8 @@ fn needed_changes(
         let hash = hash_password(password)?;
         commands.push(AdminCommand::SetPassword { name: ROOT_ROLE.into(), hash });
     }
-    if view.token_key.is_none() {
-        // The first login creates the key that signs tokens.
-        commands.push(AdminCommand::RequireLogins { token_key: Some(Bytes::new()) });
+    if !users.is_auth_enabled() {
+        commands.push(AdminCommand::SetAuthEnabled(true));
     }
     Ok(commands)
 }

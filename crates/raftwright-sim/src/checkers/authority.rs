@@ -125,9 +125,12 @@ impl AuthorityChecker {
             AdminCommand::RemoveUser { .. } => self.user = None,
             AdminCommand::Note(_)
             | AdminCommand::SetPassword { .. }
-            | AdminCommand::RequireLogins { .. }
-            | AdminCommand::RevokeTokens
-            | AdminCommand::SetTokenKey(_)
+            | AdminCommand::SetAuthEnabled(_) => {}
+            // The audit log records the results of these commands instead.
+            AdminCommand::AddUser { .. }
+            | AdminCommand::ChangeUser { .. }
+            | AdminCommand::AddRole { .. }
+            | AdminCommand::AddTokens(_)
             | AdminCommand::IfUnchanged { .. } => {}
         }
         let rights = |has_role| if has_role { self.role.clone() } else { Rights::default() };

@@ -291,14 +291,14 @@ impl Cluster {
             0..3 => AdminCommand::SetRole { name: role, permissions: random_permissions(random) },
             3..6 => AdminCommand::SetUser { name: user, roles },
             6 => AdminCommand::SetRole { name: role, permissions: Vec::new() },
-            7 => AdminCommand::SetUser { name: user, roles: BTreeSet::new() },
+            7 => AdminCommand::ChangeUser { name: user, granted: Vec::new(), revoked: vec![role] },
             8 => AdminCommand::RemoveUser { name: user },
             9 => AdminCommand::RemoveRole { name: role },
-            10 => AdminCommand::SetPassword { name: user, hash: number.to_string() },
-            11 => {
-                let token_key = random.below(2) == 0;
-                AdminCommand::RequireLogins { token_key: token_key.then(|| "key".into()) }
+            10 if number.is_multiple_of(2) => {
+                AdminCommand::AddTokens([([number as u8; 16], u64::MAX)].into())
             }
+            10 => AdminCommand::SetPassword { name: user, hash: number.to_string() },
+            11 => AdminCommand::SetAuthEnabled(random.below(2) == 0),
             _ => return None,
         })
     }

@@ -3,7 +3,6 @@
 
 use std::io::{self, BufRead as _};
 
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -131,9 +130,7 @@ impl RoleCommand {
 }
 
 pub(super) fn enable_authentication(client: ClientArgs, context: &Context) -> Result<(), Problem> {
-    // The key that signs authentication tokens is left empty, because the first login generates it.
-    let command = AdminCommand::RequireLogins { token_key: Some(Bytes::new()) };
-    change(&client.load(context)?, command, &context.output)
+    change(&client.load(context)?, AdminCommand::SetAuthEnabled(true), &context.output)
 }
 
 impl AuditArgs {

@@ -110,7 +110,7 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
     let revision = store.revision();
     let oldest = store.oldest_revision();
     let bytes = StoreStatus::decode(&store.usage()).map_or(0, |store| store.map.bytes);
-    let UsersView { users, roles, token_key, .. } = users.whole_view();
+    let UsersView { users, roles, auth_enabled_at, .. } = users.whole_view();
     let object = json!({
         "path": path.display().to_string(),
         "state_machine": "etcd",
@@ -121,11 +121,11 @@ fn show_etcd_file(path: &Path, imported: &Imported, output: &Printer) -> Result<
         "leases": leases,
         "users": users.len(),
         "roles": roles.len(),
-        "requires_logins": token_key.is_some(),
+        "requires_logins": auth_enabled_at.is_some(),
         "map_bytes": bytes,
         "has_checksum": file.is_checked,
     });
-    let auth = if token_key.is_some() { "enabled" } else { "disabled" };
+    let auth = if auth_enabled_at.is_some() { "enabled" } else { "disabled" };
     let roles = format_count(roles.len(), "role");
     let facts = [
         ("snapshot", path.display().to_string()),

@@ -1,67 +1,26 @@
 //! Authentication: determines the user of each call from a token or a client certificate.
 //!
-//! A client exchanges its user name and password for a token, which is the base64 encoding of:
-//!
-//! ```text
-//! HMAC-SHA256 signature (32 bytes) | expiry time (8 bytes) | user name
-//! ```
-//!
-//! The signature covers the expiry time, the name, and the user's number, password hash and roles.
-//! The signing key is part of the replicated state, so every member can verify the token, even
-//! after a restart. The token becomes invalid when the user changes, or when a member is removed,
-//! because a removal deletes the key.
-//!
-//! Some clients never authenticate a second time. As in etcd, each use of a token therefore extends
-//! its lifetime, but only on the member that handles the call. For example, with the default TTL of
-//! 10 minutes:
-//!
-//! 1. At 12:00, a client gets a token that expires at 12:10.
-//! 2. At 12:08, the client uses the token on member A, which now accepts it until 12:18.
-//! 3. At 12:12, member A still accepts the token. Member B has not seen it in use, and rejects it.
-//!
-//! A server that is configured with keys for [JSON Web Tokens](super::jwt) uses JWTs instead.
+//! A client exchanges its user name and password for [a token](super::tokens). A server that is
+//! configured with keys for [JSON Web Tokens](super::jwt) issues and accepts those instead.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use aws_lc_rs::hmac;
 use axum::http::HeaderMap;
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use raftwright::frontend::Frontend;
-use raftwright::users::{Access, ROOT_ROLE, Users, UsersView};
+use raftwright::users::{Access, ROOT_ROLE, Users};
 use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Consistency, UserId};
 use raftwright_store::{Keys, Store, StoreStatus};
 use tokio::task::spawn_blocking;
 
-use crate::locked;
 use crate::method::{Callers, Method};
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
-/// How long a token stays valid by default after it was issued or last used. Some clients fetch a
-/// new token every five minutes.
-pub(crate) const TOKEN_TTL: Duration = Duration::from_secs(600);
-
-/// How far the clock of the member that issued a token may be ahead of the local clock, in seconds.
-const CLOCK_SKEW: u64 = 600;
-
-/// Maximum number of tokens per user whose lifetime a member extends. A user who authenticates
-/// several times within one second gets the same token each time.
-const USED_TOKENS_MAX: usize = 4096;
-
-/// How often idle tokens are removed from [`UsedTokens`].
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-
 /// How long a call waits after startup for this member to load the users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Sizes of the two fields that precede the user name in a token.
-const SIGNATURE_BYTES: usize = 32;
-const EXPIRY_BYTES: usize = 8;
 
 /// What the connection itself establishes about a client's identity, before any token is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,100 +38,18 @@ pub enum Client {
     Untrusted(String),
 }
 
-/// Tracks when each token was last used on this member. Times are in seconds since the Unix epoch.
-#[derive(Default)]
-pub(crate) struct UsedTokens {
-    /// The time of last use, by user and token signature. The size limit applies per user, so one
-    /// user cannot crowd out another user's tokens.
-    last_uses: BTreeMap<UserId, BTreeMap<[u8; SIGNATURE_BYTES], u64>>,
-    last_sweep: u64,
-}
-
-impl UsedTokens {
-    /// Returns `true` if a token is still valid, and if so, records the use to extend its lifetime.
-    /// The caller has already verified the signature.
-    fn extend(
-        &mut self,
-        user: UserId,
-        signature: &[u8; SIGNATURE_BYTES],
-        expiry: u64,
-        now: u64,
-        ttl: u64,
-    ) -> bool {
-        // Use the absolute difference, because the clock may have been set back.
-        let is_recent = |time: u64| now.abs_diff(time) < ttl;
-        if now.abs_diff(self.last_sweep) >= SWEEP_INTERVAL.as_secs() {
-            self.last_sweep = now;
-            self.last_uses.retain(|_, tokens| {
-                tokens.retain(|_, last_use| is_recent(*last_use));
-                !tokens.is_empty()
-            });
-        }
-
-        let tokens = self.last_uses.entry(user).or_default();
-        let last_use = tokens.get(signature).copied();
-        let is_unexpired = now < expiry && expiry <= now + ttl + CLOCK_SKEW;
-        let is_valid = is_unexpired || last_use.is_some_and(is_recent);
-        if is_valid && (last_use.is_some() || tokens.len() < USED_TOKENS_MAX) {
-            tokens.insert(*signature, now);
-        }
-        is_valid
-    }
-}
-
-/// Returns the signing key and the text that a token's signature covers. Returns `None` if the
-/// cluster has no signing key or the user does not exist.
-fn signed_text(users: &UsersView, name: &str, expiry: u64) -> Option<(hmac::Key, String)> {
-    let secret = users.token_key.as_ref().filter(|key| !key.is_empty())?;
-    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-    let user = users.users.get(name)?;
-    // No field contains a line break, so the joined text is unambiguous.
-    let mut signed = format!("{expiry}\n{name}\n{}\n{}", user.number, user.password_hash);
-    for role in &user.roles {
-        signed = format!("{signed}\n{role}");
-    }
-    Some((key, signed))
-}
-
-/// Returns the current time in seconds since the Unix epoch.
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
-/// Issues a token that is valid for `ttl` seconds, for a user whose password has been verified.
-/// Returns `None` if the cluster has no signing key or the user does not exist.
-fn create_token(users: &UsersView, name: &str, ttl: u64) -> Option<String> {
-    let expiry = now() + ttl;
-    let (key, signed) = signed_text(users, name, expiry)?;
-    let signature = hmac::sign(&key, signed.as_bytes());
-    let token = [signature.as_ref(), &expiry.to_be_bytes(), name.as_bytes()].concat();
-    Some(BASE64_URL_SAFE_NO_PAD.encode(token))
-}
-
-/// Verifies a token, extends its lifetime and returns its user. Returns `None` if the token is not
-/// valid at the time `now`.
-fn use_token(
-    users: &UsersView,
-    used: &Mutex<UsedTokens>,
-    token: &str,
-    now: u64,
-    ttl: u64,
-) -> Option<UserId> {
-    let token = BASE64_URL_SAFE_NO_PAD.decode(token).ok()?;
-    let (signature, rest) = token.split_first_chunk::<SIGNATURE_BYTES>()?;
-    let (expiry, name) = rest.split_first_chunk::<EXPIRY_BYTES>()?;
-    let expiry = u64::from_be_bytes(*expiry);
-    let name = str::from_utf8(name).ok()?;
-
-    let (key, signed) = signed_text(users, name, expiry)?;
-    hmac::verify(&key, signed.as_bytes(), signature).ok()?;
-    let user = users.users.get(name)?.id(name);
-    locked(used).extend(user, signature, expiry, now, ttl).then_some(user)
+/// The password with which the client of a stream got its token. Changing the password is how an
+/// operator revokes a token, so a stream checks it again for later requests.
+#[derive(Clone, Debug)]
+pub(crate) struct Login {
+    name: String,
+    password_hash: String,
 }
 
 /// Extracts the token from a request's headers.
 fn token_of(headers: &HeaderMap) -> Option<&str> {
-    let token = headers.get("token").or_else(|| headers.get("authorization"))?.to_str().ok()?;
+    let names = ["token", "authorization", "grpc-metadata-token", "grpc-metadata-authorization"];
+    let token = names.into_iter().find_map(|name| headers.get(name))?.to_str().ok()?;
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 
@@ -188,7 +65,7 @@ impl Etcd {
     /// Returns `true` if authentication is enabled.
     #[must_use]
     pub fn requires_logins(&self) -> bool {
-        self.node.users().whole_view().token_key.is_some()
+        self.node.users().is_auth_enabled()
     }
 
     /// Waits until this member has loaded the current users after startup. Returns `false` if it
@@ -365,6 +242,22 @@ impl Etcd {
         user.is_some_and(|user| self.check_administrator(user).is_ok())
     }
 
+    /// Returns the login of a call, or `None` if it is not authenticated by a token.
+    pub(crate) fn login_of(&self, headers: &HeaderMap) -> Option<Login> {
+        token_of(headers).filter(|_| self.requires_logins())?;
+        let name = self.name_of(self.node.user())?;
+        let password_hash = self.node.users().whole_view().users.get(&name)?.password_hash.clone();
+        Some(Login { name, password_hash })
+    }
+
+    /// Returns `true` if the user's password has changed since the login.
+    pub(crate) fn is_revoked(&self, login: Option<&Login>) -> bool {
+        let Some(login) = login.filter(|_| self.requires_logins()) else { return false };
+        let users = self.node.users();
+        let user = users.whole_view().users.get(&login.name);
+        user.is_some_and(|user| user.password_hash != login.password_hash)
+    }
+
     /// Returns a user's name, or `None` if the user is anonymous or unknown.
     #[must_use]
     pub fn name_of(&self, id: UserId) -> Option<String> {
@@ -383,7 +276,7 @@ impl Etcd {
     /// Fails if the connection alone does not grant the client access.
     pub fn user_of(&self, client: &Client) -> Result<UserId, Status> {
         let users = self.node.users();
-        let requires_logins = users.whole_view().token_key.is_some();
+        let requires_logins = users.is_auth_enabled();
         let no_user =
             |why: &str| Status::new(Code::InvalidArgument, "user name is empty").because(why);
         match client {
@@ -406,17 +299,15 @@ impl Etcd {
         }
     }
 
-    /// Issues a token for a user whose password has been verified. Returns `None` if the user does
-    /// not exist.
-    pub(super) async fn issue_token(
+    /// Issues a JSON Web Token for a user whose password has been verified. Returns `None` if this
+    /// server uses its own tokens.
+    pub(super) async fn issue_jwt(
         &self,
-        users: Arc<Users>,
-        name: String,
+        users: &Arc<Users>,
+        name: &str,
     ) -> Result<Option<String>, Status> {
-        let Some(keys) = self.options.jwt.clone() else {
-            let ttl = self.options.token_ttl.as_secs();
-            return Ok(create_token(&self.with_usable_key(users.whole_view()), &name, ttl));
-        };
+        let Some(keys) = self.options.jwt.clone() else { return Ok(None) };
+        let (users, name) = (Arc::clone(users), name.to_owned());
         let signed = spawn_blocking(move || keys.create_token(&users, &name)).await;
         signed.map_err(|error| Status::refusal(Code::Internal, error))?.map(Some)
     }
@@ -424,16 +315,9 @@ impl Etcd {
     /// Verifies a token against this member's copy of the users, and returns its user.
     fn use_token(&self, token: &str) -> Option<UserId> {
         let users = self.node.users();
-        let ttl = self.options.token_ttl.as_secs();
         match &self.options.jwt {
             Some(keys) => keys.user_of(&users, token),
-            None => use_token(
-                &self.with_usable_key(users.whole_view()),
-                &self.used_tokens,
-                token,
-                now(),
-                ttl,
-            ),
+            None => self.accept_own_token(users.whole_view(), token),
         }
     }
 
@@ -443,11 +327,9 @@ impl Etcd {
         if let Some(user) = find() {
             return Ok(user);
         }
-        // The token may have been issued by a member that has already applied a newer change to the
-        // user. Catch up and try again.
+        // This member may not have applied the token or its user yet. Catch up and try again.
         self.node.as_user(UserId::ROOT).ready().await?;
-        let why = "the token has expired, or was invalidated by a change to its user or to the \
-                   cluster membership; authenticate again";
+        let why = "the token has expired, or its user has changed; authenticate again";
         find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token").because(why))
     }
 
@@ -489,116 +371,5 @@ fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
         Status::new(Code::PermissionDenied, "permission denied").because(why)
     } else {
         Status::refusal(Code::PermissionDenied, why)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use raftwright::users::User;
-    use raftwright_protocol::fill;
-
-    use super::*;
-
-    const VALID: u64 = TOKEN_TTL.as_secs();
-
-    fn alice_and_bob() -> UsersView {
-        let mut users = fill!(UsersView { token_key: Some("key".into()) });
-        let alice = fill!(User { number: 7, password_hash: "$hash".into() });
-        users.users.insert("alice".into(), alice.clone());
-        users.users.insert("bob".into(), alice);
-        users
-    }
-
-    #[test]
-    fn a_token_stays_valid_at_the_member_where_it_is_in_use() {
-        let users = alice_and_bob();
-        let start = now();
-        let token = create_token(&users, "alice", VALID).unwrap();
-        let is_valid = |member, time| use_token(&users, member, &token, time, VALID).is_some();
-        let member = Mutex::default();
-        let other = Mutex::default();
-        let mut time = start;
-        for _ in 0..100 {
-            time += VALID - 1;
-            assert!(is_valid(&member, time), "after {} s", time - start);
-        }
-        assert!(!is_valid(&other, time), "use extends a token on one member only");
-        assert!(!is_valid(&member, time + VALID), "an idle token expires");
-        assert!(!is_valid(&member, time + VALID + 1), "a rejected call does not extend the token");
-        assert!(!is_valid(&other, start - 2 * VALID), "the expiry is too far in the future");
-    }
-
-    #[test]
-    fn a_token_has_the_chosen_validity() {
-        let users = alice_and_bob();
-        for ttl in [30, 86_400] {
-            let start = now();
-            let token = create_token(&users, "alice", ttl).unwrap();
-            let is_valid = |member, time| use_token(&users, member, &token, time, ttl).is_some();
-            let (member, other) = (Mutex::default(), Mutex::default());
-            assert!(!is_valid(&other, now() + ttl));
-            assert!(is_valid(&member, start) && is_valid(&member, start + ttl - 1));
-            assert!(is_valid(&member, start + 2 * ttl - 2), "use extends the token");
-            assert!(!is_valid(&member, start + 3 * ttl - 2));
-        }
-    }
-
-    #[test]
-    fn a_user_over_the_token_limit_does_not_evict_other_tokens() {
-        let [greedy, polite] = [1, 2].map(UserId::of_number);
-        let mut used = UsedTokens::default();
-        let mut is_valid = |user, number: usize, expiry, time| {
-            let mut signature = [0; SIGNATURE_BYTES];
-            signature[..8].copy_from_slice(&(number as u64).to_be_bytes());
-            used.extend(user, &signature, expiry, time, VALID)
-        };
-        assert!((0..=USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, 1)));
-        assert!(is_valid(polite, 0, VALID, 1));
-        assert!((0..USED_TOKENS_MAX).all(|number| is_valid(greedy, number, VALID, VALID)));
-        assert!(
-            !is_valid(greedy, USED_TOKENS_MAX, VALID, VALID),
-            "a token over the limit is not extended"
-        );
-        assert!(is_valid(polite, 0, VALID, VALID));
-        assert!(is_valid(greedy, 0, VALID, 2 * VALID - 1), "extended although the table is full");
-
-        assert!(is_valid(polite, 1, 4 * VALID, 3 * VALID));
-        let sizes: Vec<_> = used.last_uses.values().map(BTreeMap::len).collect();
-        assert_eq!(sizes, [1], "the sweep removes all idle tokens");
-    }
-
-    #[test]
-    fn a_token_ends_with_any_change_of_its_user() {
-        let users = alice_and_bob();
-        let used = Mutex::default();
-        let token = create_token(&users, "alice", VALID).unwrap();
-        let user = |users: &UsersView| use_token(users, &used, &token, now(), VALID);
-        assert_eq!(user(&users), Some(UserId::of_number(7)));
-
-        let changes: [fn(&mut UsersView); 6] = [
-            |users| users.users.get_mut("alice").unwrap().roles = BTreeSet::from(["r".into()]),
-            |users| users.users.get_mut("alice").unwrap().password_hash = "$other".into(),
-            |users| users.users.get_mut("alice").unwrap().number = 8,
-            |users| _ = users.users.remove("alice"),
-            |users| users.token_key = Some("other".into()),
-            |users| users.token_key = None,
-        ];
-        for (number, change) in changes.into_iter().enumerate() {
-            let mut changed = users.clone();
-            change(&mut changed);
-            assert_eq!(user(&changed), None, "change {number}");
-        }
-        let without_key = fill!(UsersView { token_key: Some("".into()), ..users.clone() });
-        assert_eq!(
-            create_token(&without_key, "alice", VALID),
-            None,
-            "an empty key must not sign tokens"
-        );
-        let mut forged = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
-        forged.truncate(SIGNATURE_BYTES + EXPIRY_BYTES);
-        let forged = BASE64_URL_SAFE_NO_PAD.encode([&forged[..], b"bob"].concat());
-        assert_eq!(use_token(&users, &used, &forged, now(), VALID), None, "the name was replaced");
     }
 }

@@ -1,20 +1,20 @@
 //! The Auth service: authentication, users and roles. These are the same users and roles that
 //! `raft auth user` and `raft auth role` manage.
 //!
-//! Changes use optimistic concurrency control. A handler reads the current users, validates the
-//! request against them, and builds a list of commands (a [`Plan`]). The cluster applies the
-//! commands only if the users have not changed in the meantime. Otherwise the handler starts over.
+//! A handler reads the current users, validates the request against them, and turns it into one
+//! command (a [`Plan`]). The command states the change and not its result, as in "grant this role",
+//! so concurrent changes do not conflict. It checks its own preconditions again when it is applied.
 
 pub(crate) mod jwt;
 pub(crate) mod login;
+pub(crate) mod tokens;
 mod without_quorum;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright::users::{AdminCommand, Permission, Permissions, ROOT_ROLE, User, Users, UsersView};
-use raftwright_protocol::{Consistency, UserId};
+use raftwright::users::{AdminCommand, Permissions, ROOT_ROLE, User, Users, UsersView};
+use raftwright_protocol::Consistency;
 
 use crate::convert::{message_of, permission_of, scope_of};
 use crate::message::Message;
@@ -30,8 +30,9 @@ use crate::password;
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status};
 
-/// The commands that carry out a request, or the error with which the request is rejected.
-type Plan = Result<Vec<AdminCommand>, Status>;
+/// The command that carries out a request, or the error with which the request is rejected. There is
+/// no command if the request changes nothing.
+type Plan = Result<Option<AdminCommand>, Status>;
 
 /// Verifies passwords, and reads and changes users and roles, on behalf of one caller.
 pub(crate) struct AuthService<'a> {
@@ -62,70 +63,73 @@ impl AuthService<'_> {
         if let Some(response) = self.etcd.log_in_without_quorum(&request).await? {
             return Ok(encode(&response));
         }
-        let (users, header) = self.ensure_token_key().await?;
         let AuthPasswordRequest { name, password, .. } = request;
-        let hash = users.whole_view().users.get(&name).map(|user| user.password_hash.clone());
         // Keep the name out of the error, which is logged. It could be a password that was typed
         // into the wrong field.
         let wrong = || {
             invalid("authentication failed, invalid user ID or password")
                 .because("wrong name or password; to set a password: raft auth user passwd NAME")
         };
-        if !self.etcd.passwords.verify(password, hash.unwrap_or_default()).await? {
-            return Err(wrong());
-        }
-        // The token is based on the users that were read above. If the user has changed since then,
-        // the token is invalid from the start.
-        let token = self.etcd.issue_token(users, name).await?.ok_or_else(wrong)?;
-        Ok(encode(&AuthenticateResponse { header, token }))
-    }
-
-    /// Like [`Self::newest_users`], but first creates a token signing key if the cluster has none.
-    ///
-    /// Removing a member deletes the key. The next authentication creates a new key, in a log entry
-    /// that the removed member never receives.
-    async fn ensure_token_key(&self) -> Result<(Arc<Users>, Option<ResponseHeader>), Status> {
+        let hash_in = |users: &Users| {
+            if !users.is_auth_enabled() {
+                return Err(refused("authentication is not enabled"));
+            }
+            Ok(users.whole_view().users.get(&name).map(|user| user.password_hash.clone()))
+        };
         loop {
             let (users, header) = self.newest_users().await?;
-            match &users.whole_view().token_key {
-                None => return Err(refused("authentication is not enabled")),
-                Some(key) if !key.is_empty() => return Ok((users, header)),
-                Some(_) => {}
+            let hash = hash_in(&users)?;
+            // Many logins may be waiting, and each would keep its own version of the users alive.
+            drop(users);
+            let source = self.etcd.caller.address;
+            if !self.etcd.passwords.verify(source, &name, hash.as_deref(), &password).await? {
+                return Err(wrong());
             }
-            let commands = vec![AdminCommand::SetTokenKey(new_token_key())];
-            let command = AdminCommand::IfUnchanged { since: users.last_change(), commands };
-            // This command is rejected if the users changed concurrently, for example because
-            // another call set the signing key first. The next iteration checks again whether a key
-            // exists.
-            let _set = self.etcd.node.as_user(UserId::ROOT).administer(command).await?;
+            let users = self.etcd.node.users();
+            if hash_in(&users)? != hash {
+                continue;
+            }
+            let token = match self.etcd.issue_jwt(&users, &name).await? {
+                None => self.etcd.issue_own_token(users.whole_view(), &name).await?,
+                jwt => jwt,
+            };
+            return Ok(encode(&AuthenticateResponse { header, token: token.ok_or_else(wrong)? }));
         }
     }
 
     /// Handles all methods that modify users or roles, or that enable or disable authentication.
     async fn change_users(&self, method: Method, request: Bytes) -> Result<Message, Status> {
         let hash = match password_of(method, request.clone())? {
-            (password, _) if !password.is_empty() => self.etcd.passwords.hash(password).await?,
+            (password, _) if !password.is_empty() => {
+                // Both requests with a password have the user's name as their first field.
+                let AuthNameRequest { name } = decode(request.clone())?;
+                self.etcd.passwords.hash(self.etcd.caller.address, &name, password).await?
+            }
             (_, hashed) if !hashed.is_empty() => password::decode_hash(&hashed)?,
             // An empty hash matches no password, so nobody can authenticate with an empty password.
             _ => String::new(),
         };
-        loop {
+        let plan_now = async || {
             let (users, header) = self.newest_users().await?;
             self.etcd.check_not_standby().await?;
-            let commands = plan(method, request.clone(), hash.clone(), users.whole_view())?;
-            if !commands.is_empty() {
-                let since = users.last_change();
-                let command = AdminCommand::IfUnchanged { since, commands };
-                if let (Err(text), _) = self.etcd.node.administer(command).await? {
-                    if self.newest_users().await?.0.last_change() == since {
-                        return Err(Status::refusal(Code::InvalidArgument, text));
-                    }
-                    // Another administrator changed the users first, so plan again.
-                    continue;
-                }
+            let command = plan(method, request.clone(), hash.clone(), users.whole_view())?;
+            Ok::<_, Status>((command, users.last_change(), header))
+        };
+        let (mut planned, mut since, mut header) = plan_now().await?;
+        while let Some(mut command) = planned {
+            let is_conditional = may_lock_out_root(&command);
+            if is_conditional {
+                command = AdminCommand::IfUnchanged { since, commands: vec![command] };
             }
-            return Ok(encode(&AuthResponse { header }));
+            let (Err(text), _) = self.etcd.node.administer(command).await? else { break };
+            // If a concurrent change has made the request invalid, the new plan has etcd's error.
+            let before = since;
+            (planned, since, header) = plan_now().await?;
+            if planned.is_some() && !(is_conditional && since != before) {
+                return Err(Status::refusal(Code::InvalidArgument, text));
+            }
         }
+        Ok(encode(&AuthResponse { header }))
     }
 
     /// Handles the read-only methods. Users other than administrators may read only their own user
@@ -141,7 +145,7 @@ impl AuthService<'_> {
         Ok(match method {
             Method::AuthStatus => encode(&AuthStatusResponse {
                 header,
-                enabled: view.token_key.is_some(),
+                enabled: users.is_auth_enabled(),
                 auth_revision: users.revision().0,
             }),
             Method::UserList => {
@@ -187,7 +191,7 @@ fn find_role<'a>(users: &'a UsersView, name: &str) -> Result<&'a Permissions, St
 
 /// Rejects the removal of the `root` user or role while authentication is enabled.
 fn check_not_root(users: &UsersView, name: &str) -> Result<(), Status> {
-    if name == ROOT_ROLE && users.token_key.is_some() {
+    if name == ROOT_ROLE && users.auth_enabled_at.is_some() {
         let why = "cannot remove root while authentication is enabled; first run: etcdctl auth \
                    disable";
         return Err(invalid("invalid auth management").because(why));
@@ -227,44 +231,45 @@ pub(crate) fn password_of(method: Method, request: Bytes) -> Result<(String, Str
     }
 }
 
-/// Validates a request that changes users or roles, and returns the commands that carry it out.
+/// Validates a request that changes users or roles, and returns the command that carries it out.
 /// `hash` is the hash of the password in the request, if there is one.
 pub(crate) fn plan(method: Method, request: Bytes, hash: String, users: &UsersView) -> Plan {
     match method {
         Method::AuthEnable => require_logins(users),
-        Method::AuthDisable if users.token_key.is_none() => Ok(Vec::new()),
-        Method::AuthDisable => Ok(vec![AdminCommand::RequireLogins { token_key: None }]),
+        Method::AuthDisable => {
+            Ok(users.auth_enabled_at.map(|_| AdminCommand::SetAuthEnabled(false)))
+        }
         Method::UserAdd => add_user(decode(request)?, hash, users),
         Method::UserDelete => {
             let AuthNameRequest { name } = decode(request)?;
             check_not_root(users, &name)?;
             find_user(users, &name)?;
-            Ok(vec![AdminCommand::RemoveUser { name }])
+            Ok(Some(AdminCommand::RemoveUser { name }))
         }
         Method::UserChangePassword => {
             let AuthPasswordRequest { name, .. } = decode(request)?;
             find_user(users, &name)?;
-            Ok(vec![AdminCommand::SetPassword { name, hash }])
+            Ok(Some(AdminCommand::SetPassword { name, hash }))
         }
         Method::UserGrantRole => {
             let AuthUserGrantRoleRequest { user: name, role } = decode(request)?;
-            let mut roles = find_user(users, &name)?.roles.clone();
+            if find_user(users, &name)?.roles.contains(&role) {
+                return Ok(None);
+            }
             if role != ROOT_ROLE {
                 find_role(users, &role)?;
             }
-            roles.insert(role);
-            Ok(vec![AdminCommand::SetUser { name, roles }])
+            Ok(Some(AdminCommand::ChangeUser { name, granted: vec![role], revoked: Vec::new() }))
         }
         Method::UserRevokeRole => {
             let AuthUserRevokeRoleRequest { name, role } = decode(request)?;
             if name == ROOT_ROLE {
                 check_not_root(users, &role)?;
             }
-            let mut roles = find_user(users, &name)?.roles.clone();
-            if !roles.remove(&role) {
+            if !find_user(users, &name)?.roles.contains(&role) {
                 return Err(refused("role is not granted to the user"));
             }
-            Ok(vec![AdminCommand::SetUser { name, roles }])
+            Ok(Some(AdminCommand::ChangeUser { name, granted: Vec::new(), revoked: vec![role] }))
         }
         _ => plan_role(method, request, users),
     }
@@ -281,13 +286,13 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             if users.roles.contains_key(&name) {
                 return Err(refused("role name already exists"));
             }
-            Ok(vec![AdminCommand::SetRole { name, permissions: Vec::new() }])
+            Ok(Some(AdminCommand::AddRole { name }))
         }
         Method::RoleDelete => {
             let AuthRoleRequest { role: name } = decode(request)?;
             check_not_root(users, &name)?;
             find_role(users, &name)?;
-            Ok(vec![AdminCommand::RemoveRole { name }])
+            Ok(Some(AdminCommand::RemoveRole { name }))
         }
         Method::RoleGrantPermission => {
             let AuthRoleGrantPermissionRequest { name, perm } = decode(request)?;
@@ -296,22 +301,19 @@ fn plan_role(method: Method, request: Bytes, users: &UsersView) -> Plan {
             if perm.key.is_empty() || !has_keys {
                 return Err(invalid("invalid auth management"));
             }
-            let granted = permission_of(&perm);
-            let mut permissions = find_role(users, &name)?.0.clone();
-            permissions.retain(|permission| permission.scope != granted.scope);
-            permissions.push(granted);
-            Ok(vec![AdminCommand::SetRole { name, permissions }])
+            find_role(users, &name)?;
+            let granted = vec![permission_of(&perm)];
+            Ok(Some(AdminCommand::ChangeRole { name, granted, revoked: Vec::new() }))
         }
         Method::RoleRevokePermission => {
             let AuthRoleRevokePermissionRequest { role: name, key, range_end } = decode(request)?;
             let scope = scope_of(&key, &range_end);
-            let Permissions(before) = find_role(users, &name)?;
-            let others = before.iter().filter(|permission| permission.scope != scope);
-            let permissions: Vec<Permission> = others.cloned().collect();
-            if permissions.len() == before.len() {
+            let Permissions(present) = find_role(users, &name)?;
+            let Some(found) = present.iter().find(|permission| permission.scope == scope) else {
                 return Err(refused("permission is not granted to the role"));
-            }
-            Ok(vec![AdminCommand::SetRole { name, permissions }])
+            };
+            let revoked = vec![found.clone()];
+            Ok(Some(AdminCommand::ChangeRole { name, granted: Vec::new(), revoked }))
         }
         _ => Err(Status::unknown_method()),
     }
@@ -323,16 +325,18 @@ fn require_logins(users: &UsersView) -> Plan {
     if !root.roles.contains(ROOT_ROLE) {
         return Err(refused("root user does not have root role"));
     }
-    if users.token_key.is_some() {
-        return Ok(Vec::new());
-    }
-    Ok(vec![AdminCommand::RequireLogins { token_key: Some(new_token_key()) }])
+    Ok(users.auth_enabled_at.is_none().then_some(AdminCommand::SetAuthEnabled(true)))
 }
 
-/// Generates a random key with which a cluster signs authentication tokens.
-#[must_use]
-pub fn new_token_key() -> Bytes {
-    rand::random::<[u8; 32]>().to_vec().into()
+/// Returns `true` if a command could leave authentication enabled without a `root` user. Applying
+/// the command does not check that, so it must not follow a change that its plan has not seen.
+fn may_lock_out_root(command: &AdminCommand) -> bool {
+    match command {
+        AdminCommand::SetAuthEnabled(is_on) => *is_on,
+        AdminCommand::RemoveUser { name } | AdminCommand::RemoveRole { name } => name == ROOT_ROLE,
+        AdminCommand::ChangeUser { name, revoked, .. } => name == ROOT_ROLE && !revoked.is_empty(),
+        _ => false,
+    }
 }
 
 fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Plan {
@@ -343,10 +347,6 @@ fn add_user(request: AuthUserAddRequest, hash: String, users: &UsersView) -> Pla
     if users.users.contains_key(&name) {
         return Err(refused("user name already exists"));
     }
-
-    let mut commands = vec![AdminCommand::SetUser { name: name.clone(), roles: BTreeSet::new() }];
-    if !hash.is_empty() && !options.unwrap_or_default().no_password {
-        commands.push(AdminCommand::SetPassword { name, hash });
-    }
-    Ok(commands)
+    let hash = if options.unwrap_or_default().no_password { String::new() } else { hash };
+    Ok(Some(AdminCommand::AddUser { name, hash }))
 }

@@ -5,12 +5,8 @@
 //! token is bound to the old password hash (or, for a JWT, to the old auth revision), so every
 //! member that has applied the change rejects the token.
 
-use std::borrow::Cow;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-use raftwright::users::UsersView;
 use raftwright_store::Store;
 
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
@@ -35,7 +31,9 @@ impl Etcd {
         let administrator = user.filter(|user| self.check_administrator(user.id(name)).is_ok());
         let is_right = async {
             let Some(user) = administrator else { return Ok(false) };
-            self.passwords.verify(password.clone(), user.password_hash.clone()).await
+            self.passwords
+                .verify(self.caller.address, name, Some(&user.password_hash), password)
+                .await
         };
         // If this member has not reached a quorum since startup, the connection has already waited
         // for one, so do not wait again.
@@ -47,19 +45,8 @@ impl Etcd {
             return Ok(None);
         }
         let header = self.header(self.read_own(Store::revision).await?).await?;
-        let token = self.issue_token(Arc::clone(&users), name.clone()).await?;
+        let token = self.issue_jwt(&users, name).await?;
+        let token = token.or_else(|| self.issue_local_token(users.whole_view(), name));
         Ok(token.map(|token| AuthenticateResponse { header, token }))
-    }
-
-    /// Returns `users` with a usable token signing key.
-    ///
-    /// Removing a member deletes the cluster's key, and creating the next key requires a quorum.
-    /// Until then, this process uses a random key of its own.
-    pub(super) fn with_usable_key<'a>(&self, users: &'a UsersView) -> Cow<'a, UsersView> {
-        let mut users = Cow::Borrowed(users);
-        if users.token_key.as_ref().is_some_and(Bytes::is_empty) {
-            users.to_mut().token_key = Some(self.own_token_key.clone());
-        }
-        users
     }
 }

@@ -187,7 +187,7 @@ fn without_a_login_a_client_writes_until_logins_are_required() {
     assert!(matches!(cluster.fixture.answer(origin), Some(Answer::Written { .. })));
     // The leader also accepts the second write, because the preceding command, which enables
     // authentication, has not been applied yet.
-    let end = cluster.command(AdminCommand::RequireLogins { token_key: Some("key".into()) });
+    let end = cluster.command(AdminCommand::SetAuthEnabled(true));
     let (root, late) = (cluster.origin(UserId::ROOT), cluster.origin(UserId::ANONYMOUS));
     cluster.fixture.step(vec![asked_by(root, end), asked_by(late, write(session, 2, b"x"))]);
     cluster.commit();
