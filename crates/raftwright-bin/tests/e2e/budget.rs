@@ -152,6 +152,22 @@ fn watchers_take_only_the_share_of_their_connection() {
 }
 
 #[test]
+fn many_connections_that_release_nothing_leave_room_for_small_requests() {
+    let (_cluster, port) = start(1);
+    let mut greedy: Vec<_> = (0..30).map(|_| Http2::open(port, WIDE)).collect();
+    for client in &mut greedy {
+        // These puts announce 1.5 MB, and then stall.
+        for _ in 0..5 {
+            let stream = client.begin("KV/Put");
+            client.frame(DATA, 0, stream, &[0, 0, 0x16, 0xe3, 0x60]);
+        }
+        (0..50).for_each(|_| _ = client.begin("Watch/Watch"));
+        synchronise(client);
+    }
+    check_others_are_served(port);
+}
+
+#[test]
 fn a_client_without_a_login_gets_very_little() {
     let (_cluster, port) = start(1);
     require_logins(port);

@@ -3,18 +3,19 @@
 //! A fixed share per connection would be too small for a single busy client, or too large for
 //! thousands of clients. Instead, a charge succeeds only if the connection then holds no more than
 //! the memory that remains free. This is the dynamic threshold scheme of Choudhury and Hahne. For
-//! example, if three greedy clients arrive one after another at a budget of 120 MiB:
+//! example, if two greedy clients arrive one after another at a budget of 120 MiB:
 //!
 //! ```text
 //! client  can hold  still free
 //! A       60 MiB    60 MiB
-//! B       30 MiB    30 MiB
-//! C       15 MiB    15 MiB
+//! B       24 MiB    36 MiB
 //! ```
 //!
-//! As greedy clients release memory and ask again, their shares even out. Ten of them get one
-//! eleventh of the budget each. Some memory always remains free for a client that needs only a
-//! little.
+//! As greedy clients release memory and ask again, their shares even out.
+//!
+//! B gets less than half, because by that rule alone, twenty clients that never release their memory
+//! would leave a millionth. The last fifth of the budget is therefore kept for connections that hold
+//! little. The less a connection holds, the more of that fifth is open to it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,6 +26,14 @@ use super::Budget;
 /// Maximum bytes that an unauthenticated connection may hold. This is enough for a few login
 /// requests.
 const UNAUTHENTICATED_BYTES_MAX: usize = 64 * 1024;
+
+/// A connection that holds this many bytes or more must leave 1/[`KEPT_SHARE`] of the budget free.
+const HEAVY_BYTES: usize = 256 * 1024;
+const KEPT_SHARE: usize = 5;
+
+/// A connection may hold this many bytes even if the budget is exhausted, which is enough for a
+/// watch stream, a stream of lease renewals and a few small calls. Other accounts get an eighth.
+pub(super) const GUARANTEED_BYTES: usize = 48 * 1024;
 
 /// Extra bytes that a connection may hold beyond its share, in small charges only. A connection
 /// whose new calls are being rejected can then still send messages on its existing calls, such as
@@ -38,6 +47,7 @@ const SMALL_BYTES_MAX: usize = 512;
 pub struct Account {
     pub(super) budget: Arc<Budget>,
     bytes: AtomicUsize,
+    guaranteed_bytes: usize,
     pub(super) is_authenticated: AtomicBool,
 }
 
@@ -64,15 +74,20 @@ impl Budget {
     /// Creates an account that is not tied to a connection. It counts as authenticated.
     #[must_use]
     pub fn account(self: &Arc<Self>) -> Arc<Account> {
-        Account::new(self, true)
+        Account::new(self, true, GUARANTEED_BYTES / 8)
     }
 }
 
 impl Account {
-    pub(super) fn new(budget: &Arc<Budget>, is_authenticated: bool) -> Arc<Self> {
+    pub(super) fn new(
+        budget: &Arc<Budget>,
+        is_authenticated: bool,
+        guaranteed: usize,
+    ) -> Arc<Self> {
         Arc::new(Self {
             budget: Arc::clone(budget),
             bytes: AtomicUsize::new(0),
+            guaranteed_bytes: guaranteed.min(budget.bytes_max / 256),
             is_authenticated: is_authenticated.into(),
         })
     }
@@ -116,10 +131,17 @@ impl Account {
             return Err(OverBudget { held_bytes, requested_bytes, budget: None });
         }
 
+        if total <= self.guaranteed_bytes {
+            return Ok(());
+        }
+
         let has_reserve = requested_bytes <= SMALL_BYTES_MAX && free > 2 * RESERVE_BYTES;
         let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
         let share = free.saturating_sub(requested_bytes);
-        if total > share + reserve {
+        let kept_bytes = (self.budget.bytes_max / KEPT_SHARE) as u64;
+        let kept = (kept_bytes * total.min(HEAVY_BYTES) as u64 / HEAVY_BYTES as u64) as usize;
+        // Adding half of the total still favors the smaller of two heavy connections.
+        if total > share + reserve || !has_reserve && kept + total / 2 > share {
             return Err(OverBudget {
                 held_bytes,
                 requested_bytes,
@@ -183,6 +205,12 @@ impl OverBudget {
     #[must_use]
     pub const fn is_unauthenticated(&self) -> bool {
         self.budget.is_none()
+    }
+
+    /// Returns `true` if the charge would fail even on an idle server.
+    #[must_use]
+    pub fn can_never_fit(&self) -> bool {
+        self.budget.is_some_and(|bytes| self.requested_bytes > bytes / 2)
     }
 }
 

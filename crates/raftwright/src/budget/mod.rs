@@ -2,7 +2,7 @@
 //!
 //! A listener obtains a [`ConnectionPermit`] for each connection that it accepts. The connection is
 //! *unauthenticated* until its client has proved its identity. Unauthenticated connections share a
-//! small pool of permits. When the pool is empty, a new connection displaces an old one.
+//! limited pool of permits. When the pool is empty, a new connection displaces an old one.
 //!
 //! Each connection also has an [`Account`]. Any memory that the server holds on behalf of the
 //! connection is a [`Charge`] to that account.
@@ -14,7 +14,7 @@ mod permits;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::Semaphore;
+use tokio::sync::Notify;
 
 pub use limits::{KEPT_FOR_MEMBERS, available_memory, raise_open_files_limit};
 pub(crate) use limits::{descriptor_usage, memory_usage};
@@ -31,8 +31,10 @@ pub struct Budget {
     files: usize,
     /// Size of the pool of permits for unauthenticated connections.
     unauthenticated_max: usize,
-    /// The permits for unauthenticated connections that are currently available.
-    unauthenticated_permits: Arc<Semaphore>,
+    /// Held by the listener whose new connection is admitted next, so that listeners take turns.
+    admission: tokio::sync::Mutex<()>,
+    /// Notified when a connection has closed or authenticated.
+    has_more_room: Notify,
     connections: Mutex<permits::Connections>,
 }
 
@@ -56,7 +58,8 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             files,
             unauthenticated_max,
-            unauthenticated_permits: Arc::new(Semaphore::new(unauthenticated_max)),
+            admission: tokio::sync::Mutex::default(),
+            has_more_room: Notify::new(),
             connections: Mutex::default(),
         })
     }

@@ -11,9 +11,11 @@
 //! 704  authenticated clients, of which one IP address can take at most 663
 //! ```
 //!
-//! A new connection starts out unauthenticated. If all 128 of those permits are taken, it displaces
-//! the oldest unauthenticated connection of the IP address that has the most, once that connection
-//! is 128 ms old. After authenticating, a connection is never displaced.
+//! A new connection starts out unauthenticated. A crowd of clients may take a while to log in, so
+//! unauthenticated connections may also borrow half of the permits that authenticated clients leave
+//! free. If there is still no room, a new connection displaces the oldest unauthenticated connection
+//! of the IP address that has the most, once its grace period is over. After authenticating, a
+//! connection is never displaced.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,9 +26,10 @@ use std::time::Duration;
 
 use raftwright_log::reserved_descriptors;
 use raftwright_protocol::report::host::{Host, Resource, WINDOW_MS};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use super::memory::GUARANTEED_BYTES;
 use super::{Account, Budget, KEPT_FOR_MEMBERS};
 use crate::threads::lock;
 
@@ -35,15 +38,20 @@ use crate::threads::lock;
 const UNAUTHENTICATED_BYTES: usize = 128 * 1024;
 
 /// An unauthenticated connection cannot be displaced during a grace period, which is this duration
-/// times the number of permits in the pool.
+/// times the number of unauthenticated connections.
 ///
 /// A flood can therefore displace at most 1,000 connections per second. Further connections wait in
 /// arrival order.
 const GRACE_PER_PERMIT: Duration = Duration::from_millis(1);
 
-/// The shortest grace period. With a small pool, clients that connect together would otherwise
-/// displace each other before their first requests arrive.
-const GRACE_MIN: Duration = Duration::from_millis(128);
+/// The shortest grace period. Clients that connect together would otherwise displace each other
+/// before their first requests arrive.
+const GRACE_MIN: Duration = Duration::from_millis(300);
+
+/// The shortest grace period for an IP address that has authenticated clients. Its connections are
+/// probably a crowd that is logging in. A flood must not get this much time, because all new
+/// connections wait behind it.
+const CROWD_GRACE_MIN: Duration = Duration::from_secs(2);
 
 /// An IP address gets another client permit only if it holds fewer than `MACHINE_SHARE * free`
 /// permits, where `free` is the number of free permits. This keeps one machine from taking them
@@ -79,6 +87,7 @@ pub(super) struct Connections {
     last_number: u64,
     /// Unauthenticated connections, keyed by a sequence number so that the oldest comes first.
     unauthenticated: BTreeMap<IpAddr, BTreeMap<u64, Unauthenticated>>,
+    unauthenticated_count: usize,
     /// Number of authenticated connections from each IP address.
     clients: BTreeMap<IpAddr, usize>,
     client_count: usize,
@@ -91,7 +100,6 @@ pub(super) struct Connections {
 struct Unauthenticated {
     since: Instant,
     is_displaced: watch::Sender<bool>,
-    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Returns the size of the pool of permits for unauthenticated connections.
@@ -117,19 +125,20 @@ impl Budget {
             lock(&self.connections).rejected_at = Some(Instant::now());
             return None;
         }
-        let _permit = self.wait_for_permit().await;
+        let _guard = self.admission.lock().await;
+        self.wait_for_room().await;
 
         let (sender, is_displaced) = watch::channel(false);
         let mut connections = lock(&self.connections);
         connections.last_number += 1;
         let number = connections.last_number;
         let peer = peer.to_canonical();
-        let unauthenticated =
-            Unauthenticated { since: Instant::now(), is_displaced: sender, _permit };
+        let unauthenticated = Unauthenticated { since: Instant::now(), is_displaced: sender };
+        connections.unauthenticated_count += 1;
         connections.unauthenticated.entry(peer).or_default().insert(number, unauthenticated);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Some(ConnectionPermit {
-            account: Account::new(self, false),
+            account: Account::new(self, false, GUARANTEED_BYTES),
             peer,
             number,
             bytes,
@@ -140,9 +149,8 @@ impl Budget {
     /// Returns the number of open connections as `(authenticated, unauthenticated)`.
     #[must_use]
     pub fn connection_counts(&self) -> (usize, usize) {
-        let unauthenticated =
-            self.unauthenticated_max - self.unauthenticated_permits.available_permits();
-        (lock(&self.connections).client_count, unauthenticated)
+        let connections = lock(&self.connections);
+        (connections.client_count, connections.unauthenticated_count)
     }
 
     /// Records in `host` how close the clients are to the connection limit.
@@ -168,20 +176,19 @@ impl Budget {
         self.files
     }
 
-    async fn wait_for_permit(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = Arc::clone(&self.unauthenticated_permits).try_acquire_owned() {
-            return Some(permit);
-        }
-        // Reuse one future across timeouts, to keep its place in the queue. The semaphore is never
-        // closed.
-        let mut permit = Box::pin(Arc::clone(&self.unauthenticated_permits).acquire_owned());
-        let grace = GRACE_MIN.max(GRACE_PER_PERMIT * self.unauthenticated_max as u32);
+    /// Displaces connections until there is room for another unauthenticated one.
+    async fn wait_for_room(&self) {
         loop {
-            let retry_at = lock(&self.connections).displace_oldest(Instant::now(), grace);
-            if let Ok(permit) = timeout_at(retry_at, &mut permit).await {
-                // This fails only if the semaphore is closed.
-                return permit.ok();
-            }
+            let has_more_room = self.has_more_room.notified();
+            let retry_at = {
+                let mut connections = lock(&self.connections);
+                if connections.has_unauthenticated_room(self) {
+                    return;
+                }
+                connections.displace_oldest(Instant::now())
+            };
+            // The loop checks again in either case.
+            let _notified = timeout_at(retry_at, has_more_room).await;
         }
     }
 }
@@ -189,9 +196,12 @@ impl Budget {
 impl Connections {
     /// Finds the IP address with the most unauthenticated connections, and displaces its oldest
     /// connection if that connection's grace period is over. Returns when to try again.
-    fn displace_oldest(&mut self, now: Instant, grace: Duration) -> Instant {
-        let busiest = self.unauthenticated.values().max_by_key(|of_machine| of_machine.len());
-        let mut by_age = busiest.into_iter().flat_map(BTreeMap::values);
+    fn displace_oldest(&mut self, now: Instant) -> Instant {
+        let busiest = self.unauthenticated.iter().max_by_key(|(_, of_machine)| of_machine.len());
+        let is_crowd = busiest.is_some_and(|(peer, _)| self.clients.contains_key(peer));
+        let grace = GRACE_PER_PERMIT * self.unauthenticated_count as u32;
+        let grace = grace.max(if is_crowd { CROWD_GRACE_MIN } else { GRACE_MIN });
+        let mut by_age = busiest.into_iter().flat_map(|(_, of_machine)| of_machine.values());
         if let Some(oldest) = by_age.find(|connection| !*connection.is_displaced.borrow()) {
             if now < oldest.since + grace {
                 return oldest.since + grace;
@@ -201,7 +211,17 @@ impl Connections {
         now + grace
     }
 
+    /// Returns `true` if another unauthenticated connection may be opened.
+    fn has_unauthenticated_room(&self, budget: &Budget) -> bool {
+        let free_bytes = (budget.bytes_max / 2).saturating_sub(self.client_bytes);
+        let free_files = budget.client_files().saturating_sub(self.client_count);
+        let borrowed = (free_bytes / UNAUTHENTICATED_BYTES).min(free_files / 2);
+        self.unauthenticated_count < budget.unauthenticated_max + borrowed
+    }
+
     fn remove_unauthenticated(&mut self, permit: &ConnectionPermit) {
+        self.unauthenticated_count -= 1;
+        permit.account.budget.has_more_room.notify_waiters();
         let Some(of_machine) = self.unauthenticated.get_mut(&permit.peer) else { return };
         of_machine.remove(&permit.number);
         if of_machine.is_empty() {
@@ -211,6 +231,7 @@ impl Connections {
 
     fn remove_client(&mut self, permit: &ConnectionPermit) {
         self.client_count -= 1;
+        permit.account.budget.has_more_room.notify_waiters();
         self.client_bytes -= permit.bytes;
         if let Some(count) = self.clients.get_mut(&permit.peer) {
             *count -= 1;

@@ -44,12 +44,12 @@ async fn admit(budget: &Arc<Budget>, machine: u8) -> ConnectionPermit {
 
 #[tokio::test]
 async fn a_new_stranger_displaces_the_oldest_of_the_largest_crowd() {
-    // The smallest budget has eight slots for unauthenticated connections.
+    // This budget has eight slots for unauthenticated connections, and they may borrow four more.
     let budget = Budget::new(1 << 20, 1024);
     let lone = admit(&budget, 1).await;
     let oldest = admit(&budget, 2).await;
     let mut crowd = Vec::new();
-    while budget.connection_counts().1 < 8 {
+    while budget.connection_counts().1 < 12 {
         crowd.push(admit(&budget, 2).await);
     }
     let leave = async move { oldest.displaced().await };
