@@ -3,10 +3,12 @@
 //! The candidates of an election wait in a [queue](super::lock::queue), and the first one is the
 //! leader. In this file, "leader" means that client, not the Raft leader.
 
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_store::{Keys, Op};
+use raftwright::users::Access;
+use raftwright_store::{KeyChange, Keys, Op, Record};
 use tokio::sync::mpsc;
 
 use crate::convert::key_value;
@@ -16,8 +18,9 @@ use crate::messages::{
     ProclaimResponse, RangeRequest, ResignRequest, ResignResponse,
 };
 use crate::method::Method;
-use crate::services::kv::KvService;
+use crate::services::kv::{KvService, keys_of};
 use crate::services::lock::queue::{QueueEntry, Queues, failure, queue_range};
+use crate::services::watch::subscription::Subscription;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
 
@@ -71,58 +74,73 @@ impl ElectionService<'_> {
 
     /// Returns the current leader of an election, or an error if there is none.
     async fn leader(&self, request: &LeaderRequest) -> Result<LeaderResponse, Status> {
-        self.find_leader(request).await?.ok_or_else(|| failure("election: no leader"))
+        let (revision, leader) = self.find_leader(request).await?;
+        let leader = leader.ok_or_else(|| failure("election: no leader"))?;
+        let header = self.etcd.header(revision).await?;
+        Ok(LeaderResponse { header, kv: Some(key_value(&leader)) })
     }
 
-    async fn find_leader(&self, request: &LeaderRequest) -> Result<Option<LeaderResponse>, Status> {
+    /// Returns the store's revision, and the leader's record if there is a leader.
+    async fn find_leader(&self, request: &LeaderRequest) -> Result<(u64, Option<Record>), Status> {
         let first = RangeRequest { limit: 1, ..queue_range(&request.name) };
-        let kv = KvService { etcd: self.etcd };
-        let (revision, found) = kv.find(&first).await?;
-        let header = self.etcd.header(revision).await?;
-        let first = found.first();
-        Ok(first.map(|record| LeaderResponse { header, kv: Some(key_value(record)) }))
+        let (revision, found) = KvService { etcd: self.etcd }.find(&first).await?;
+        Ok((revision, found.into_iter().next()))
     }
 
     /// Streams the current leader of an election, and then each new leader or value, until the
     /// client closes the stream.
     ///
-    /// If the value changes several times in quick succession, intermediate values may be skipped.
-    /// The latest value is always sent.
+    /// An observer that falls behind the feed skips to the latest value.
     pub(crate) async fn observe(
         &self,
         request: LeaderRequest,
         responses: mpsc::Sender<Result<LeaderResponse, Status>>,
     ) {
-        let mut changes = self.etcd.subscribe_to_feed();
-        loop {
-            let leader = match self.find_leader(&request).await {
-                Ok(Some(response)) => {
-                    let leader = response.kv.clone();
-                    if responses.send(Ok(response)).await.is_err() {
-                        return;
-                    }
-                    leader
-                }
-                Ok(None) => None,
-                Err(status) => {
+        tokio::select! {
+            followed = self.follow_leader(&request, &responses) => {
+                if let Err(status) = followed {
                     // The client may have disconnected.
                     let _sent = responses.send(Err(status)).await;
-                    return;
                 }
-            };
+            }
+            () = responses.closed() => {}
+        }
+    }
 
-            // Wait for the leader's key to change. Without a leader, check again after any write.
-            let next = async {
-                match leader {
-                    Some(leader) => {
-                        self.queues().wait_for_change(&mut changes, &[leader]).await.is_ok()
+    async fn follow_leader(
+        &self,
+        request: &LeaderRequest,
+        responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
+    ) -> Result<(), Status> {
+        let RangeRequest { key, range_end, .. } = queue_range(&request.name);
+        let keys = keys_of(&key, &range_end)?;
+        let subscription = Subscription::new(self.etcd, [keys.clone()]);
+        let mut sent_revision = 0;
+        let mut send = async |revision, leader: &Record| {
+            if leader.mod_revision() != mem::replace(&mut sent_revision, leader.mod_revision()) {
+                self.etcd.check_access(Access::Read, &keys)?;
+                let header = self.etcd.header(revision).await?;
+                let response = LeaderResponse { header, kv: Some(key_value(leader)) };
+                // If the client has disconnected, `observe` drops this future.
+                let _sent = responses.send(Ok(response)).await;
+            }
+            Ok::<_, Status>(())
+        };
+        'find: loop {
+            let (mut after, leader) = self.find_leader(request).await?;
+            if let Some(leader) = &leader {
+                send(after, leader).await?;
+            }
+            while let Some(changes) = subscription.next_changes(&mut after).await {
+                for KeyChange { record, .. } in changes {
+                    match &leader {
+                        Some(leader) if leader.key() != record.key() => {}
+                        Some(_) if !record.is_deleted() => {
+                            send(record.mod_revision(), &record).await?;
+                        }
+                        _ => continue 'find,
                     }
-                    None => changes.changed().await.is_ok(),
                 }
-            };
-            tokio::select! {
-                is_changed = next => if !is_changed { return },
-                () = responses.closed() => return,
             }
         }
     }

@@ -47,6 +47,9 @@ impl LockService<'_> {
 /// Replaces an error's status code with `Unknown`. etcd returns all errors of the Lock and Election
 /// services with that code.
 pub(super) fn without_code(status: Status) -> Status {
+    if status.is_stopped() {
+        return status;
+    }
     Status { code: Code::Unknown, ..status }
 }
 

@@ -14,6 +14,13 @@
 //! Each client waits for a change to the key just ahead of it or to its own key, and then reads the
 //! queue again. The keys are attached to their leases, so a client that crashes leaves the queue
 //! when its lease expires.
+//!
+//! A call that fails deletes its key. But its client may have repeated the call on another member,
+//! and got the lock with the same key, and any write of the first call can arrive late. Two rules keep
+//! a failed call from deleting the key of a holder:
+//!
+//! - Each call writes the key, and deletes it only if no other call has written it since.
+//! - A call that did not create the key deletes it only while it is not first in the queue.
 
 use std::sync::Arc;
 
@@ -22,7 +29,7 @@ use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
     Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::convert::key_value;
 use crate::messages::range_request::{SortOrder, SortTarget};
@@ -31,6 +38,7 @@ use crate::services::Etcd;
 use crate::services::health::Phase;
 use crate::services::kv::{KvService, TxnOutcome};
 use crate::services::lease::LeaseService;
+use crate::services::watch::subscription::Subscription;
 use crate::status::{Code, Status};
 
 /// TTL in seconds of the lease that is granted if a request specifies no lease. etcd uses the same
@@ -98,8 +106,8 @@ impl Queues<'_> {
         value: Bytes,
         mut caller: oneshot::Sender<Result<Acquired, Status>>,
     ) {
-        let entry = match self.join_queue(name, lease, value).await {
-            Ok(entry) => entry,
+        let (entry, written) = match self.join_queue(name, lease, value).await {
+            Ok(joined) => joined,
             Err(status) => {
                 // The call may have been canceled.
                 let _sent = caller.send(Err(status));
@@ -108,30 +116,52 @@ impl Queues<'_> {
         };
 
         let outcome = tokio::select! {
-            outcome = self.wait_until_first(name, &entry) => Some(outcome),
-            () = caller.closed() => None,
-            () = self.etcd.wait_for_phase(|phase| phase != Phase::Open) => Some(Err(Status::stopped())),
-        };
-        if let Some(outcome) = outcome {
-            let is_first = outcome.is_ok();
-            let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
-            if is_first && sent.is_ok() {
+            outcome = self.wait_until_first(name, &entry) => outcome,
+            () = caller.closed() => return self.leave_queue(name, &entry, written).await,
+            () = self.etcd.wait_for_phase(|phase| phase != Phase::Open) => {
+                // Leave before responding, because the server exits once all calls have finished.
+                self.leave_queue(name, &entry, written).await;
+                // The call may have been canceled.
+                let _sent = caller.send(Err(Status::stopped()));
                 return;
             }
+        };
+        let is_first = outcome.is_ok();
+        let sent = caller.send(outcome.map(|header| (entry.clone(), header)));
+        if !is_first || sent.is_err() {
+            self.leave_queue(name, &entry, written).await;
         }
+    }
 
+    /// Deletes the key of a failed call, which wrote it at the revision `written`, unless another
+    /// call may hold the lock with it.
+    async fn leave_queue(&self, name: &Bytes, entry: &QueueEntry, written: u64) {
+        let key = entry.key.clone();
+        let mut txn = Txn {
+            success: vec![Op::Delete(Keys::One(key.clone()))],
+            compares: vec![Compare { key, test: Test::Modified(CompareOp::Equal, written) }],
+            failure: Vec::new(),
+        };
+        let created = entry.created.cast_unsigned();
+        if created != written {
+            let RangeRequest { key, range_end, .. } = queue_range(name);
+            let none_is_older = Box::new(Test::Created(CompareOp::Greater, created - 1));
+            let test = Test::Range { end: Some(range_end), test: none_is_older };
+            let failure = vec![Op::Txn(Box::new(txn))];
+            txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
+        }
         // If this fails, the key is deleted when its lease expires.
-        let _left = self.run_if_held(&entry, Op::Delete(Keys::One(entry.key.clone()))).await;
+        let _left = self.etcd.write(Command::Txn(txn)).await;
     }
 
     /// Creates the client's key in a queue. If the key already exists, the same client is repeating
-    /// its request, and keeps its position.
+    /// its request, and keeps its position. Also returns the revision of this write.
     async fn join_queue(
         &self,
         name: &Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<QueueEntry, Status> {
+    ) -> Result<(QueueEntry, u64), Status> {
         // Check the key length first, so that a rejected request leaves no lease behind. The suffix
         // is a slash and up to 16 hexadecimal digits.
         if name.len() + 17 > KEY_BYTES_MAX {
@@ -144,33 +174,22 @@ impl Queues<'_> {
         };
 
         let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
-        let put = Op::Update {
-            key: key.clone(),
-            value: Some(value.clone()),
-            lease: Some(lease.cast_unsigned()),
-        };
+        let put =
+            Op::Update { key: key.clone(), value: Some(value), lease: Some(lease.cast_unsigned()) };
         let txn = Txn {
             compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
             success: vec![put.clone()],
-            failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
+            failure: vec![Op::Get(Range::of(Keys::One(key.clone()))), put],
         };
         let kv = KvService { etcd: self.etcd };
-        let TxnOutcome { revision, succeeded: is_new, mut results } =
-            kv.run(Command::Txn(txn)).await?;
-        if is_new {
-            return Ok(QueueEntry { key, created: revision.cast_signed(), lease });
-        }
-
-        // The key already exists. Update only its value, if that differs.
-        let Some(Done::Got(found)) = results.0.next() else {
-            return Err(Refusal::Malformed.into());
+        let TxnOutcome { revision, mut results, .. } = kv.run(Command::Txn(txn)).await?;
+        let created = match results.0.next() {
+            Some(Done::Got(old)) => {
+                old.records.first().ok_or(Refusal::Malformed)?.create_revision()
+            }
+            _ => revision,
         };
-        let record = found.records.first().ok_or(Refusal::Malformed)?;
-        let entry = QueueEntry { key, created: record.create_revision().cast_signed(), lease };
-        if record.value() != value {
-            self.run_if_held(&entry, put).await?;
-        }
-        Ok(entry)
+        Ok((QueueEntry { key, created: created.cast_signed(), lease }, revision))
     }
 
     /// Runs `op` if the entry's key still exists with the same creation revision. Returns the
@@ -202,7 +221,6 @@ impl Queues<'_> {
             keys_only: true,
             ..queue_range(name)
         };
-        let mut changes = self.etcd.subscribe_to_feed();
         loop {
             let kv = KvService { etcd: self.etcd };
             let (revision, found) = kv.find(&request).await?;
@@ -212,20 +230,16 @@ impl Queues<'_> {
             // one.
             match &kvs[..] {
                 [own] if own.key == entry.key => return self.etcd.header(revision).await,
-                [own, _] if own.key == entry.key => {
-                    self.wait_for_change(&mut changes, &kvs).await?
-                }
+                [own, _] if own.key == entry.key => self.wait_for_change(&kvs).await?,
                 _ => return Err(failure("mutex: session is expired")),
             }
         }
     }
 
     /// Waits until one of `kvs` is modified or deleted.
-    pub(crate) async fn wait_for_change(
-        &self,
-        changes: &mut watch::Receiver<u64>,
-        kvs: &[KeyValue],
-    ) -> Result<(), Status> {
+    async fn wait_for_change(&self, kvs: &[KeyValue]) -> Result<(), Status> {
+        let keys = kvs.iter().map(|kv| Keys::One(kv.key.clone()));
+        let subscription = Subscription::new(self.etcd, keys);
         loop {
             let view = Arc::new(self.etcd.read_own(Store::newest_view).await?);
             for kv in kvs {
@@ -239,7 +253,23 @@ impl Queues<'_> {
                 }
             }
             drop(view);
-            changes.changed().await.map_err(|_| Status::timed_out())?;
+            subscription.changed().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_late_and_canceled_call_leaves_the_holder_its_key() {
+        let (_dir, etcd) = crate::services::watch::tests::start().await;
+        let queues = Queues { etcd: &etcd };
+        let name = Bytes::from("l");
+        let (held, _) = queues.acquire(name.clone(), 0, Bytes::new()).await.unwrap();
+        let (late, written) = queues.join_queue(&name, held.lease, Bytes::new()).await.unwrap();
+        queues.leave_queue(&name, &late, written).await;
+        assert!(queues.wait_until_first(&name, &held).await.is_ok());
     }
 }

@@ -34,12 +34,15 @@ pub(super) struct Backlog {
     etcd: Arc<Etcd>,
     id: WatcherId,
     generation: u64,
+    /// See [`Entrance::copies`](super::Entrance::copies).
+    copies: usize,
     reader: ChangeReader,
     plan_charge: Charge,
     /// `false` for a single key, which the index always finds quickly.
     may_share: bool,
     /// `true` if the watcher has waited for the shared pass, and has not read anything since.
     has_waited: bool,
+    _counted: Arc<()>,
 }
 
 /// What a watcher does next.
@@ -67,6 +70,7 @@ impl Backlog {
         id: WatcherId,
         selection: &Selection,
         generation: u64,
+        copies: usize,
     ) -> Self {
         let may_share = !matches!(selection.keys, Keys::One(_));
         etcd.shared_pass.candidates.fetch_add(may_share.into(), Ordering::Relaxed);
@@ -74,10 +78,12 @@ impl Backlog {
             etcd: Arc::clone(etcd),
             id,
             generation,
+            copies,
             reader: ChangeReader::new(selection, 0),
             plan_charge: etcd.shared_pass.account.empty_charge(),
             may_share,
             has_waited: false,
+            _counted: Arc::clone(&etcd.slow_watchers),
         }
     }
 
@@ -156,15 +162,16 @@ impl Backlog {
         limits.sharers = if self.may_share { etcd.shared_pass.sharers() } else { 1 };
         loop {
             // One event can be larger than the connection's share, and must still be delivered.
-            etcd.wait_for_room(limits.bytes_max.min(self.budget_bytes() / 8)).await;
+            let bytes = self.copies * limits.bytes_max;
+            etcd.wait_for_room(bytes.min(self.budget_bytes() / 8)).await;
             let mut charge = etcd.caller.account.empty_charge();
-            charge.set(limits.bytes_max);
+            charge.set(bytes);
             limits.plan_bytes_max = self.charge_new_plan();
 
             let batch = self.read_store(limits).await?;
             self.reader = batch.rest.clone();
             self.plan_charge.set(self.reader.plan_bytes());
-            charge.set(batch.changes.iter().map(KeyChange::bytes).sum());
+            charge.set(self.copies * batch.changes.iter().map(KeyChange::bytes).sum::<usize>());
             etcd.throttle(batch.visited * REVISION_WORK + charge.bytes()).await;
             if batch.needed_bytes == 0 {
                 return Ok((batch, charge));

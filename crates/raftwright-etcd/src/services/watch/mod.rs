@@ -20,6 +20,7 @@
 mod backlog;
 pub(crate) mod feed;
 pub(crate) mod shared_pass;
+pub(crate) mod subscription;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -42,6 +43,7 @@ use crate::messages::watch_create_request::FilterType;
 use crate::messages::watch_request::RequestUnion;
 use crate::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::services::Etcd;
+use crate::services::auth::login::Login;
 use crate::services::view::HistoryBounds;
 use crate::services::watch::backlog::{Backlog, Next, Stop};
 use crate::services::watch::feed::{EVENT_BYTES, Marks, WatcherId, watcher_bytes};
@@ -84,17 +86,26 @@ pub(crate) struct WatchService<'a> {
     pub(crate) etcd: &'a Arc<Etcd>,
 }
 
+/// How a watch stream was opened.
+#[derive(Debug)]
+pub(crate) struct Entrance {
+    /// The transport needs this many bytes of memory for each byte of events.
+    pub(crate) copies: usize,
+    pub(crate) login: Option<Login>,
+}
+
 impl WatchService<'_> {
     /// Returns the stream of responses to one client's watch requests. The stream continues until
     /// the client closes it, or until it has yielded an error.
     pub(crate) fn watch<R>(
         &self,
         requests: R,
+        entrance: Entrance,
     ) -> impl Stream<Item = Result<Vec<Message>, Status>> + Send + use<R>
     where
         R: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     {
-        let stream = WatchStream::new(Arc::clone(self.etcd), requests);
+        let stream = WatchStream::new(Arc::clone(self.etcd), requests, entrance);
         stream::unfold(Some(stream), async |stream| {
             let mut stream = stream?;
             match stream.next().await {
@@ -134,6 +145,7 @@ struct LargeRevision {
 struct WatchStream {
     etcd: Arc<Etcd>,
     requests: Pin<Box<dyn Stream<Item = Result<WatchRequest, Status>> + Send>>,
+    entrance: Entrance,
     /// Identifies this stream in the feed.
     number: u64,
     watchers: BTreeMap<i64, Watcher>,
@@ -149,6 +161,9 @@ struct WatchStream {
     last_served: i64,
     /// The highest revision that has been sent in a response header.
     newest: u64,
+    /// Events are held back until the feed has reached this revision. The first response to a
+    /// watcher that starts in the past then contains all past changes, as in etcd.
+    wanted_from_feed: u64,
     /// `true` if the client has sent a progress request that has not been answered yet.
     wants_progress: bool,
     /// Timer for the progress notifications of idle watchers.
@@ -158,20 +173,24 @@ struct WatchStream {
     /// The memory of the events in `responses` that were read from the store.
     response_charges: Vec<Charge>,
     large: Option<LargeRevision>,
+    _counted: Arc<()>,
 }
 
 impl WatchStream {
     fn new(
         etcd: Arc<Etcd>,
         requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+        entrance: Entrance,
     ) -> Self {
         let mut progress = interval(etcd.options.progress_interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         progress.reset();
         let number = etcd.feed().allocate_stream_number();
         Self {
+            entrance,
             charge: etcd.caller.watcher_account.empty_charge(),
             marks: Arc::new(Marks::new(Arc::clone(&etcd.client))),
+            _counted: Arc::clone(&etcd.watch_streams),
             etcd,
             // Keep the stream open after the client has finished sending requests, because it still
             // expects events.
@@ -182,6 +201,7 @@ impl WatchStream {
             next_id: 0,
             last_served: NO_WATCHER,
             newest: 0,
+            wanted_from_feed: 0,
             wants_progress: false,
             progress,
             responses: Vec::new(),
@@ -210,9 +230,13 @@ impl WatchStream {
                 self.work += self.watchers.len() * REVISION_WORK;
             }
 
+            let (wanted_from_feed, copies) = (self.wanted_from_feed, self.entrance.copies);
             let has_changes = async {
                 marks.wait().await;
-                etcd.wait_for_room(2 * EVENT_BYTES).await;
+                if wanted_from_feed > 0 {
+                    etcd.wait_for_feed(wanted_from_feed).await;
+                }
+                etcd.wait_for_room(2 * copies * EVENT_BYTES).await;
             };
             tokio::select! {
                 biased;
@@ -243,6 +267,7 @@ impl WatchStream {
     /// Queues `fields` followed by `events`, as a response or as a piece of one.
     fn queue(&mut self, fields: Message, events: Vec<KeyChange>, piece: Option<Piece>) {
         self.work += RESPONSE_WORK + events.len() * EVENT_WORK;
+        self.etcd.counters.count_events(events.len());
         let first = events.first().map(|event| event.record.clone());
         let mut message = fields.with_events(events);
         message.piece = piece;
@@ -288,9 +313,6 @@ impl WatchStream {
         self.etcd.wait_for_own_writes().await?;
         let HistoryBounds { newest: revision, oldest, compacted } =
             self.etcd.history_bounds(Consistency::Local).await?;
-        // Wait for the feed to catch up, so that the first response with events contains all past
-        // changes, as in etcd.
-        self.etcd.wait_for_feed(revision).await;
 
         let cursor = Cursor::new(request.start_revision.max(0).cast_unsigned(), revision);
         let watch_id = match request.watch_id {
@@ -321,6 +343,9 @@ impl WatchStream {
         // The feed marks watchers only for new changes. Mark this watcher now, so that it reads the
         // past changes.
         self.marks.mark(watch_id, cursor.after());
+        if cursor.after() < revision {
+            self.wanted_from_feed = revision;
+        }
         Ok(())
     }
 
@@ -341,12 +366,15 @@ impl WatchStream {
         if matches!(&selection.keys, Keys::Between(from, end) if end <= from) {
             return Err("mvcc: watcher range is empty");
         }
+        if self.etcd.is_revoked(self.entrance.login.as_ref()) {
+            return Err("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
+        }
         if let Err(status) = self.etcd.check_access(Access::Read, &selection.keys) {
             self.etcd.refusals.log("a watch", status.reason().unwrap_or_default());
             return Err(DENIED);
         }
         if let Err(error) = self.charge.grow(watcher_bytes(&selection.keys)) {
-            let why = format!("{error}; watch a prefix instead of many individual keys");
+            let why = format!("{error}; raise --client-memory, or watch fewer keys");
             self.etcd.refusals.log("a watch", &why);
             return Err("etcdserver: too many requests");
         }
@@ -407,6 +435,7 @@ impl WatchStream {
     /// Queues events for the marked watchers in round-robin order. Stops after about one batch of
     /// events, or when the stream is due for a pause.
     async fn send_changes(&mut self) -> Result<(), Status> {
+        self.wanted_from_feed = 0;
         let mut bytes = 0;
         while bytes < EVENT_BYTES
             && self.work < 2 * SLICE_WORK
@@ -433,7 +462,9 @@ impl WatchStream {
         } else {
             let Watcher { selection, generation, backlog, .. } = watcher;
             let id = WatcherId { stream: self.number, watch_id };
-            let new = || Box::new(Backlog::new(&self.etcd, id, selection, *generation));
+            let new = || {
+                Box::new(Backlog::new(&self.etcd, id, selection, *generation, self.entrance.copies))
+            };
             Box::pin(backlog.get_or_insert_with(new).next(selection, after, &self.marks)).await
         };
         self.work += RESPONSE_WORK;
@@ -649,4 +680,4 @@ fn split(events: Vec<KeyChange>, accepts_fragments: bool) -> Vec<Vec<KeyChange>>
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

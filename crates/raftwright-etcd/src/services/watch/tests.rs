@@ -38,7 +38,8 @@ impl Client {
         let (requests, receiver) = mpsc::unbounded_channel();
         let receiver =
             stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
-        let responses = WatchService { etcd }.watch(receiver).boxed();
+        let responses =
+            WatchService { etcd }.watch(receiver, Entrance { copies: 1, login: None }).boxed();
         Self { requests, responses, ready: Vec::new().into_iter(), prepared_max: 0 }
     }
 
@@ -126,7 +127,7 @@ fn key(event: &Event) -> &[u8] {
 }
 
 /// Starts a single-node cluster. The caller has to keep the returned data directory alive.
-async fn start() -> (TempDir, Arc<Etcd>) {
+pub(crate) async fn start() -> (TempDir, Arc<Etcd>) {
     start_with(StorageOptions::default()).await
 }
 
@@ -311,7 +312,7 @@ async fn ids_and_future_revisions() {
 #[tokio::test]
 async fn an_idle_watcher_gets_progress_after_the_first_interval() {
     let (_dir, etcd) = start().await;
-    let mut stream = WatchStream::new(etcd, stream::empty());
+    let mut stream = WatchStream::new(etcd, stream::empty(), Entrance { copies: 1, login: None });
     for progress_notify in [false, true] {
         let request = WatchCreateRequest { progress_notify, ..all_keys(0) };
         stream.handle_create(request).await.expect("the watcher is created");
