@@ -94,9 +94,17 @@ pub(crate) enum Kind {
 #[derive(Debug)]
 enum Part {
     Encoded(Vec<u8>),
-    Records { field: u32, has_values: bool, records: vec::IntoIter<Record> },
-    Unread { field: u32, has_values: bool, records: Unread },
+    Records { field: u32, fields: Fields, records: vec::IntoIter<Record> },
+    Unread { field: u32, fields: Fields, records: Unread },
     Events(vec::IntoIter<KeyChange>),
+}
+
+/// Which fields of its records a response includes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fields {
+    All,
+    WithoutValue,
+    WithoutValueAndLease,
 }
 
 /// The records for a repeated `KeyValue` field, together with their encoded length.
@@ -105,7 +113,7 @@ pub(crate) struct Records {
     list: Vec<Record>,
     /// The records that follow those in `list` and have not been read yet.
     pub(crate) unread: Option<Unread>,
-    has_values: bool,
+    fields: Fields,
     len: usize,
     largest: usize,
 }
@@ -156,21 +164,22 @@ fn put_field_head(field: u32, bytes: usize, to: &mut Vec<u8>) {
 
 /// Returns the integer fields of a `KeyValue` as pairs of field number and value. Zero values are
 /// omitted, as protobuf requires.
-fn numbers(record: &Record) -> impl Iterator<Item = (u32, u64)> {
+fn numbers(record: &Record, fields: Fields) -> impl Iterator<Item = (u32, u64)> {
     let created = record.create_revision();
     let modified = record.mod_revision();
-    let numbers = [(2, created), (3, modified), (4, record.version()), (6, record.lease())];
+    let lease = if fields == Fields::WithoutValueAndLease { 0 } else { record.lease() };
+    let numbers = [(2, created), (3, modified), (4, record.version()), (6, lease)];
     numbers.into_iter().filter(|(_, number)| *number != 0)
 }
 
-fn record_len(record: &Record, has_value: bool) -> usize {
-    len_with_value(record, if has_value { record.value().len() } else { 0 })
+fn record_len(record: &Record, fields: Fields) -> usize {
+    len_with_value(record, fields, if fields == Fields::All { record.value().len() } else { 0 })
 }
 
 /// Returns the encoded length of `record`, assuming that its value has `value` bytes.
-fn len_with_value(record: &Record, value: usize) -> usize {
+fn len_with_value(record: &Record, fields: Fields, value: usize) -> usize {
     let numbers =
-        numbers(record).map(|(field, number)| key_len(field) + encoded_len_varint(number));
+        numbers(record, fields).map(|(field, number)| key_len(field) + encoded_len_varint(number));
     field_len(record.key().len())
         + numbers.sum::<usize>()
         + if value > 0 { field_len(value) } else { 0 }
@@ -183,9 +192,10 @@ fn event_len(event: &KeyChange) -> usize {
 /// Returns the encoded length of an event whose previous value lacks `omitted` bytes.
 fn len_with_previous_value(KeyChange { record, before }: &KeyChange, omitted: usize) -> usize {
     let kind = if record.is_deleted() { DELETION.len() } else { 0 };
-    let before_len =
-        |before: &Record| field_len(len_with_value(before, before.value().len() + omitted));
-    kind + field_len(record_len(record, true)) + before.as_ref().map_or(0, before_len)
+    let before_len = |before: &Record| {
+        field_len(len_with_value(before, Fields::All, before.value().len() + omitted))
+    };
+    kind + field_len(record_len(record, Fields::All)) + before.as_ref().map_or(0, before_len)
 }
 
 /// Returns the length that `events` take in a response. `omitted_lengths` has the length of each
@@ -205,15 +215,15 @@ fn sum_and_max(fields: impl Iterator<Item = usize>) -> (usize, usize) {
 }
 
 impl Records {
-    pub(crate) fn new(list: Vec<Record>, has_values: bool) -> Self {
-        let (len, largest) = sum_and_max(list.iter().map(|record| record_len(record, has_values)));
-        Self { list, unread: None, has_values, len, largest }
+    pub(crate) fn new(list: Vec<Record>, fields: Fields) -> Self {
+        let (len, largest) = sum_and_max(list.iter().map(|record| record_len(record, fields)));
+        Self { list, unread: None, fields, len, largest }
     }
 
     pub(crate) fn push(&mut self, listed: Listed<'_>) {
         let (len, largest) = match listed {
             Listed::Read(mut list) => {
-                let lengths = list.iter().map(|record| record_len(record, self.has_values));
+                let lengths = list.iter().map(|record| record_len(record, self.fields));
                 let lengths = sum_and_max(lengths);
                 if self.list.is_empty() {
                     self.list = list;
@@ -223,8 +233,8 @@ impl Records {
                 lengths
             }
             Listed::Unread { head, pending } => {
-                let value_len = if self.has_values { head.value_len } else { 0 };
-                let len = field_len(len_with_value(&head.record, value_len));
+                let value_len = if self.fields == Fields::All { head.value_len } else { 0 };
+                let len = field_len(len_with_value(&head.record, self.fields, value_len));
                 let new = || Unread { pending: Arc::clone(pending), count: 0, len: 0 };
                 let unread = self.unread.get_or_insert_with(new);
                 unread.count += 1;
@@ -294,10 +304,10 @@ impl Message {
 
     /// Appends `records` as the repeated field with number `field`.
     pub(crate) fn with_records(mut self, field: u32, records: Records) -> Self {
-        let Records { list, unread, has_values, len, largest } = records;
+        let Records { list, unread, fields, len, largest } = records;
         self.count(len, list.len(), largest);
         if !list.is_empty() {
-            self.parts.push_back(Part::Records { field, has_values, records: list.into_iter() });
+            self.parts.push_back(Part::Records { field, fields, records: list.into_iter() });
         }
         if let Some(records) = unread {
             self.items += records.count;
@@ -305,7 +315,7 @@ impl Message {
             self.unread_len += records.len;
             let working_bytes = locked(&records.pending.cursor).working_bytes();
             self.working_bytes = self.working_bytes.max(working_bytes);
-            self.parts.push_back(Part::Unread { field, has_values, records });
+            self.parts.push_back(Part::Unread { field, fields, records });
         }
         self
     }
@@ -329,10 +339,10 @@ impl Message {
     /// Fails if the records do not have the length that was computed from the store's index.
     pub(crate) fn add_batch(&mut self, batch: Vec<Record>) -> Result<(), ReadError> {
         let Some(at) = self.first_list().filter(|_| !batch.is_empty()) else { return Ok(()) };
-        let Part::Unread { field, has_values, records: unread } = &mut self.parts[at] else {
+        let Part::Unread { field, fields, records: unread } = &mut self.parts[at] else {
             return Ok(());
         };
-        let Records { list, len, .. } = Records::new(batch, *has_values);
+        let Records { list, len, .. } = Records::new(batch, *fields);
         let is_last = list.len() == unread.count;
         // The total length has already been sent to the client, so the records must match it
         // exactly.
@@ -347,21 +357,13 @@ impl Message {
         self.unread_items -= list.len();
         unread.len -= len;
         unread.count -= list.len();
-        let read =
-            Part::Records { field: *field, has_values: *has_values, records: list.into_iter() };
+        let read = Part::Records { field: *field, fields: *fields, records: list.into_iter() };
         if is_last {
             self.parts[at] = read;
         } else {
             self.parts.insert(at, read);
         }
         Ok(())
-    }
-
-    /// Removes and returns the fields that were passed to [`Self::of`].
-    pub(crate) fn take_fields(&mut self) -> Vec<u8> {
-        let Some(Part::Encoded(fields)) = self.parts.front_mut() else { return Vec::new() };
-        self.len -= fields.len();
-        std::mem::take(fields)
     }
 
     /// Appends `events` to a `WatchResponse`.
@@ -429,8 +431,8 @@ impl Message {
                     to.bytes.extend_from_slice(bytes);
                     None
                 }
-                Part::Records { field, has_values, records } => {
-                    records.next().map(|record| to.put_record(*field, record, *has_values))
+                Part::Records { field, fields, records } => {
+                    records.next().map(|record| to.put_record(*field, record, *fields))
                 }
                 Part::Unread { .. } => break,
                 Part::Events(events) => events.next().map(|event| to.put_event(event)),
@@ -448,6 +450,7 @@ impl Message {
     ///
     /// # Panics
     /// Panics if some records have not been read from disk yet.
+    #[cfg(test)]
     pub(crate) fn into_bytes(mut self) -> Bytes {
         assert_eq!(self.unread_len, 0, "all records must be read from disk before encoding");
         let mut bytes = Vec::with_capacity(self.len);
@@ -469,15 +472,15 @@ impl From<Vec<u8>> for Message {
 }
 
 impl ChunkWriter {
-    fn put_record(&mut self, field: u32, record: Record, has_value: bool) {
-        put_field_head(field, record_len(&record, has_value), &mut self.bytes);
+    fn put_record(&mut self, field: u32, record: Record, fields: Fields) {
+        put_field_head(field, record_len(&record, fields), &mut self.bytes);
         put_field_head(1, record.key().len(), &mut self.bytes);
         self.bytes.extend_from_slice(record.key());
-        for (field, number) in numbers(&record) {
+        for (field, number) in numbers(&record, fields) {
             encode_key(field, WireType::Varint, &mut self.bytes);
             encode_varint(number, &mut self.bytes);
         }
-        let left = if has_value { record.value().len() } else { 0 };
+        let left = if fields == Fields::All { record.value().len() } else { 0 };
         if left == 0 {
             return;
         }
@@ -496,9 +499,9 @@ impl ChunkWriter {
         if event.record.is_deleted() {
             self.bytes.extend_from_slice(&DELETION);
         }
-        self.put_record(KV, event.record, true);
+        self.put_record(KV, event.record, Fields::All);
         if let Some(before) = event.before {
-            self.put_record(PREV_KV, before, true);
+            self.put_record(PREV_KV, before, Fields::All);
         }
     }
 }

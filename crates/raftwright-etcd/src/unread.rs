@@ -92,12 +92,6 @@ pub(crate) fn continue_at(parts: &mut VecDeque<Range>, next: Option<Bytes>) {
     }
 }
 
-impl Selection {
-    pub(crate) fn has_values(&self) -> bool {
-        self.parts.iter().any(|part| part.only == Only::All)
-    }
-}
-
 impl Filter {
     pub(crate) fn passes(self, record: &Record) -> bool {
         let is_between = |revision: u64, (min, max): (i64, i64)| {

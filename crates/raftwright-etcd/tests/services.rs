@@ -36,8 +36,15 @@ fn bytes(text: &str) -> String {
 
 /// Returns the next JSON object from a response body.
 async fn next(body: &mut ResponseBody) -> Value {
-    let frame = body.frame().await.expect("more").expect("no error");
-    serde_json::from_reader(frame.into_data().expect("data").reader()).expect("JSON")
+    let mut json = Vec::new();
+    loop {
+        let frame = body.frame().await.expect("more").expect("no error");
+        std::io::copy(&mut frame.into_data().expect("data").reader(), &mut json).expect("copied");
+        match serde_json::from_slice(&json) {
+            Err(error) if error.is_eof() => {}
+            parsed => return parsed.expect("JSON"),
+        }
+    }
 }
 
 impl Server {

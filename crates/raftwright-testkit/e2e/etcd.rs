@@ -61,15 +61,24 @@ pub fn open(port: u16, path: &str, request: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-/// Sends a JSON request, and returns the normalized response.
-pub fn ask(port: u16, path: &str, request: &str) -> Value {
+/// Reads a whole response, and returns its first JSON value, normalized.
+pub(super) fn read_response(mut response: impl Read) -> Value {
     let mut answer = String::new();
-    open(port, path, request).read_to_string(&mut answer).expect("an answer");
-    let json = answer.lines().find(|line| line.starts_with('{'));
-    let json = json.unwrap_or_else(|| panic!("no JSON: {answer}"));
-    let mut value = serde_json::from_str(json).expect("JSON");
+    response.read_to_string(&mut answer).expect("an answer");
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    // In a chunked body, lengths and chunks alternate. JSON contains no carriage return.
+    let is_chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
+    let body: String =
+        if is_chunked { body.split("\r\n").skip(1).step_by(2).collect() } else { body.into() };
+    let first = serde_json::Deserializer::from_str(&body).into_iter().next();
+    let mut value = first.and_then(Result::ok).unwrap_or_else(|| panic!("no JSON: {answer}"));
     normalize(&mut value);
     value
+}
+
+/// Sends a JSON request, and returns the normalized response.
+pub fn ask(port: u16, path: &str, request: &str) -> Value {
+    read_response(open(port, path, request))
 }
 
 /// Returns an `etcdctl` command for the servers with these HTTP ports.

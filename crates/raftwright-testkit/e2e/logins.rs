@@ -1,12 +1,12 @@
 //! Sends JSON requests to etcd's API with a user's auth token.
 
-use std::io::{BufReader, Read, Write};
+use std::io::{BufReader, Write};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
-use super::etcd::{BYTES, encode_bytes, normalize};
+use super::etcd::{BYTES, encode_bytes, read_response};
 
 pub fn post(port: u16, token: &str, path: &str, request: &str) -> BufReader<TcpStream> {
     let mut request: Value = serde_json::from_str(request).expect("JSON");
@@ -24,13 +24,7 @@ pub fn post(port: u16, token: &str, path: &str, request: &str) -> BufReader<TcpS
 }
 
 pub fn ask(port: u16, token: &str, path: &str, request: &str) -> Value {
-    let mut answer = String::new();
-    post(port, token, path, request).read_to_string(&mut answer).expect("an answer");
-    let json = answer.lines().find(|line| line.starts_with('{'));
-    let json = json.unwrap_or_else(|| panic!("no JSON to {path} {request}: {answer}"));
-    let mut value = serde_json::from_str(json).expect("JSON");
-    normalize(&mut value);
-    value
+    read_response(post(port, token, path, request))
 }
 
 /// Authenticates with the password `pw`, and returns the new token.

@@ -1,7 +1,7 @@
 //! Tests of a store whose cache is so small that nearly all reads go to the disk.
 
 use std::fs::{self, OpenOptions};
-use std::io::BufRead;
+use std::io::{BufRead, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -166,10 +166,10 @@ fn a_range_streams_more_than_the_memory_for_clients() {
     let descending = [&all_keys()[..], b"\x28\x02\x30\x00"].concat();
     assert!(records(&client.ask("KV/Range", &descending), &[2]).iter().eq(all.iter().rev()));
 
-    // The JSON response to a transaction is not streamed, so it must fit in memory.
     assert!(list(port, json!({ "limit": 70 })) == all[..70]);
     let txn = r#"{"success":[{"request_range":{"key":"key/","range_end":"key0"}}]}"#;
-    assert_eq!(ask(port, "kv/txn", txn)["error"], "etcdserver: too many requests");
+    let found = &ask(port, "kv/txn", txn)["responses"][0]["response_range"];
+    assert_eq!(found["kvs"].as_array().map(Vec::len), Some(all.len()));
     assert!(list(port, json!({ "limit": 1, "sort_order": "DESCEND" })) == all[899..]);
     assert!(list(port, json!({ "max_mod_revision": 4 })) == all[..72]);
 
@@ -336,7 +336,10 @@ fn a_damaged_value_is_an_error_and_ends_a_response_that_has_begun() {
     restart(&mut cluster, 0, port);
     damage_value(&cluster, 0, "<a90>");
     assert_eq!(ask(port, "kv/range", r#"{"key":"key/00090"}"#)["code"], 14);
-    assert_eq!(ask_range(port, json!({}))["code"], 14);
+    let mut json = String::new();
+    let mut response = open(port, "kv/range", r#"{"key":"key/","range_end":"key0"}"#);
+    response.read_to_string(&mut json).expect("a response");
+    assert!(json.contains("chunked") && !json.ends_with("\r\n0\r\n\r\n"), "it must be aborted");
     at_member(&cluster, 0, "get key/00090").exits(7).says(["cannot read the data from its disk"]);
     at_member(&cluster, 0, "get key/00010").exits(0);
     let mut client = Http2::open(port, 1 << 30);

@@ -9,8 +9,9 @@ use futures_util::{Stream, StreamExt, stream};
 use tokio::time::timeout;
 
 use crate::services::Etcd;
+use crate::services::auth::login::Login;
 use crate::services::health::Phase;
-use crate::status::Status;
+use crate::status::{Code, Status};
 use crate::transport::streams::Responses;
 
 /// How long a call that requires a leader waits for one. This is long enough for a leadership
@@ -22,7 +23,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Parses the `grpc-timeout` header, whose value is a number and a unit, such as `5S` or `250m`.
-pub(super) fn time_limit(headers: &HeaderMap) -> Option<Duration> {
+fn time_limit(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u32 = number.parse().ok()?;
@@ -36,6 +37,18 @@ pub(super) fn time_limit(headers: &HeaderMap) -> Option<Duration> {
         _ => return None,
     };
     unit.checked_mul(number)
+}
+
+/// Runs a call until the client's timeout. The client then gets an error, because a proxy may have set
+/// the header and the client may still be waiting.
+pub(super) async fn within_time_limit<T>(
+    headers: &HeaderMap,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    match time_limit(headers) {
+        Some(limit) => timeout(limit, call).await.map_err(|_| Status::timed_out())?,
+        None => call.await,
+    }
 }
 
 /// Waits briefly until this member has a leader and is serving. Otherwise fails with etcd's
@@ -53,12 +66,20 @@ pub(super) async fn check_leader(etcd: &Etcd) -> Result<(), Status> {
 ///
 /// The wrapper also produces an error of its own when this server shuts down or is removed from the
 /// cluster. If `needs_leader` is set, it does the same when the server has been unable to serve for
-/// [`LEADER_TIMEOUT`].
+/// [`LEADER_TIMEOUT`]. If `login` has been revoked, an error replaces the next response.
 pub(super) fn limit_stream(
     etcd: Arc<Etcd>,
     needs_leader: bool,
+    login: Option<Login>,
     responses: impl Stream<Item = Responses> + Send + 'static,
 ) -> impl Stream<Item = Responses> + Send {
+    let checker = Arc::clone(&etcd);
+    let responses = responses.map(move |next| {
+        if checker.is_revoked(login.as_ref()) {
+            return Err(Status::new(Code::Unauthenticated, "invalid auth token"));
+        }
+        next
+    });
     let end = async move {
         tokio::select! {
             () = etcd.wait_for_phase(|phase| phase != Phase::Open) => Status::stopped(),

@@ -11,30 +11,22 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use tokio::time::timeout;
 
 use crate::call_counts::CountedCall;
-use crate::caller::RENEWALS_MAX;
 use crate::message::{CHUNK_BYTES, Chunk, Kind, Message};
 use crate::messages::HealthCheckRequest;
 use crate::method::{Method, Shape};
 use crate::services::auth::login::needs_leader;
 use crate::services::health::HealthService;
-use crate::services::lease::LeaseService;
-use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::long_responses::{chunks, read_chunks};
-use crate::services::watch::WatchService;
+use crate::services::watch::{Entrance, WatchService};
 use crate::services::{Etcd, decode, encode};
 use crate::status::{Code, Status, header_value};
-use crate::top::{Recording, Traffic};
-use crate::transport::call_limits::{check_leader, limit_stream, time_limit};
+use crate::top::Recording;
+use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
 use crate::transport::request_body::{BodyReader, discard};
-use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
+use crate::transport::streams::{Responses, STREAM_BYTES, keep_leases_alive, observe, snapshot};
 use crate::transport::{Response, ResponseBody, json};
-
-/// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
-const RENEWAL_BYTES: usize = 1024;
-const LEASE_BYTES: usize = 128;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -86,23 +78,23 @@ async fn answer_within_limits(
     body: Body,
     recording: &mut Recording<'_>,
 ) -> Result<Response, Status> {
-    let needs_leader = needs_leader(headers);
-    if needs_leader && let Err(status) = Box::pin(check_leader(etcd)).await {
+    if needs_leader(headers)
+        && let Err(status) = Box::pin(check_leader(etcd)).await
+    {
         Box::pin(discard(body)).await;
         return Err(status);
     }
 
     let mut reader = BodyReader::new(etcd, body);
     if call.is_stream() {
-        return Box::pin(answer_stream(Arc::clone(etcd), call, needs_leader, reader)).await;
+        return Box::pin(answer_stream(Arc::clone(etcd), call, headers, reader)).await;
     }
-    let answer = async { etcd.call(call, reader.only_message(etcd).await?, recording).await };
-    let message = match time_limit(headers) {
-        // Send a response when the timeout expires, because a proxy may have set the header and the
-        // client may still be waiting.
-        Some(limit) => timeout(limit, answer).await.map_err(|_| Status::timed_out())??,
-        None => answer.await?,
+    let answer = async {
+        let request = reader.only_message().await?;
+        etcd.counters.count_received(call, request.len());
+        etcd.call(call, request, recording).await
     };
+    let message = within_time_limit(headers, answer).await?;
     // Release the request's memory. Otherwise the responses of a connection could wait for each other.
     drop(reader);
 
@@ -113,7 +105,7 @@ async fn answer_within_limits(
         return Err(Status::refusal(Code::OutOfRange, text));
     }
 
-    etcd.counters.count_sent(message.len());
+    etcd.counters.count_sent(call, message.len());
     let mut message = if is_framed { message } else { message.into_frame() };
     let end = Ok(Frame::trailers(status_headers(None)));
     // Stream a large response in chunks. A small one without unread records fits in a single
@@ -132,15 +124,23 @@ async fn answer_within_limits(
 async fn answer_stream(
     etcd: Arc<Etcd>,
     call: Method,
-    needs_leader: bool,
+    headers: &HeaderMap,
     mut reader: BodyReader,
 ) -> Result<Response, Status> {
+    let needs_leader = needs_leader(headers);
+    let mut login = etcd.login_of(headers);
     let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match call {
-        Method::Watch => WatchService { etcd: &etcd }.watch(requests(&etcd, reader)).boxed(),
-        Method::LeaseKeepAlive => keep_leases_alive(Arc::clone(&etcd), reader).boxed(),
+        Method::Watch => {
+            let entrance = Entrance { copies: 1, login: login.take() };
+            WatchService { etcd: &etcd }.watch(requests(&etcd, call, reader), entrance).boxed()
+        }
+        Method::LeaseKeepAlive => {
+            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, call, reader)).boxed()
+        }
         _ => {
-            let request = reader.only_message(&etcd).await?;
+            let request = reader.only_message().await?;
+            etcd.counters.count_received(call, request.len());
             charge.grow(request.len())?;
             match call {
                 Method::HealthWatch => watch_health(Arc::clone(&etcd), decode(request)?).boxed(),
@@ -150,12 +150,12 @@ async fn answer_stream(
         }
     };
 
-    let responses = limit_stream(Arc::clone(&etcd), needs_leader, responses);
+    let responses = limit_stream(Arc::clone(&etcd), needs_leader, login, responses);
     // An error is sent as trailers. The response body finishes at its first trailers, so the
     // success trailers appended below are then never sent.
     let frames = responses.flat_map(move |responses| {
         let _charged_until_stream_ends = &charge;
-        frames_of(&etcd, responses).unwrap_or_else(|status| {
+        frames_of(&etcd, call, responses).unwrap_or_else(|status| {
             if let Some(reason) = status.reason() {
                 etcd.refusals.log("the rest of a stream", reason);
             }
@@ -166,11 +166,11 @@ async fn answer_stream(
 }
 
 /// Encodes a group of stream responses as HTTP/2 data frames.
-fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
+fn frames_of(etcd: &Arc<Etcd>, call: Method, responses: Responses) -> Result<Frames, Status> {
     let mut all = Message::default();
     all.kind = Kind::Stream;
     for message in responses? {
-        etcd.counters.count_sent(message.len());
+        etcd.counters.count_sent(call, message.len());
         all.append(message.into_frame());
     }
     Ok(chunks(Arc::clone(etcd), all)?.map_ok(Frame::data).boxed())
@@ -179,14 +179,15 @@ fn frames_of(etcd: &Arc<Etcd>, responses: Responses) -> Result<Frames, Status> {
 /// Returns the decoded requests of a client stream. The stream finishes after its first error.
 fn requests<M: prost::Message + Default>(
     etcd: &Etcd,
+    call: Method,
     reader: BodyReader,
 ) -> impl Stream<Item = Result<M, Status>> + use<M> {
-    stream::unfold(Some((reader, Arc::clone(&etcd.counters))), async |state| {
+    stream::unfold(Some((reader, Arc::clone(&etcd.counters))), move |state| async move {
         let (mut reader, counters) = state?;
         let message: Result<M, Status> = match reader.next_in_stream().await {
             Ok(None) => return None,
             Ok(Some(bytes)) => {
-                counters.count_received(bytes.len());
+                counters.count_received(call, bytes.len());
                 decode(bytes)
             }
             Err(status) => Err(status),
@@ -196,39 +197,11 @@ fn requests<M: prost::Message + Default>(
     })
 }
 
-fn keep_leases_alive(etcd: Arc<Etcd>, reader: BodyReader) -> impl Stream<Item = Responses> {
-    // A client with many leases sends its renewals in a burst, so handle them in batches.
-    let groups = requests(&etcd, reader).ready_chunks(REQUEST_IDS_MAX);
-    let renew = move |requests: Vec<Result<_, Status>>| {
-        let etcd = Arc::clone(&etcd);
-        async move {
-            let _charge =
-                etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
-            let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
-            let traffic = Traffic {
-                requests: requests.len(),
-                received_bytes: encoded_bytes(&requests),
-                sent_bytes: encoded_bytes(&responses),
-            };
-            etcd.record_messages("LeaseKeepAlive", b"", traffic);
-            Ok(responses.iter().map(encode).collect())
-        }
-    };
-    // Run batches concurrently, because a lease could expire while its renewal waits for the
-    // responses to earlier ones.
-    groups.map(renew).buffered(RENEWALS_MAX)
-}
-
 fn watch_health(etcd: Arc<Etcd>, request: HealthCheckRequest) -> impl Stream<Item = Responses> {
     stream::unfold((etcd, request, None), async |(etcd, request, last)| {
         let next = HealthService { etcd: &etcd }.next_change(&request, last).await;
         Some((Ok(vec![encode(&next)]), (etcd, request, Some(next))))
     })
-}
-
-fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
-    messages.iter().map(prost::Message::encoded_len).sum()
 }
 
 /// Returns `true` if the request has the gRPC content type. A cross-site web page cannot send this

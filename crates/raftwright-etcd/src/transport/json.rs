@@ -1,42 +1,40 @@
 //! etcd's JSON gateway, which offers the gRPC methods as HTTP `POST` requests with JSON bodies.
 //!
-//! A request is converted to protobuf and passed to the same handler as a gRPC call, and the
-//! response is converted back. The conversion uses the message descriptors that are generated from
-//! `proto/`.
+//! A request is [converted](super::transcoder) to protobuf and passed to the same handler as a gRPC
+//! call. The response is read in the same chunks as for gRPC, and each chunk is converted back.
+//!
+//! On a stream, the request body is a sequence of JSON objects, which are handled as they arrive.
+//! The response has one line for each message.
 
 use std::future::ready;
 use std::io;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::HeaderMap;
+use axum::http::header::CONTENT_LENGTH;
 use axum::http::request::Parts;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use prost::Message as _;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
-};
-use serde_json::{Value, json};
-use tokio::task::{spawn_blocking, yield_now};
-use tokio::time::timeout;
+use prost_reflect::MessageDescriptor;
+use raftwright::budget::Charge;
+use serde_json::json;
 
-use crate::message::{CHUNK_BYTES, Chunk, Kind, Message, Piece};
-use crate::messages::WatchRequest;
+use crate::message::{CHUNK_BYTES, Chunk, Message};
 use crate::method::Method;
 use crate::services::auth::login::needs_leader;
-use crate::services::long_responses::{read_chunks, read_whole};
+use crate::services::long_responses::read_chunks;
 use crate::services::maintenance::ETCD_VERSION;
-use crate::services::request_limits::RequestLimits;
-use crate::services::watch::WatchService;
-use crate::services::{Etcd, REQUEST_TIMEOUT, decode};
+use crate::services::watch::{Entrance, WatchService};
+use crate::services::{Etcd, decode};
 use crate::status::{Code, Status};
 use crate::top::Recording;
-use crate::transport::call_limits::limit_stream;
+use crate::transport::call_limits::{check_leader, limit_stream, within_time_limit};
 use crate::transport::request_body::BodyReader;
-use crate::transport::streams::{Responses, STREAM_BYTES, observe, snapshot};
+use crate::transport::streams::{STREAM_BYTES, keep_leases_alive, observe, snapshot};
+use crate::transport::transcoder::{Transcoder, from_json, types_of};
 use crate::transport::{Response, whole_response};
 
 pub(super) const UNKNOWN_CALL: &str =
@@ -46,23 +44,36 @@ pub(super) const UNKNOWN_CALL: &str =
 /// copy a byte.
 const BYTE_WORK: usize = 8;
 
-/// The memory charged for converting a response to JSON: per encoded byte, and per record or event.
-const MEMORY_PER_BYTE: usize = 3;
-const ITEM_BYTES: usize = 1024;
+/// The work metered for each request on a stream, in addition to its bytes.
+const REQUEST_WORK: usize = 2048;
 
 /// The memory charged for each JSON value in a request while the request is converted to protobuf.
 const VALUE_BYTES: usize = 64;
 
-/// A stream message above this size is charged like a read, so it can be rejected if the connection
-/// is short of memory.
-const STREAMED_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// The memory for converting a message of a stream, as a multiple of the message's size.
+const COPIES: usize = 3;
 
-/// The text before and after each response on a stream.
-const AROUND_LINE: [&str; 2] = ["{\"result\":", "}\n"];
+/// The memory charged for a chunk of JSON, in addition to its bytes.
+const CHUNK_OVERHEAD_BYTES: usize = 1024;
 
-static MESSAGES: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| {
-    DescriptorPool::decode(&include_bytes!("../../proto/descriptors.bin")[..]).ok()
-});
+/// Converts the response to a unary call, one chunk at a time.
+struct Chunks {
+    etcd: Arc<Etcd>,
+    input: BoxStream<'static, io::Result<Chunk>>,
+    /// The memory that came with the last chunk of the input.
+    input_charge: Option<Charge>,
+    transcoder: Transcoder,
+}
+
+/// Converts the messages of a stream to lines.
+struct Lines {
+    etcd: Arc<Etcd>,
+    messages: BoxStream<'static, Result<Message, Status>>,
+    kind: MessageDescriptor,
+    /// Set between the pieces of a large watch response.
+    unfinished: Option<Transcoder>,
+    _charge: Charge,
+}
 
 /// Strips the version prefix (`/v3/` or `/v3beta/`) from a gateway path. Returns `None` for any
 /// other path.
@@ -104,172 +115,8 @@ fn stream_error(status: &Status) -> String {
     json!({ "error": error }).to_string()
 }
 
-fn invalid(what: &dyn std::fmt::Display) -> Status {
-    Status::refusal(Code::InvalidArgument, format_args!("{what}; correct the JSON"))
-}
-
-/// Returns the descriptors of a method's request and response messages.
-fn types_of(method: Method) -> Result<(MessageDescriptor, MessageDescriptor), Status> {
-    let service = method.row().service.name();
-    let name = method.row().name;
-    let service = MESSAGES
-        .as_ref()
-        .and_then(|pool| pool.get_service_by_name(&format!("etcdserverpb.{service}")));
-    let method = service.and_then(|service| service.methods().find(|method| method.name() == name));
-    let method = method.ok_or_else(Status::unknown_method)?;
-    Ok((method.input(), method.output()))
-}
-
-/// Converts a JSON request to protobuf. An empty body is treated as `{}`, and unknown fields are
-/// ignored.
-fn from_json(json: &[u8], kind: MessageDescriptor, limits: RequestLimits) -> Result<Bytes, Status> {
-    let json = if json.trim_ascii().is_empty() { b"{}" } else { json };
-    let mut from = serde_json::Deserializer::from_slice(json);
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(kind, &mut from, &options);
-    let message = message.map_err(|error| invalid(&error))?;
-    limits.check_message(message.encoded_len())?;
-    Ok(message.encode_to_vec().into())
-}
-
-/// Converts a protobuf message to JSON, with its fields ordered by field number. The two strings in
-/// `around` are written before and after the JSON.
-fn to_json(message: Bytes, kind: MessageDescriptor, around: [&str; 2]) -> Result<Bytes, Status> {
-    let mut json = Vec::with_capacity(message.len() * 3 / 2 + 64);
-    let message = DynamicMessage::decode(kind, message).map_err(|error| invalid(&error))?;
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .stringify_64_bit_integers(true)
-        .skip_default_fields(true);
-    json.extend(around[0].bytes());
-    let written =
-        message.serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options);
-    written.map_err(|error| invalid(&error))?;
-    json.extend(around[1].bytes());
-    Ok(json.into())
-}
-
-/// Returns the memory in bytes that [`convert`] needs.
-const fn conversion_bytes(message: &Message) -> usize {
-    MEMORY_PER_BYTE * message.len() + ITEM_BYTES * message.items() + message.working_bytes()
-}
-
-/// Converts a response whose records are all in the top-level field `list`, one chunk at a time.
-async fn convert_in_chunks(
-    etcd: Arc<Etcd>,
-    mut message: Message,
-    kind: MessageDescriptor,
-    list: &str,
-) -> Result<Response, Status> {
-    let fields = to_json(message.take_fields().into(), kind.clone(), ["", ""])?;
-    // Reopen the object. It is not empty, because every response has a header.
-    let mut start = [&fields[..fields.len() - 1], format!(",\"{list}\":[").as_bytes()].concat();
-    let chunks = read_chunks(Arc::clone(&etcd), message).await?;
-    let account = Arc::clone(&etcd.caller.account);
-    // A chunk has only whole records, so it is a valid response by itself: `{"kvs":[...]}`.
-    let mut to_records = move |mut chunk: Chunk| -> io::Result<Frame<Chunk>> {
-        let json = to_json(chunk.copy_to_bytes(chunk.remaining()), kind.clone(), ["", ""]);
-        let json = json.map_err(|status| io::Error::other(status.text))?;
-        let records = json.splitn(2, |byte| *byte == b'[').nth(1);
-        let records = records.and_then(|rest| rest.strip_suffix(b"]}"));
-        let mut text = std::mem::replace(&mut start, b",".to_vec());
-        text.extend_from_slice(records.ok_or(io::ErrorKind::InvalidData)?);
-        let mut charge = account.empty_charge();
-        charge.set(text.len());
-        let mut chunk = Chunk::from(Bytes::from(text));
-        chunk.charge = Some(charge);
-        Ok(Frame::data(chunk))
-    };
-    let throttled = chunks.and_then(move |chunk| {
-        let etcd = Arc::clone(&etcd);
-        async move {
-            etcd.throttle(BYTE_WORK * chunk.remaining()).await;
-            Ok(chunk)
-        }
-    });
-    let records = throttled.and_then(move |chunk| ready(to_records(chunk)));
-    let end = stream::iter([Ok(Frame::data(Bytes::from_static(b"]}").into()))]);
-    let body = StreamBody::new(records.chain(end)).boxed_unsync();
-    Ok(json_response(200, Chunk::default()).map(|_| body))
-}
-
-/// Cuts the line for one piece of a watch response down to its part of the whole response's line.
-fn trim_to_piece(line: &[u8], piece: Piece) -> Bytes {
-    let (comma, start) =
-        if piece.is_first { ("", 0) } else { (",", r#"{"result":{"events":["#.len()) };
-    let end = line.len() - if piece.later_len > 0 { "]}}\n".len() } else { 0 };
-    [comma.as_bytes(), &line[start..end]].concat().into()
-}
-
-/// Converts a whole response to JSON. A large response is converted on a blocking thread, so that
-/// it does not delay other connections.
-async fn convert(
-    etcd: &Etcd,
-    message: Message,
-    kind: MessageDescriptor,
-    around: [&'static str; 2],
-) -> Result<Chunk, Status> {
-    let mut charge = match message.unread_len() {
-        0 => etcd.charge_response(&message, conversion_bytes(&message))?,
-        _ => etcd.reserve_response(message.kind, conversion_bytes(&message)).await?,
-    };
-    let piece = message.piece;
-    let message = read_whole(etcd, message).await?;
-    etcd.throttle(BYTE_WORK * message.len()).await;
-
-    let is_large = message.len() > CHUNK_BYTES;
-    let work = move || {
-        let mut json = to_json(message.into_bytes(), kind, around)?;
-        if let Some(piece) = piece {
-            json = trim_to_piece(&json, piece);
-        }
-        charge.set(ITEM_BYTES + json.len());
-        let mut chunk = Chunk::from(json);
-        chunk.charge = Some(charge);
-        Ok(chunk)
-    };
-    if is_large {
-        spawn_blocking(work).await.map_err(|error| Status::refusal(Code::Internal, error))?
-    } else {
-        work()
-    }
-}
-
-/// Reads the body of a request. Rejects a request that a browser has sent on behalf of another
-/// site, to prevent cross-site request forgery.
-async fn read_body(
-    headers: &HeaderMap,
-    reader: &mut BodyReader,
-    bytes_max: usize,
-) -> Result<Bytes, Status> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let host = text("host").unwrap_or_default();
-    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, own)| own == host);
-    // Prefer `Sec-Fetch-Site`. HTTP/2 requests have no `Host` header to compare `Origin` with, but
-    // all browsers that use HTTP/2 send `Sec-Fetch-Site`.
-    let is_foreign = match text("sec-fetch-site") {
-        Some(site) => !matches!(site, "same-origin" | "none"),
-        None => text("origin").is_some_and(|origin| !is_own(origin)),
-    };
-    if is_foreign {
-        let text = "cross-site requests from a browser are not allowed; use an API client instead";
-        return Err(Status::refusal(Code::PermissionDenied, text));
-    }
-
-    let json = timeout(REQUEST_TIMEOUT, reader.take(bytes_max + 1)).await;
-    let json = json.map_err(|_| Status::incomplete())??;
-    if json.len() > bytes_max {
-        return Err(Status::too_large(format_args!(
-            "the JSON request exceeds the limit of {bytes_max} bytes"
-        )));
-    }
-    Ok(json)
-}
-
 /// Handles a request to the gateway or to `/version`. `call` is the result of [`call_of`] for the
 /// request's path.
-///
-/// A streaming response continues until the client closes the connection.
 pub(super) async fn answer(
     etcd: Arc<Etcd>,
     call: Option<Method>,
@@ -286,53 +133,85 @@ pub(super) async fn answer(
         }
         Some(method) => method,
     };
+    if needs_leader(&head.headers) {
+        check_leader(&etcd).await?;
+    }
 
-    let (request, response) = types_of(method)?;
     let mut reader = BodyReader::new(&etcd, body);
-    let limits = etcd.options.limits;
-    let json = read_body(&head.headers, &mut reader, limits.json_bytes()).await?;
-    let converted = etcd.charge(VALUE_BYTES * limits.check_json(&json)?)?;
-    etcd.throttle(BYTE_WORK * json.len()).await;
+    if method.is_stream() {
+        return answer_stream(etcd, method, head, reader).await;
+    }
+    let (request, response) = types_of(method)?;
+    let request = only_request(&etcd, head, &mut reader, request).await?;
+    let message = within_time_limit(&head.headers, etcd.call(method, request, recording)).await?;
+    // The response may have to wait for the memory that the requests hold.
+    drop(reader);
 
-    let bytes = json.len();
+    let transcoder = Transcoder::new(response, message.len());
+    let input = read_chunks(Arc::clone(&etcd), message).await?.boxed();
+    let mut chunks = Chunks { etcd, input, input_charge: None, transcoder };
+    let first = match chunks.next().await {
+        Ok(whole) if chunks.transcoder.is_finished() => return Ok(json_response(200, whole)),
+        first => first,
+    };
+    let rest = stream::try_unfold(chunks, async |mut chunks| {
+        if chunks.transcoder.is_finished() {
+            return Ok(None);
+        }
+        Ok(Some((chunks.next().await?, chunks)))
+    });
+    Ok(streamed_response(stream::once(ready(first)).chain(rest)))
+}
+
+/// Handles a call whose response is a stream. It continues until the client closes the connection,
+/// except that `LeaseKeepAlive` ends with the request body.
+async fn answer_stream(
+    etcd: Arc<Etcd>,
+    method: Method,
+    head: &Parts,
+    mut reader: BodyReader,
+) -> Result<Response, Status> {
+    let (request, kind) = types_of(method)?;
+    let needs_leader = needs_leader(&head.headers);
+    let mut login = etcd.login_of(&head.headers);
+    let mut charge = etcd.charge(STREAM_BYTES)?;
     let responses = match method {
         Method::Watch => {
-            WatchService { etcd: &etcd }.watch(watch_requests(json, request, limits)?).boxed()
+            let entrance = Entrance { copies: COPIES, login: login.take() };
+            WatchService { etcd: &etcd }.watch(requests(&etcd, reader, request), entrance).boxed()
         }
-        Method::Snapshot => snapshot(
-            Arc::clone(&etcd),
-            needs_leader(&head.headers),
-            from_json(&json, request, limits)?,
-        )?
-        .boxed(),
-        Method::Observe => observe(Arc::clone(&etcd), from_json(&json, request, limits)?)?.boxed(),
+        Method::LeaseKeepAlive => {
+            keep_leases_alive(Arc::clone(&etcd), requests(&etcd, reader, request)).boxed()
+        }
         _ => {
-            let message = etcd.call(method, from_json(&json, request, limits)?, recording).await?;
-            // The response may have to wait for the memory that the requests hold.
-            drop((reader, json, converted));
-            let list = match method {
-                Method::Range => Some("kvs"),
-                Method::DeleteRange => Some("prev_kvs"),
-                _ => None,
-            };
-            let bytes = conversion_bytes(&message);
-            if let Some(list) = list
-                && message.items() > 0
-                && bytes > CHUNK_BYTES
-                && etcd.try_reserve(bytes).is_err()
-            {
-                return convert_in_chunks(Arc::clone(&etcd), message, response, list).await;
+            let request = only_request(&etcd, head, &mut reader, request).await?;
+            drop(reader);
+            charge.grow(request.len())?;
+            match method {
+                Method::Observe => observe(Arc::clone(&etcd), request)?.boxed(),
+                _ => snapshot(Arc::clone(&etcd), needs_leader, request)?.boxed(),
             }
-            let around = if method.is_stream() { ["{\"result\":", "}"] } else { ["", ""] };
-            return Ok(json_response(200, convert(&etcd, message, response, around).await?));
         }
     };
+    let responses = limit_stream(Arc::clone(&etcd), needs_leader, login, responses);
+    let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten().fuse().boxed();
+    let mut lines = Lines { etcd, messages, kind, unfinished: None, _charge: charge };
 
-    let charge = etcd.charge(STREAM_BYTES + bytes)?;
-    let responses = responses.inspect(move |_| {
-        let _charged_until_stream_ends = &charge;
+    // As in etcd, an error in place of the first message becomes the HTTP status of the response.
+    let first = lines.next().await.transpose()?;
+    let rest = stream::unfold(Some(lines), async |lines| {
+        let mut lines = lines?;
+        match lines.next().await? {
+            Ok(line) => Some((Ok(line), Some(lines))),
+            Err(status) => Some((lines.error_line(&status), None)),
+        }
     });
-    Ok(stream_response(Arc::clone(&etcd), limit_stream(etcd, false, responses), response))
+    Ok(streamed_response(stream::iter(first.map(Ok)).chain(rest)))
+}
+
+fn streamed_response(chunks: impl Stream<Item = io::Result<Chunk>> + Send + 'static) -> Response {
+    let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
+    json_response(200, Chunk::default()).map(|_| body)
 }
 
 fn version() -> Response {
@@ -341,82 +220,111 @@ fn version() -> Response {
     json_response(200, Bytes::from(format!("{{{}}}", fields.join(","))))
 }
 
-/// Decodes the watch requests in a body, which contains a sequence of JSON objects.
-fn watch_requests(
-    json: Bytes,
+/// Reads the body of a call that has a single request, and converts it to protobuf.
+async fn only_request(
+    etcd: &Etcd,
+    head: &Parts,
+    reader: &mut BodyReader,
     kind: MessageDescriptor,
-    limits: RequestLimits,
-) -> Result<impl Stream<Item = Result<WatchRequest, Status>>, Status> {
-    let values = serde_json::Deserializer::from_reader(json.reader());
-    let mut requests = values.into_iter::<Value>().map(move |value| {
-        let json = value.map_err(|error| invalid(&error))?.to_string();
-        decode(from_json(json.as_bytes(), kind.clone(), limits)?)
-    });
-    // Decode the first request now, so that an error in it becomes the HTTP status of the response.
-    let first = requests.next().transpose()?;
-    // Yield before each further request, so that a body with many requests does not delay other
-    // calls.
-    let rest = stream::iter(requests).then(async |request| {
-        yield_now().await;
-        request
-    });
-    Ok(stream::iter(first.map(Ok)).chain(rest))
+) -> Result<Bytes, Status> {
+    // The HTTP server has already rejected a malformed length.
+    let length = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    let json = reader.whole_json(length).await?;
+    etcd.throttle(BYTE_WORK * json.len()).await;
+    convert_request(etcd, &json, kind)
 }
 
-/// Builds a streaming response with one JSON object per message. Each object is sent as its own
-/// HTTP chunk, because some clients parse every chunk as one object. Only a watch response that
-/// comes in pieces takes several chunks.
-fn stream_response(
-    etcd: Arc<Etcd>,
-    responses: impl Stream<Item = Responses> + Send + 'static,
+fn convert_request(etcd: &Etcd, json: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
+    let limits = etcd.options.limits;
+    let _values = etcd.charge(VALUE_BYTES * limits.check_json(json)?)?;
+    from_json(json, kind, limits)
+}
+
+/// Returns the decoded requests of a client stream. The stream finishes after its first error.
+fn requests<M: prost::Message + Default>(
+    etcd: &Arc<Etcd>,
+    reader: BodyReader,
     kind: MessageDescriptor,
-) -> Response {
-    let messages = responses.map_ok(|all| stream::iter(all).map(Ok)).try_flatten();
-    let lines = stream::unfold(Some((messages.boxed(), etcd, kind)), async |state| {
-        let (mut messages, etcd, kind) = state?;
-        let line = match messages.next().await? {
-            Ok(mut message) => {
-                // The events of a very large revision may be rejected for lack of memory, like a
-                // read.
-                message.kind =
-                    if message.len() > STREAMED_BYTES_MAX { Kind::Read } else { Kind::Stream };
-                convert(&etcd, message, kind.clone(), AROUND_LINE).await
+) -> impl Stream<Item = Result<M, Status>> + use<M> {
+    stream::try_unfold((Arc::clone(etcd), reader, kind), async |(etcd, mut reader, kind)| {
+        let Some(json) = reader.next_json().await? else { return Ok(None) };
+        etcd.caller.work.throttle(REQUEST_WORK + BYTE_WORK * json.len()).await;
+        let request = decode(convert_request(&etcd, &json, kind.clone())?)?;
+        Ok(Some((request, (etcd, reader, kind))))
+    })
+}
+
+/// Wraps JSON as a chunk. Its memory is charged without a check, because the response that it
+/// comes from has already been admitted.
+fn charged(etcd: &Etcd, json: Vec<u8>) -> Chunk {
+    let mut charge = etcd.caller.account.empty_charge();
+    charge.set(CHUNK_OVERHEAD_BYTES + json.capacity());
+    let mut chunk = Chunk::from(Bytes::from(json));
+    chunk.charge = Some(charge);
+    chunk
+}
+
+impl Chunks {
+    /// Returns about [`CHUNK_BYTES`] of JSON, or the rest of the response.
+    async fn next(&mut self) -> io::Result<Chunk> {
+        let mut json = Vec::new();
+        while json.len() < CHUNK_BYTES && !self.transcoder.is_finished() {
+            if !self.transcoder.step(&mut json).map_err(|status| io::Error::other(status.text))? {
+                let mut chunk = self.input.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
+                self.input_charge = chunk.charge.take();
+                self.transcoder.push(chunk);
             }
-            Err(status) => Err(status),
-        };
-        let continues = line.is_ok();
-        let line = line.unwrap_or_else(|status| {
-            if let Some(reason) = status.reason() {
-                etcd.refusals.log("the rest of a stream", reason);
-            }
-            Bytes::from(stream_error(&status) + "\n").into()
+        }
+        let work = BYTE_WORK * json.len();
+        let chunk = charged(&self.etcd, json);
+        self.etcd.throttle(work).await;
+        Ok(chunk)
+    }
+}
+
+impl Lines {
+    /// Converts the next message. Each line becomes one HTTP chunk, because some clients parse every
+    /// chunk as one object. Only a watch response that comes in pieces takes several chunks.
+    async fn next(&mut self) -> Option<Result<Chunk, Status>> {
+        match self.messages.next().await? {
+            Ok(message) => Some(self.convert(message).await),
+            Err(status) => Some(Err(status)),
+        }
+    }
+
+    async fn convert(&mut self, mut message: Message) -> Result<Chunk, Status> {
+        let mut converting = self.etcd.caller.account.empty_charge();
+        converting.set(COPIES * message.len());
+        let mut json = Vec::new();
+        let mut transcoder = self.unfinished.take().unwrap_or_else(|| {
+            json.extend(b"{\"result\":");
+            let later_len = message.piece.map_or(0, |piece| piece.later_len);
+            Transcoder::new(self.kind.clone(), message.len() + later_len)
         });
-        Some((io::Result::Ok(Frame::data(line)), continues.then_some((messages, etcd, kind))))
-    });
-    json_response(200, Chunk::default()).map(|_| StreamBody::new(lines).boxed_unsync())
-}
+        while message.len() > 0 {
+            let before = json.len();
+            transcoder.push(message.next_chunk());
+            while transcoder.step(&mut json)? {}
+            self.etcd.throttle(BYTE_WORK * (json.len() - before)).await;
+        }
+        if transcoder.is_finished() {
+            json.extend(b"}\n");
+        } else {
+            self.unfinished = Some(transcoder);
+        }
+        json.shrink_to_fit();
+        Ok(charged(&self.etcd, json))
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::messages::{Event, ResponseHeader, WatchResponse};
-
-    #[test]
-    fn the_pieces_of_a_watch_response_form_one_line() {
-        let line = |has_header: bool, count| {
-            let response = WatchResponse {
-                header: has_header.then(ResponseHeader::default),
-                watch_id: has_header.into(),
-                events: vec![Event { r#type: 1, ..Event::default() }; count],
-                ..Default::default()
-            };
-            let (_, kind) = types_of(Method::Watch).expect("a method");
-            to_json(response.encode_to_vec().into(), kind, AROUND_LINE).expect("JSON")
-        };
-        let piece = |is_first, count, later_len| {
-            trim_to_piece(&line(is_first, count), Piece { is_first, later_len })
-        };
-        let pieces = [piece(true, 2, 20), piece(false, 1, 10), piece(false, 3, 0)];
-        assert_eq!(pieces.concat(), line(true, 6));
+    /// Returns the line for an error that ends the stream. Within a line, an error can be reported
+    /// only by aborting the response.
+    fn error_line(&self, status: &Status) -> io::Result<Chunk> {
+        if let Some(reason) = status.reason() {
+            self.etcd.refusals.log("the rest of a stream", reason);
+        }
+        if self.unfinished.is_some() {
+            return Err(io::Error::other(status.text.clone()));
+        }
+        Ok(Bytes::from(stream_error(status) + "\n").into())
     }
 }

@@ -9,6 +9,8 @@ mod grpc;
 mod json;
 mod request_body;
 mod streams;
+mod transcoder;
+pub(crate) mod websocket;
 
 use std::io;
 use std::net::IpAddr;
@@ -147,7 +149,7 @@ impl Api {
     /// server treats each connection as a separate client for fair queuing.
     #[must_use]
     pub fn new(etcd: &Etcd, account: Arc<Account>, peer: IpAddr) -> Self {
-        let last = LastCall { etcd: Arc::new(etcd.for_connection(account)), client: None };
+        let last = LastCall { etcd: Arc::new(etcd.for_connection(account, peer)), client: None };
         Self { peer, certificate: OnceLock::new(), last: last.into() }
     }
 
@@ -272,8 +274,11 @@ impl Api {
                 Box::pin(json::answer(Arc::clone(&etcd), call.method, head, body, recording)).await
             }
         };
-        answered.unwrap_or_else(|status| {
+        answered.unwrap_or_else(|mut status| {
             recording.set_error(&status);
+            // etcd's Go client gives up a watch if the login for its new stream fails.
+            status.is_for_another_member |=
+                call.method == Some(Method::Authenticate) && status.is_stopped();
             // Keep etcd's Go client from retrying a non-idempotent write whose outcome is unknown.
             let is_repeated = call.method.is_some_and(Method::is_repeated_by_go_client)
                 && head.headers.contains_key(GO_CLIENT);

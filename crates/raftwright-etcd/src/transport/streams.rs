@@ -1,18 +1,22 @@
-//! The server-streaming calls `Snapshot` and `Observe`, shared by gRPC and the JSON gateway. Each
-//! handler runs in its own task and sends its responses through a bounded channel.
+//! The streaming calls `LeaseKeepAlive`, `Snapshot` and `Observe`, shared by gRPC and the JSON
+//! gateway. The last two run in their own tasks, and send their responses through a bounded channel.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt, stream};
 use tokio::sync::mpsc;
 
+use crate::caller::RENEWALS_MAX;
 use crate::message::Message;
-use crate::messages::SnapshotRequest;
+use crate::messages::{LeaseKeepAliveRequest, SnapshotRequest};
 use crate::services::election::ElectionService;
+use crate::services::lease::LeaseService;
+use crate::services::lease::renewals::REQUEST_IDS_MAX;
 use crate::services::maintenance::MaintenanceService;
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
+use crate::top::Traffic;
 
 /// How many responses a handler may queue before it has to wait for the client to read.
 const RESPONSES_AHEAD: usize = 1;
@@ -20,9 +24,44 @@ const RESPONSES_AHEAD: usize = 1;
 /// The extra memory charged for a streaming call, in addition to the charge for every call.
 pub(super) const STREAM_BYTES: usize = 8 * 1024;
 
+/// The memory charged for a batch of lease renewals: a fixed part, and a part per lease.
+const RENEWAL_BYTES: usize = 1024;
+const LEASE_BYTES: usize = 128;
+
 /// A group of responses that are ready to be sent together, or the error that terminates the
 /// stream.
 pub(super) type Responses = Result<Vec<Message>, Status>;
+
+pub(super) fn keep_leases_alive(
+    etcd: Arc<Etcd>,
+    requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
+) -> impl Stream<Item = Responses> {
+    // A client with many leases sends its renewals in a burst, so handle them in batches.
+    let groups = requests.ready_chunks(REQUEST_IDS_MAX);
+    let renew = move |requests: Vec<Result<_, Status>>| {
+        let etcd = Arc::clone(&etcd);
+        async move {
+            let _charge =
+                etcd.caller.renewal_account.charge(RENEWAL_BYTES + requests.len() * LEASE_BYTES)?;
+            let requests = requests.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let responses = LeaseService { etcd: &etcd }.renew_leases(&requests).await?;
+            let traffic = Traffic {
+                requests: requests.len(),
+                received_bytes: encoded_bytes(&requests),
+                sent_bytes: encoded_bytes(&responses),
+            };
+            etcd.record_messages("LeaseKeepAlive", b"", traffic);
+            Ok(responses.iter().map(encode).collect())
+        }
+    };
+    // Run batches concurrently, because a lease could expire while its renewal waits for the
+    // responses to earlier ones.
+    groups.map(renew).buffered(RENEWALS_MAX)
+}
+
+fn encoded_bytes(messages: &[impl prost::Message]) -> usize {
+    messages.iter().map(prost::Message::encoded_len).sum()
+}
 
 pub(super) fn snapshot(
     etcd: Arc<Etcd>,

@@ -21,17 +21,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Request, header};
+use axum::http::{HeaderValue, Request, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use raftwright::budget::ConnectionPermit;
-use raftwright_etcd::{Api, Etcd, Phase};
+use raftwright_etcd::{Api, Etcd, Phase, is_websocket};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::{Mutex, SetOnce};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use self::stream::Stream;
@@ -68,6 +70,7 @@ pub(crate) struct Connection {
     /// Set when no further request on this connection can succeed. The connection should then be
     /// closed to free its permit.
     is_unwanted: AtomicBool,
+    has_sent_goaway: SetOnce<()>,
 }
 
 /// Serves a connection until it is closed. `etcd` is the service handle for the current thread.
@@ -113,7 +116,15 @@ pub(crate) async fn serve(
         let _authenticated = permit.authenticate();
     }
     let api = etcd.map(|etcd| Api::new(etcd, Arc::clone(permit.account()), peer));
-    let connection = Connection { endpoint, permit, peer, proof, api, is_unwanted: false.into() };
+    let connection = Connection {
+        endpoint,
+        permit,
+        peer,
+        proof,
+        api,
+        is_unwanted: false.into(),
+        has_sent_goaway: SetOnce::new(),
+    };
 
     // A removed server still serves new HTTP/1.1 connections, so that operators can inspect it.
     let closing = match etcd.map(Etcd::phase) {
@@ -218,13 +229,25 @@ async fn open(
 }
 
 async fn serve_http1(
-    stream: impl Stream,
+    stream: impl Stream + 'static,
     connection: &Connection,
     closing: impl Future<Output = ()>,
 ) {
+    let Connection { endpoint, api, .. } = connection;
+    let websocket = Mutex::new(None);
     let answer = async |request: Request<Incoming>| {
-        let (head, body) = request.into_parts();
-        let mut response = connection.endpoint.answer(connection, head, Body::new(body)).await;
+        let (mut head, body) = request.into_parts();
+        if api.is_some()
+            && is_websocket(&head)
+            && let Some(upgrade) = head.extensions.remove::<OnUpgrade>()
+        {
+            let response = endpoint.answer_handshake(connection, &head);
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                *websocket.lock().await = Some((upgrade, head));
+            }
+            return Ok(response);
+        }
+        let mut response = endpoint.answer(connection, head, Body::new(body)).await;
         if connection.is_unwanted() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -234,14 +257,31 @@ async fn serve_http1(
     // Vectored writes make hyper queue chunks instead of copying them, so each chunk keeps its
     // memory charge until it has been written.
     builder.max_buf_size(HEADER_BYTES_MAX).writev(true);
-    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(&answer)));
+    let served = builder.serve_connection(TokioIo::new(stream), service_fn(&answer));
+    let mut served = Box::pin(served.with_upgrades());
+    let mut closing = pin!(closing);
     tokio::select! {
-        _ = &mut served => return,
+        _ = &mut served => {}
         () = connection.permit.displaced() => return,
-        () = closing => served.as_mut().graceful_shutdown(),
+        () = &mut closing => {
+            served.as_mut().graceful_shutdown();
+            // The connection is closed whether or not the last response was delivered.
+            let _ended = timeout(http2::CLOSE_TIMEOUT, served).await;
+            return;
+        }
     }
-    // The connection is closed whether or not the last response was delivered.
-    let _ended = timeout(http2::CLOSE_TIMEOUT, served).await;
+    drop(served);
+
+    let (Some((upgrade, head)), Some(api)) = (websocket.lock().await.take(), api) else { return };
+    // The upgrade fails if the client has disconnected.
+    let Ok(stream) = upgrade.await else { return };
+    let answer = |head, body| endpoint.answer(connection, head, body);
+    tokio::select! {
+        () = Box::pin(api.serve_websocket(TokioIo::new(stream), head, answer)) => {}
+        () = connection.permit.displaced() => {}
+        // A stream ends by itself when the server stops, unless its client does not read.
+        () = async { closing.await; sleep(http2::CLOSE_TIMEOUT).await } => {}
+    }
 }
 
 impl Connection {

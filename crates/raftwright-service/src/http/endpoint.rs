@@ -11,14 +11,14 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{Version, header};
+use axum::http::{HeaderValue, Method, Version, header};
 use futures_util::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use raftwright::UserId;
 use raftwright_etcd::{
-    Api, Call, Chunk, Client, Code, Etcd, Protocol, RefusalLog, Response, Status, error_response,
-    refuse,
+    Api, Call, Chunk, Client, Code, Etcd, Protocol, RefusalLog, Response, Status, accept_websocket,
+    error_response, refuse,
 };
 use tower_service::Service;
 
@@ -40,6 +40,7 @@ pub(crate) struct Endpoint {
     /// The host name of the address if it is a loopback address. Used against DNS rebinding.
     own_host: Option<String>,
     filter: RequestFilter,
+    serves_grpc: bool,
     pub(crate) policy: AccessPolicy,
     pub(crate) tls: Option<Tls>,
     pub(crate) refusals: Arc<RefusalLog>,
@@ -59,6 +60,7 @@ impl Endpoint {
         let is_for_clients = address.content() == Content::Everything;
         Self {
             filter: if is_for_clients { app.filter.clone() } else { RequestFilter::default() },
+            serves_grpc: address.serves_grpc,
             own_host: address.own_host().map(Into::into),
             policy: address.policy.clone(),
             tls,
@@ -76,6 +78,10 @@ impl Endpoint {
         body: Body,
     ) -> Response {
         add_host(connection, &mut head);
+        // A browser sends its CORS preflight request without credentials.
+        if head.method == Method::OPTIONS && self.filter.allowed_origin(&head).is_some() {
+            return finish(connection, &head, Response::default());
+        }
         let response = match self.admit(connection, &head).await {
             Ok(Admitted::Call(api, call)) => {
                 let response = api.answer(call, &head, body).await;
@@ -91,6 +97,41 @@ impl Endpoint {
             Err(status) => Box::pin(self.refuse(connection, &head, body, status)).await,
         };
         finish(connection, &head, response)
+    }
+
+    /// Checks the handshake of a WebSocket, and returns its response. As in etcd, the user is checked
+    /// only afterward, when [`Self::answer`] gets the request that the WebSocket carries.
+    pub(crate) fn answer_handshake(&self, connection: &Connection, head: &Parts) -> Response {
+        let accept = || {
+            self.check_source(connection, head, Protocol::Json)?;
+            self.policy.client(&connection.proof)?;
+            accept_websocket(head)
+        };
+        match accept() {
+            Ok(response) => response,
+            Err(status) => Self::refuse_at_once(connection, head, status),
+        }
+    }
+
+    /// Rejects a request because of its host or origin, or because the operator has disabled it.
+    fn check_source(
+        &self,
+        connection: &Connection,
+        head: &Parts,
+        protocol: Protocol,
+    ) -> Result<(), Status> {
+        if protocol == Protocol::Grpc && !self.serves_grpc {
+            let text = "this URL does not serve gRPC; connect to one of --listen-client-urls";
+            return Err(Status::refusal(Code::Unimplemented, text));
+        }
+        // Check the host only for requests that may come from a browser, because a reverse proxy
+        // can send any host. Browsers send `Origin` with every API call, and health checks expose
+        // no data.
+        let is_page = protocol == Protocol::Other && !is_health_path(head.uri.path());
+        if is_page || head.headers.contains_key(header::ORIGIN) {
+            check_host(self.own_host.as_deref(), &head.headers)?;
+        }
+        self.filter.check(head, protocol, connection.proof.tls.is_some())
     }
 
     /// Rejects a request immediately, without checking its user or reading its body.
@@ -115,14 +156,7 @@ impl Endpoint {
         let protocol = Protocol::of(head);
         let etcd = self.etcd.as_deref();
         let is_health = protocol == Protocol::Other && is_health_path(head.uri.path());
-
-        // Check the host only for requests that may come from a browser, because a reverse proxy
-        // can send any host. Browsers send `Origin` with every API call, and health checks expose
-        // no data.
-        if protocol == Protocol::Other && !is_health || head.headers.contains_key(header::ORIGIN) {
-            check_host(self.own_host.as_deref(), &head.headers)?;
-        }
-        self.filter.check(head, protocol, connection.proof.tls.is_some())?;
+        self.check_source(connection, head, protocol)?;
         let client = self.policy.identify(&connection.proof, etcd).await?;
 
         match (&connection.api, protocol) {
@@ -134,7 +168,7 @@ impl Endpoint {
                     connection.close_soon();
                     return Err(Status::refusal(
                         Code::Unavailable,
-                        format_args!("not applied: {limit}"),
+                        format_args!("not applied: {limit} (--client-memory)"),
                     ));
                 }
                 Ok(Admitted::Call(api, call))
@@ -238,7 +272,17 @@ fn finish(connection: &Connection, head: &Parts, mut response: Response) -> Resp
     }
     // Browsers cannot make gRPC calls.
     if Protocol::of(head) != Protocol::Grpc {
-        add_security_headers(response.headers_mut());
+        let headers = response.headers_mut();
+        add_security_headers(headers);
+        if let Some(origin) = connection.endpoint.filter.allowed_origin(head) {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+            for (name, value) in [
+                (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS"),
+                (header::ACCESS_CONTROL_ALLOW_HEADERS, "accept, content-type, authorization"),
+            ] {
+                headers.insert(name, HeaderValue::from_static(value));
+            }
+        }
     }
     response
 }

@@ -46,6 +46,8 @@ pub struct ListenUrl {
     pub address: HttpAddress,
     /// Whether the scheme is `https` or `unixs`.
     pub needs_tls: bool,
+    /// `false` for a URL in `--listen-client-http-urls`.
+    pub serves_grpc: bool,
 }
 
 /// An HTTP address with its access policy and, once it has been [opened](Self::open), its listening
@@ -58,6 +60,7 @@ pub struct HttpListeners {
     address: HttpAddress,
     content: Content,
     pub(crate) policy: AccessPolicy,
+    pub(crate) serves_grpc: bool,
     tcp: Vec<TcpListener>,
     unix: Option<UnixListener>,
 }
@@ -187,7 +190,7 @@ fn bind_socket(address: SocketAddr) -> io::Result<TcpListener> {
 
 impl HttpListeners {
     const fn without_sockets(address: HttpAddress, content: Content, policy: AccessPolicy) -> Self {
-        Self { address, content, policy, tcp: Vec::new(), unix: None }
+        Self { address, content, policy, serves_grpc: true, tcp: Vec::new(), unix: None }
     }
 
     /// Chooses the access policy for `address` without opening its sockets. Call [`Self::open`] to
@@ -200,11 +203,9 @@ impl HttpListeners {
     /// Like [`Self::closed`], but with etcd's access rules: local users get no special treatment,
     /// and the umask determines who can use a Unix socket.
     pub fn closed_at_url(url: &ListenUrl, content: Content) -> Self {
-        Self::without_sockets(
-            url.address.clone(),
-            content,
-            AccessPolicy::Scheme { needs_tls: url.needs_tls },
-        )
+        let policy = AccessPolicy::Scheme { needs_tls: url.needs_tls };
+        let closed = Self::without_sockets(url.address.clone(), content, policy);
+        Self { serves_grpc: url.serves_grpc, ..closed }
     }
 
     /// Binds the address and returns a copy of `self` that has the listening sockets.

@@ -129,7 +129,7 @@ fn is_at_source(address: &HttpAddress, config: &Config) -> bool {
 /// Returns the client URL to publish in etcd's member list, or `None` if the server has no valid
 /// client address.
 pub(crate) fn client_url(config: &Config) -> Option<String> {
-    let urls = config.client_urls.iter();
+    let urls = config.client_urls.iter().filter(|url| url.serves_grpc);
     let at_urls = urls.map(|url| HttpListeners::closed_at_url(url, Content::Everything));
     // Prefer an address that other machines can reach, then loopback, then a Unix socket. An invalid
     // address is reported when the listeners are opened.
