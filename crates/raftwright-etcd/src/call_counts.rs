@@ -44,11 +44,17 @@ pub(crate) struct CallCounters {
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     failed_writes: AtomicU64,
+    ranges: AtomicU64,
+    events: AtomicU64,
+    passed_health_checks: AtomicU64,
+    failed_health_checks: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct MethodCounters {
     started: AtomicU64,
+    received: AtomicU64,
+    sent: AtomicU64,
     handled: [AtomicU64; CODES.len()],
     durations: Durations<AtomicU64>,
 }
@@ -102,12 +108,26 @@ impl CallCounters {
         CountedWrite(Some(&self.failed_writes))
     }
 
-    pub(crate) fn count_received(&self, bytes: usize) {
+    pub(crate) fn count_received(&self, method: Method, bytes: usize) {
+        add(&self.methods[method as usize].received, 1);
         add(&self.received_bytes, bytes);
     }
 
-    pub(crate) fn count_sent(&self, bytes: usize) {
+    pub(crate) fn count_sent(&self, method: Method, bytes: usize) {
+        add(&self.methods[method as usize].sent, 1);
         add(&self.sent_bytes, bytes);
+    }
+
+    pub(crate) fn count_range(&self) {
+        add(&self.ranges, 1);
+    }
+
+    pub(crate) fn count_events(&self, count: usize) {
+        add(&self.events, count);
+    }
+
+    pub(crate) fn count_health_check(&self, has_passed: bool) {
+        add(if has_passed { &self.passed_health_checks } else { &self.failed_health_checks }, 1);
     }
 }
 
@@ -160,9 +180,10 @@ impl CallCounts {
 
     /// Renders the sums over all threads in the Prometheus text format.
     ///
-    /// The series for a gRPC method appear only after the method has been called once.
+    /// Except for the methods that etcd's dashboard shows, the series for a gRPC method appear only
+    /// after the method has been called once. `has_durations` adds the histogram of call durations.
     #[must_use]
-    pub fn render(&self) -> String {
+    pub fn render(&self, has_durations: bool) -> String {
         let threads = locked(&self.0).clone();
         let mut page = metrics_page();
 
@@ -173,26 +194,42 @@ impl CallCounts {
         page.counter(name, "Bytes received in gRPC requests.", total(|it| &it.received_bytes));
         let name = "etcd_network_client_grpc_sent_bytes_total";
         page.counter(name, "Bytes sent in gRPC responses.", total(|it| &it.sent_bytes));
+        page.counter("etcd_mvcc_range_total", "Range reads served.", total(|it| &it.ranges));
+        let name = "etcd_debugging_mvcc_events_total";
+        page.counter(name, "Events sent to watchers.", total(|it| &it.events));
+        let help = "Requests for /health that passed.";
+        page.counter("etcd_server_health_success", help, total(|it| &it.passed_health_checks));
+        let help = "Requests for /health that failed.";
+        page.counter("etcd_server_health_failures", help, total(|it| &it.failed_health_checks));
 
         let mut started = Vec::new();
         let mut handled = Vec::new();
+        let mut received = Vec::new();
+        let mut sent = Vec::new();
         let mut durations = Vec::new();
         for (method, call) in Method::ALL.iter().enumerate() {
             let all = || threads.iter().map(|thread| &thread.methods[method]);
             // Read the handled counts before the started count, so that a concurrent call cannot
             // make the metrics show more handled calls than started ones.
             let ended = |(code, name): (usize, _)| (name, sum(all().map(|one| &one.handled[code])));
-            let mut ends: BTreeMap<_, _> = CODES.into_iter().enumerate().map(ended).collect();
+            let ends: BTreeMap<_, _> = CODES.into_iter().enumerate().map(ended).collect();
             let times = Durations::sum(all().map(|one| &one.durations));
             let starts = sum(all().map(|one| &one.started));
-            if starts > 0 {
+            if starts > 0 || matches!(call, Method::Range | Method::Watch | Method::LeaseKeepAlive)
+            {
                 let labels = labels_of(*call);
-                ends.retain(|name, count| *count > 0 || *name == CODES[0]);
+                // Include the codes that have not occurred, because `rate` needs a sample from
+                // before the first failure.
                 for (name, count) in ends {
                     handled.push((format!("grpc_code=\"{name}\",{labels}"), count));
                 }
                 started.push((labels.clone(), starts));
-                durations.push((labels, times));
+                received.push((labels.clone(), sum(all().map(|one| &one.received))));
+                sent.push((labels.clone(), sum(all().map(|one| &one.sent))));
+                // etcd's alert on slow requests is critical, and exempts only `Defragment`.
+                if !call.is_slow_by_design() {
+                    durations.push((labels, times));
+                }
             }
         }
 
@@ -200,7 +237,12 @@ impl CallCounts {
         let handled = handled.into_iter();
         page.counters("grpc_server_started_total", "gRPC calls started.", started);
         page.counters("grpc_server_handled_total", "gRPC calls completed.", handled);
-        page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
+        let help = "gRPC messages received.";
+        page.counters("grpc_server_msg_received_total", help, received.into_iter());
+        page.counters("grpc_server_msg_sent_total", "gRPC messages sent.", sent.into_iter());
+        if has_durations {
+            page.histograms("grpc_server_handling_seconds", "How long gRPC calls took.", durations);
+        }
         page.into()
     }
 }

@@ -212,6 +212,28 @@ impl Method {
         matches!(self, Self::Lock | Self::Campaign | Self::Send)
     }
 
+    /// Returns `true` if calls of this method can be slow in a healthy cluster, because they wait
+    /// for other clients or members, hash a password, or process the whole store.
+    pub(crate) const fn is_slow_by_design(self) -> bool {
+        self.waits()
+            || matches!(
+                self,
+                Self::Authenticate
+                    | Self::UserAdd
+                    | Self::UserChangePassword
+                    | Self::Compact
+                    | Self::Defragment
+                    | Self::Hash
+                    | Self::HashKV
+                    | Self::MoveLeader
+                    | Self::MemberAdd
+                    | Self::MemberRemove
+                    | Self::MemberUpdate
+                    | Self::MemberPromote
+                    | Self::MemberStatus
+            )
+    }
+
     /// Returns `true` for a read-only method outside the KV service whose response may be large.
     pub(crate) const fn is_long_read(self) -> bool {
         matches!(

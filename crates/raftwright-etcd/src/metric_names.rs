@@ -21,13 +21,15 @@ const ETCD_NAMES: [(&str, &str); 12] = [
     ("peer_received_bytes_total", "etcd_network_peer_received_bytes_total"),
 ];
 
+const ETCD_PREFIXES: [&str; 4] = ["etcd_", "grpc_", "process_", "os_"];
+
 /// Returns an empty metrics page that applies the server's naming rules. A metric gets the prefix
-/// `raft_` unless it has an etcd or gRPC name.
+/// `raft_` unless it has a name that etcd exports.
 #[must_use]
 pub fn metrics_page() -> MetricsPage {
     MetricsPage::with_names(|name| match ETCD_NAMES.iter().find(|(own, _)| *own == name) {
         Some((_, of_etcd)) => (*of_etcd).into(),
-        None if name.starts_with("etcd_") || name.starts_with("grpc_") => name.into(),
+        None if ETCD_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) => name.into(),
         None => format!("raft_{name}"),
     })
 }

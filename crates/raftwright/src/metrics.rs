@@ -391,6 +391,14 @@ impl MetricsPage {
         self.write_sample("", value);
     }
 
+    /// Writes a gauge with one sample per label set. A label set has the form `a="1",b="2"`.
+    pub fn gauges(&mut self, name: &str, help: &str, all: impl IntoIterator<Item = (String, u64)>) {
+        self.write_header(name, "gauge", help);
+        for (labels, value) in all {
+            self.write_sample(&format!("{{{labels}}}"), value);
+        }
+    }
+
     /// Writes a counter. `help` must be one line.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_header(name, "counter", help);

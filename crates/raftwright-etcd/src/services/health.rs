@@ -337,6 +337,12 @@ impl Etcd {
     /// # Errors
     /// Returns the reason in etcd's format, such as `ALARM NOSPACE` or `RAFT NO LEADER`.
     pub async fn health(&self, query: &str) -> Result<(), String> {
+        let result = self.check_health(query).await;
+        self.counters.count_health_check(result.is_ok());
+        result
+    }
+
+    async fn check_health(&self, query: &str) -> Result<(), String> {
         let has = |wanted: &str| query.split('&').any(|parameter| parameter == wanted);
         let unreadable = |why: &str| format!("RANGE ERROR:{why}");
         let status = self.own_status().await.map_err(|why| unreadable(&why))?;

@@ -2,16 +2,20 @@
 //! etcd's API and the process.
 
 use raftwright::budget::Budget;
-use raftwright_etcd::{Counts, StandbyLag, metrics_page};
+use raftwright::metrics::MetricsPage;
+use raftwright_etcd::{Counts, ETCD_VERSION, StandbyLag, metrics_page};
 use raftwright_protocol::NodeStatus;
+use raftwright_protocol::report::host::Resource;
 use raftwright_store::StoreStatus;
 
 /// Renders the metrics of a node. The size and quota of the key-value store use etcd's metric
-/// names.
-pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String {
+/// names. `started_ms` is when the server started, in milliseconds since the Unix epoch.
+pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget, started_ms: u64) -> String {
     let map = StoreStatus::decode(&status.stats.usage).map(|store| store.map);
     status.stats.usage.retain(|row| Some(row) != map.as_ref());
     let mut page = metrics_page().with_node(&status, budget);
+    add_member_metrics(&status, &mut page);
+    add_process_metrics(&status, started_ms, &mut page);
     if let Some(map) = map {
         page.gauge(
             "etcd_mvcc_db_total_size_in_bytes",
@@ -32,9 +36,89 @@ pub(crate) fn render_metrics(mut status: NodeStatus, budget: &Budget) -> String 
     page.into()
 }
 
+/// Adds etcd's metrics about this member's identity, its peers and its log.
+fn add_member_metrics(status: &NodeStatus, page: &mut MetricsPage) {
+    let label = |name: &str, value: &str| [(format!("{name}=\"{value}\""), 1)];
+    let help = "Always 1; the label gives the version of etcd's API.";
+    page.gauges("etcd_server_version", help, label("server_version", ETCD_VERSION));
+    let (minor_version, _) = ETCD_VERSION.rsplit_once('.').unwrap_or_default();
+    page.gauges("etcd_cluster_version", help, label("cluster_version", minor_version));
+
+    let own = status.id.map_or(0, |id| id.0);
+    let help = "Always 1; the label gives this member's ID in hexadecimal.";
+    page.gauges("etcd_server_id", help, label("server_id", &format!("{own:x}")));
+    let is_voter = status.members.iter().any(|member| member.id == status.id && member.voter);
+    let help = "Whether this server has no vote: 1 or 0.";
+    page.gauge("etcd_server_is_learner", help, u8::from(!is_voter));
+
+    let link = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
+    let known = status.members.iter().filter_map(|member| Some((link(member.id?.0), 1)));
+    page.gauges("etcd_network_known_peers", "1 for each member, including this one.", known);
+    let active = status.signals.contacts.iter().map(|it| (link(it.id.0), it.connected.into()));
+    page.gauges("etcd_network_active_peers", "Whether a peer is connected: 1 or 0.", active);
+
+    let written = status.stats.counters.log_bytes;
+    page.counter("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", written);
+}
+
+/// Adds the standard Prometheus metrics about the process.
+fn add_process_metrics(status: &NodeStatus, started_ms: u64, page: &mut MetricsPage) {
+    let stats = &status.stats;
+    let seconds = stats.processor_us as f64 / 1e6;
+    page.counter("process_cpu_seconds_total", "CPU time in seconds.", seconds);
+    let help = "When the server started, in seconds since the Unix epoch.";
+    page.gauge("process_start_time_seconds", help, started_ms / 1000);
+    if let Some(memory) = memory_stats::memory_stats() {
+        let help = "Resident memory in bytes.";
+        page.gauge("process_resident_memory_bytes", help, memory.physical_mem);
+        page.gauge("process_virtual_memory_bytes", "Virtual memory in bytes.", memory.virtual_mem);
+    }
+    if let Some(Resource { used, max }) = stats.host.descriptors {
+        for (used_name, max_name) in
+            [("process_open_fds", "process_max_fds"), ("os_fd_used", "os_fd_limit")]
+        {
+            page.gauge(used_name, "Open file descriptors.", used);
+            page.gauge(max_name, "Limit on open file descriptors.", max);
+        }
+    }
+}
+
+/// Adds etcd's metrics about keys, watchers and leases.
+fn add_store_metrics(counts: &Counts, page: &mut MetricsPage) {
+    for (name, help, value) in [
+        ("mvcc_keys_total", "Keys in the key-value store.", counts.keys),
+        ("mvcc_current_revision", "The newest revision.", counts.revision),
+        ("mvcc_compact_revision", "The revision of the last compaction.", counts.compacted),
+        ("mvcc_total_put_size_in_bytes", "Bytes that were put.", counts.activity.put_bytes),
+        ("mvcc_watcher_total", "Watchers on this server.", counts.watchers as u64),
+        ("mvcc_slow_watcher_total", "Watchers that are far behind.", counts.slow_watchers as u64),
+        ("mvcc_watch_stream_total", "Watch streams on this server.", counts.watch_streams as u64),
+        ("auth_revision", "The revision of the users and roles.", counts.auth_revision),
+    ] {
+        page.gauge(&format!("etcd_debugging_{name}"), help, value);
+    }
+    let applied = counts.activity;
+    for (name, help, value) in [
+        ("etcd_mvcc_put_total", "Puts applied.", applied.puts),
+        ("etcd_mvcc_delete_total", "Deletes applied.", applied.deletes),
+        ("etcd_mvcc_txn_total", "Writing requests applied.", applied.transactions),
+        ("etcd_debugging_lease_granted_total", "Leases granted.", applied.leases_granted),
+        ("etcd_debugging_lease_renewed_total", "Leases renewed.", applied.leases_renewed),
+        (
+            "etcd_debugging_lease_revoked_total",
+            "Leases revoked or expired.",
+            applied.leases_revoked,
+        ),
+        ("etcd_debugging_server_lease_expired_total", "Leases expired.", applied.leases_expired),
+    ] {
+        page.counter(name, help, value);
+    }
+}
+
 /// Renders the key, lease, watcher and standby metrics of a server with etcd's API.
 pub(crate) fn render_counts(counts: Counts) -> String {
     let mut page = metrics_page();
+    add_store_metrics(&counts, &mut page);
     page.gauge("keys", "Keys in the key-value store.", counts.keys);
     page.gauge("leases", "Active leases.", counts.leases);
     page.gauge("watchers", "Active etcd watchers on this server.", counts.watchers);
@@ -49,23 +133,12 @@ pub(crate) fn render_counts(counts: Counts) -> String {
     page.into()
 }
 
-/// Returns the resident memory of this process, in bytes.
-pub(crate) fn resident_memory() -> Option<u64> {
-    memory_stats::memory_stats().map(|stats| stats.physical_mem as u64)
-}
-
-/// Renders the metric for the process's resident memory. It has the standard Prometheus name
-/// without the `raft_` prefix, because `etcdctl check datascale` reads it.
-pub(crate) fn render_memory(bytes: u64) -> String {
-    let name = "process_resident_memory_bytes";
-    format!("# HELP {name} Resident memory in bytes.\n# TYPE {name} gauge\n{name} {bytes}\n")
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use raftwright_protocol::stats::Usage;
+    use raftwright_protocol::{KnownMember, NodeId};
 
     use super::*;
 
@@ -78,17 +151,14 @@ mod tests {
         status.stats.files = Some(Default::default());
         let backup = status.stats.backup.get_or_insert_default();
         (backup.lag_ms, backup.config) = (Some(1), Some(Default::default()));
+        status.stats.host.descriptors = Some(Resource { used: 1, max: 2 });
+        status.members.push(raftwright_protocol::fill!(KnownMember { id: Some(NodeId(1)) }));
+        status.signals.contacts.push(Default::default());
         let usage = |what: &str| Usage { what: what.into(), bytes: 7, bytes_max: 9, evicts: false };
         status.stats.usage = vec![usage("text log"), usage("map")];
-        let metrics = render_metrics(status, &Budget::new(1 << 20, 1024))
-            + &render_counts(Counts {
-                keys: 0,
-                leases: 0,
-                watchers: 0,
-                standby_lag: None,
-                has_standby_problem: false,
-            })
-            + &raftwright_etcd::CallCounts::default().render();
+        let metrics = render_metrics(status, &Budget::new(1 << 20, 1024), 0)
+            + &render_counts(Counts::default())
+            + &raftwright_etcd::CallCounts::default().render(true);
         let types: Vec<_> = metrics.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(BTreeSet::from_iter(&types).len(), types.len(), "a metric is defined twice");
         for (file, text, least) in [
@@ -109,11 +179,5 @@ mod tests {
                 assert!(metrics.lines().any(is), "{file} names {name}");
             }
         }
-    }
-
-    #[test]
-    fn the_memory_has_its_usual_name() {
-        assert!(resident_memory().expect("Linux reports it") > 1_000_000);
-        assert!(render_memory(7).ends_with(" gauge\nprocess_resident_memory_bytes 7\n"));
     }
 }

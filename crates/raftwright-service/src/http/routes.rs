@@ -45,6 +45,8 @@ pub(crate) struct App {
     pub(crate) refusals: Arc<RefusalLog>,
     budget: Arc<Budget>,
     other_routes: Router,
+    /// When the HTTP server started, in milliseconds since the Unix epoch.
+    started_ms: u64,
 }
 
 impl App {
@@ -60,6 +62,7 @@ impl App {
             filter: source.filter.clone(),
             budget,
             other_routes: source.routes.clone(),
+            started_ms: raftwright_etcd::date_ms(),
         })
     }
 }
@@ -106,11 +109,8 @@ async fn get_metrics(
         Ok(mut status) => {
             let (problem, counts) = tokio::join!(etcd.store_problem(), etcd.counts());
             status.stats.problems.extend(problem);
-            let mut page = metrics::render_metrics(status, &app.budget);
-            if let Some(bytes) = metrics::resident_memory() {
-                page += &metrics::render_memory(bytes);
-            }
-            page += &etcd.call_counts.render();
+            let mut page = metrics::render_metrics(status, &app.budget, app.started_ms);
+            page += &etcd.call_metrics();
             if let Some(counts) = counts {
                 page += &metrics::render_counts(counts);
             }
