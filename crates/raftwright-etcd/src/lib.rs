@@ -1,5 +1,5 @@
-//! Implements etcd's API on top of the built-in key-value store, as gRPC over HTTP/2 and as JSON
-//! over HTTP/1.1.
+//! Implements etcd's API on top of the built-in key-value store, as gRPC and as JSON over HTTP or
+//! WebSocket.
 //!
 //! Both protocols use the handlers of [`Etcd`], which read the state of the server's own [`Node`]
 //! and send commands to it. The JSON gateway converts requests to protobuf and responses back to
@@ -57,13 +57,13 @@ pub use password::{BCRYPT_COST, BCRYPT_COSTS, hash_password, is_hash_of};
 pub use refusal_log::RefusalLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
-pub use services::auth::new_token_key;
 pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd, StandbyLag};
 pub use status::{Code, Status};
 pub use store_problem::{STILL_FENCED, store_problem};
+pub use transport::websocket::{accept_websocket, is_websocket};
 pub use transport::{Api, Call, Protocol, Response, ResponseBody, error_response, refuse};
 
 /// Describes how to recognize an etcd member that connects to the peer port, and what to tell the

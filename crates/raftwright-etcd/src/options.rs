@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::password::BCRYPT_COST;
 use crate::services::auth::jwt::JwtKeys;
-use crate::services::auth::login::TOKEN_TTL;
+use crate::services::auth::tokens::TOKEN_TTL;
 use crate::services::request_limits::RequestLimits;
 use crate::services::watch::PROGRESS_INTERVAL;
 
@@ -29,6 +29,9 @@ pub struct ApiOptions {
     /// The number of members that a deployment tool has declared, or 0. `/readyz?rollout` fails until
     /// more than half as many voters exist.
     pub declared_members: usize,
+    /// Whether the metrics include the histogram `grpc_server_handling_seconds`. The default is
+    /// `true`.
+    pub exports_call_durations: bool,
 }
 
 impl Default for ApiOptions {
@@ -40,6 +43,7 @@ impl Default for ApiOptions {
             jwt: None,
             bcrypt_cost: BCRYPT_COST,
             declared_members: 0,
+            exports_call_durations: true,
         }
     }
 }

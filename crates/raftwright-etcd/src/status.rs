@@ -37,6 +37,7 @@ pub struct Status {
     pub(crate) reason: Option<Box<str>>,
     /// Whether the call may have been applied despite the error.
     pub(crate) is_outcome_unknown: bool,
+    pub(crate) is_for_another_member: bool,
 }
 
 /// The gRPC status codes that this server returns.
@@ -70,7 +71,7 @@ impl Status {
 
     /// Creates an error with exactly this text, for those etcd errors that have no prefix.
     pub(crate) const fn with_text(code: Code, text: String) -> Self {
-        Self { code, text, reason: None, is_outcome_unknown: false }
+        Self { code, text, reason: None, is_outcome_unknown: false, is_for_another_member: false }
     }
 
     /// Attaches the cause and the suggested fix.
@@ -91,6 +92,23 @@ impl Status {
         self.reason.as_deref()
     }
 
+    /// Returns `true` if the call had no effect, and failed only because this member is leaving.
+    #[must_use]
+    pub const fn is_for_another_member(&self) -> bool {
+        self.is_for_another_member
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.text == Self::stopped().text
+    }
+
+    /// Converts the error of the only write that a call makes.
+    pub(crate) fn of_write(error: ClientError) -> Self {
+        let is_for_another_member = error.outcome == Outcome::NotApplied
+            && matches!(error.reason, Some(Reason::ShuttingDown | Reason::Removed { .. }));
+        Self { is_for_another_member, ..error.into() }
+    }
+
     pub(crate) fn key_not_provided() -> Self {
         Self::new(Code::InvalidArgument, "key is not provided")
     }
@@ -106,7 +124,7 @@ impl Status {
 
     pub(crate) fn too_many_ops(what: impl Display) -> Self {
         Self::new(Code::InvalidArgument, TOO_MANY_OPS)
-            .because(format_args!("a transaction has {what}; split it"))
+            .because(format_args!("a transaction has {what}; split it, or raise --max-txn-ops"))
     }
 
     pub(crate) fn permission_denied(what: impl Display) -> Self {
@@ -218,7 +236,9 @@ impl From<OverBudget> for Status {
                 format_args!("not applied: {error}; log in first"),
             );
         }
-        Self::too_many_requests(format_args!("not applied: {error} (--client-memory)"))
+        let why = format!("not applied: {error}; raise --client-memory (RAFT_CLIENT_MEMORY)");
+        let or = if error.can_never_fit() { "" } else { ", or send fewer requests at once" };
+        Self::new(Code::ResourceExhausted, "too many requests").because(format_args!("{why}{or}"))
     }
 }
 
@@ -330,6 +350,15 @@ mod tests {
             assert_eq!(status.code, Code::Unavailable);
             assert_eq!(status.text, "etcdserver: request timed out");
             assert_eq!(status.without_retry().code, Code::Unknown);
+        }
+    }
+
+    #[test]
+    fn only_a_write_without_effect_is_passed_on_to_another_member() {
+        for (outcome, is_passed_on) in [(Outcome::NotApplied, true), (Outcome::Unknown, false)] {
+            let error = ClientError::new(outcome, Some(Reason::ShuttingDown), "it failed");
+            assert!(!Status::from(error.clone()).is_for_another_member(), "a read after a write");
+            assert_eq!(Status::of_write(error).is_for_another_member(), is_passed_on);
         }
     }
 

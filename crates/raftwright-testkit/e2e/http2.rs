@@ -1,6 +1,6 @@
 //! A gRPC client that writes raw HTTP/2 frames, so that tests can make it misbehave.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 
@@ -15,12 +15,18 @@ pub const PING: u8 = 6;
 pub const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 
-/// An HTTP/2 connection. It ignores the server's flow-control windows, and buffers all output until
-/// [`Self::flush`].
+/// An HTTP/2 connection. It buffers all output until [`Self::flush`], or until a message exceeds the
+/// flow-control window of its stream.
 pub struct Http2 {
     input: BufReader<TcpStream>,
     output: Vec<u8>,
     next_stream: u32,
+    /// The initial window of a stream, from the server's settings.
+    window: i64,
+    /// How much of that window each stream has used.
+    used: BTreeMap<u32, i64>,
+    /// The frames that arrived while a message waited for its window.
+    unread: VecDeque<Frame>,
 }
 
 #[derive(Debug)]
@@ -48,7 +54,14 @@ impl Http2 {
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("an open port");
         stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_nodelay(true)).expect("options");
         let output = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        let mut client = Self { input: BufReader::new(stream), output, next_stream: 1 };
+        let mut client = Self {
+            input: BufReader::new(stream),
+            output,
+            next_stream: 1,
+            window: 65_535,
+            used: BTreeMap::new(),
+            unread: VecDeque::new(),
+        };
         client.frame(SETTINGS, 0, 0, &[&[0, 4][..], &window.to_be_bytes()].concat());
         client.frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
         client
@@ -62,7 +75,8 @@ impl Http2 {
     /// Begins a call such as `KV/Put`, and returns its stream ID.
     pub fn begin(&mut self, call: &str) -> u32 {
         let mut headers = vec![0x83, 0x86];
-        let path = format!("/etcdserverpb.{call}");
+        let package = if call.starts_with("Lock/") { "v3lockpb" } else { "etcdserverpb" };
+        let path = format!("/{package}.{call}");
         for (name, value) in
             [(":path", &*path), (":authority", "a"), ("content-type", "application/grpc")]
         {
@@ -81,6 +95,15 @@ impl Http2 {
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let mut pieces = framed.chunks(16_384).peekable();
         while let Some(piece) = pieces.next() {
+            *self.used.entry(stream).or_default() += piece.len() as i64;
+            while self.used[&stream] > self.window {
+                let Some(frame) = self.receive() else { return };
+                let is_reset = (frame.kind, frame.stream) == (RST_STREAM, stream);
+                self.unread.push_back(frame);
+                if is_reset {
+                    return;
+                }
+            }
             self.frame(DATA, u8::from(is_last && pieces.peek().is_none()), stream, piece);
         }
     }
@@ -101,6 +124,11 @@ impl Http2 {
     /// Returns the next frame, or `None` if the connection is closed.
     pub fn read(&mut self) -> Option<Frame> {
         self.flush();
+        self.unread.pop_front().or_else(|| self.receive())
+    }
+
+    fn receive(&mut self) -> Option<Frame> {
+        self.flush();
         let mut head = [0; 9];
         if let Err(error) = self.input.read_exact(&mut head) {
             assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the server is silent");
@@ -109,10 +137,18 @@ impl Http2 {
         let [high, middle, low, kind, flags, stream @ ..] = head;
         let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
         self.input.read_exact(&mut payload).ok()?;
+        let stream = u32::from_be_bytes(stream);
+        let number =
+            |bytes: &[u8]| i64::from(u32::from_be_bytes(*bytes.as_array().expect("4 bytes")));
         if kind == SETTINGS && flags == 0 {
+            if let Some(setting) = payload.chunks(6).find(|setting| setting.starts_with(&[0, 4])) {
+                self.window = number(&setting[2..]);
+            }
             self.frame(SETTINGS, 1, 0, &[]);
+        } else if kind == WINDOW_UPDATE {
+            *self.used.entry(stream).or_default() -= number(&payload);
         }
-        Some(Frame { kind, flags, stream: u32::from_be_bytes(stream), payload })
+        Some(Frame { kind, flags, stream, payload })
     }
 
     /// Returns the next frame of this type, and discards the frames before it.

@@ -211,7 +211,7 @@ pub mod report {
 pub mod users {
     pub use raftwright_protocol::users::{
         Access, AdminCommand, AuditRecord, CERTIFICATE_PREFIX, Permission, Permissions, ROOT_ROLE,
-        Scope, User, UsersView,
+        Scope, Tokens, User, UsersView,
     };
     pub use raftwright_server::users::Users;
 }

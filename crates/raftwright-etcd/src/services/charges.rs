@@ -7,14 +7,18 @@
 //!
 //! Memory is reserved with [`Etcd::charge`], which fails if the connection would exceed its share
 //! of `--client-memory`. Dropping the returned [`Charge`] releases the reservation. Large reads use
-//! [`Etcd::reserve`] instead, which waits until the reads ahead of them have finished.
+//! [`Etcd::reserve`] instead, which waits until the reads ahead of them have finished. Large requests
+//! wait in [`Etcd::reserve_request`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftwright::budget::{Charge, OverBudget};
 use raftwright::frontend::Frontend;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use crate::caller::large_request_kib;
 use crate::message::{Kind, Message};
 use crate::services::long_responses::STALL_MAX;
 use crate::services::{Etcd, REQUEST_TIMEOUT};
@@ -45,6 +49,12 @@ const SPARE_SHARE: usize = 4;
 /// The part of the budget that one read may use to be faster, and also the part that large reads
 /// leave to a connection's small calls.
 const SMALL_SHARE: usize = 16;
+
+/// The memory and the permits of a request that has waited for its turn.
+pub(crate) struct Reservation {
+    pub(crate) charge: Charge,
+    _permits: [OwnedSemaphorePermit; 2],
+}
 
 impl Etcd {
     /// Waits until this connection may do `bytes` units of work.
@@ -99,6 +109,30 @@ impl Etcd {
             }
             sleep(ROOM_INTERVAL).await;
         }
+    }
+
+    /// Waits until the connection may receive a request that takes `bytes` of memory.
+    ///
+    /// Large requests have their own part of the budget, which they get in FIFO order. They therefore
+    /// make progress whatever else uses the budget, and cannot keep out small requests by stalling.
+    pub(crate) async fn reserve_request(&self, bytes: usize) -> Reservation {
+        let acquire = async |permits: &Arc<Semaphore>, kib_max: u32| {
+            let kib = bytes.div_ceil(1024).min(kib_max as usize) as u32;
+            Arc::clone(permits).acquire_many_owned(kib).await.expect("it is never closed")
+        };
+        let kib_max = large_request_kib(self.node.budget());
+        // Each connection has one place in the server's queue, so that connections take turns.
+        let _guard = self.caller.next_large_request.lock().await;
+        let own = acquire(&self.caller.large_requests, kib_max / 2).await;
+        let shared = acquire(&self.large_requests, kib_max).await;
+        // Use a separate account, or the request would use up the share that its own pieces need.
+        let account = self.node.budget().account();
+        while bytes > 1024 * kib_max as usize && account.charge(bytes).is_err() {
+            sleep(ROOM_INTERVAL).await;
+        }
+        let mut charge = account.empty_charge();
+        charge.set(bytes);
+        Reservation { charge, _permits: [own, shared] }
     }
 
     /// Accounts for building a list of `items` keys or leases: throttles the connection, and then

@@ -20,7 +20,7 @@ use raftwright::frontend::Frontend;
 use raftwright::users::{Permissions, Scope};
 use raftwright_protocol::Consistency;
 use raftwright_protocol::users::end_of_prefix;
-use raftwright_store::{Command, Keys, Lease, Only, Range, Record, Store};
+use raftwright_store::{Keys, Lease, Only, Range, Record, Store};
 
 use crate::message::Message;
 use crate::messages::{
@@ -28,6 +28,7 @@ use crate::messages::{
 };
 use crate::method::Method;
 use crate::services::charges::LISTED_BYTES;
+use crate::services::lease::remaining_ms;
 use crate::services::view::{NEWEST_ONLY, View};
 use crate::services::{Etcd, decode, encode};
 use crate::status::Status;
@@ -127,21 +128,17 @@ impl ConsoleService<'_> {
     ) -> Result<LeaseListResponse, Status> {
         let count = self.etcd.read_own(Store::lease_count).await?;
         let _list = self.etcd.begin_list(count).await?;
-        if count > 0 {
-            // The remaining TTL is computed from the store's cluster time, which advances only with
-            // log entries. Bring that clock up to date by writing a renewal that lists no leases.
-            self.etcd.write(Command::RenewLeases(Vec::new())).await?;
-        }
+        let now_ms = self.etcd.cluster_time().await?;
 
         let read = |store: &Store| {
             let (spans, is_administrator) = self.readable()?;
             let ids = store.lease_ids().into_iter().filter(|id| *id >= request.from);
-            let rows = ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, &spans)));
+            let rows =
+                ids.filter_map(|id| Some(lease_row(store, id, store.lease(id)?, now_ms, &spans)));
             let rows = rows.filter(|row| is_administrator || row.count > 0);
             Ok::<Vec<_>, Status>(rows.take(ROWS_MAX + 1).collect())
         };
-        let mut rows =
-            self.etcd.node.read_inline_for_any_user(Consistency::Linearizable, read).await??;
+        let mut rows = self.etcd.node.read_inline_for_any_user(Consistency::Local, read).await??;
         let work = rows.iter().map(|row| LISTED_BYTES + KEY_WORK * row.count as usize).sum();
         self.etcd.throttle(work).await;
 
@@ -259,18 +256,13 @@ async fn key_row(
 }
 
 /// Builds the row for a lease. Only the lease's keys within `spans` are counted and listed.
-fn lease_row(store: &Store, id: u64, lease: &Lease, spans: &[Span]) -> LeaseRow {
+fn lease_row(store: &Store, id: u64, lease: &Lease, now_ms: u64, spans: &[Span]) -> LeaseRow {
     let keys = spans.iter().flat_map(|(start, end)| {
         let keys = lease.keys.range::<Bytes, _>((Bound::Included(start), Bound::Unbounded));
         keys.take_while(move |key| end.as_ref().is_none_or(|end| *key < end))
     });
     let first = keys.clone().take(LEASE_KEYS_MAX).filter(|key| key.len() <= LEASE_KEY_BYTES_MAX);
-    // On a standby, leases do not count down until the standby is promoted.
-    let remaining_ms = if store.is_standby() {
-        lease.ttl_ms
-    } else {
-        lease.ends_at.saturating_sub(store.time_ms())
-    };
+    let remaining_ms = remaining_ms(store, lease, now_ms);
     let count = match spans {
         [(start, None)] if start.is_empty() => lease.keys.len(),
         _ => keys.count(),

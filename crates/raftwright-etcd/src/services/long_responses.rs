@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
+use bytes::Buf;
 use futures_util::{Stream, TryStreamExt, stream};
 use raftwright::budget::Charge;
 use raftwright_store::{BATCH_BYTES, RECORD_BYTES, ReadMode, ReadView, Record};
@@ -142,24 +142,6 @@ async fn read_next_records(
         Some(unsent) => Ok(unsent.message.add_batch(batch)?),
         None => Ok(()),
     }
-}
-
-/// Loads all unread records of `message`, and returns a message that is entirely in memory. The
-/// caller must already have charged that memory, including [`Message::working_bytes`].
-pub(crate) async fn read_whole(etcd: &Etcd, mut message: Message) -> Result<Message, Status> {
-    if message.unread_len() == 0 {
-        return Ok(message);
-    }
-    let batches = Batches::of(&message, BATCH_BYTES as usize);
-    let mut bytes = Vec::with_capacity(message.len());
-    while message.len() > 0 {
-        batches.load(etcd, &mut message).await?;
-        etcd.long_responses.note_progress();
-        let chunk = message.next_chunk();
-        etcd.throttle(chunk.remaining()).await;
-        bytes.put(chunk);
-    }
-    Ok(bytes.into())
 }
 
 /// Returns the memory in bytes of the part of `message` that has been read.

@@ -15,7 +15,7 @@
 
 mod admin;
 pub(crate) mod auth;
-mod charges;
+pub(crate) mod charges;
 pub(crate) mod cluster;
 mod console;
 pub(crate) mod election;
@@ -30,6 +30,7 @@ mod view;
 pub(crate) mod watch;
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -41,14 +42,16 @@ use raftwright::client::Client;
 use raftwright::frontend::Frontend;
 use raftwright_protocol::client_core::ClientError;
 use raftwright_protocol::{Address, Consistency, UserId};
-use raftwright_store::watcher::{ChangeLimits, ChangeReader, EventBatch, KeySet};
-use raftwright_store::{Answer, Command, Keys, ReadError, ReadView, Refusal, Store};
-use tokio::sync::watch::{Receiver, Sender};
+use raftwright_store::watcher::{
+    ChangeLimits, ChangeReader, EventBatch, KeySet, compacted_revision,
+};
+use raftwright_store::{Activity, Answer, Command, Keys, ReadError, ReadView, Refusal, Store};
+use tokio::sync::watch::Sender;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use crate::call_counts::{CallCounters, CallCounts};
-use crate::caller::Caller;
+use crate::caller::{Caller, large_request_kib};
 use crate::date_ms;
 use crate::locked;
 use crate::message::{Kind, Message};
@@ -59,7 +62,7 @@ use crate::password::PasswordHashes;
 use crate::refusal_log::RefusalLog;
 use crate::services::admin::AdminService;
 use crate::services::auth::AuthService;
-use crate::services::auth::login::UsedTokens;
+use crate::services::auth::tokens::LocalTokens;
 use crate::services::cluster::ClusterService;
 use crate::services::console::ConsoleService;
 use crate::services::election::ElectionService;
@@ -157,13 +160,16 @@ pub struct Shared {
     pub(crate) renewals: Renewals,
     /// A rate-limited log of rejected calls and connections.
     pub refusals: Arc<RefusalLog>,
-    /// Hashes and verifies passwords, one at a time.
+    /// Hashes and verifies passwords.
     pub(crate) passwords: PasswordHashes,
-    /// When each authentication token was last used. Each use extends the token's lifetime.
-    pub(crate) used_tokens: Mutex<UsedTokens>,
-    /// A fallback key that signs tokens while the cluster has no signing key and no quorum to
-    /// create one.
-    own_token_key: Bytes,
+    /// The auth tokens that this member has issued or seen in use.
+    tokens: LocalTokens,
+    /// Has one permit for each KiB that all large requests may take together.
+    large_requests: Arc<Semaphore>,
+    /// Each watch stream holds a clone, so the reference count tells their number.
+    watch_streams: Arc<()>,
+    /// The same for the watchers that read from the store instead of the feed.
+    slow_watchers: Arc<()>,
     /// `true` once this member has applied everything that was committed before it started.
     pub(crate) is_current: AtomicBool,
     /// `true` once `is_current` is set and, on a standby, the source cluster's users have been
@@ -185,7 +191,7 @@ pub struct Shared {
     /// The views of the store that long reads use.
     pub(crate) sources: Sources,
     /// Call statistics for this server.
-    pub call_counts: CallCounts,
+    call_counts: CallCounts,
     /// Builds the reports of `raft top`.
     collector: Arc<Collector>,
 }
@@ -212,8 +218,8 @@ pub struct StandbyLag {
     pub revisions: u64,
 }
 
-/// Current values of the service's gauge metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Current values of the metrics about the store and its watchers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Number of keys in the key-value store.
     pub keys: u64,
@@ -221,6 +227,18 @@ pub struct Counts {
     pub leases: usize,
     /// Number of watchers on this server.
     pub watchers: usize,
+    /// Number of those watchers that are too far behind for the buffer of recent changes.
+    pub slow_watchers: usize,
+    /// Number of watch streams on this server.
+    pub watch_streams: usize,
+    /// The newest revision.
+    pub revision: u64,
+    /// The revision of the last compaction, or 0.
+    pub compacted: u64,
+    /// The revision of the users and roles.
+    pub auth_revision: u64,
+    /// What this member's store has applied.
+    pub activity: Activity,
     /// The replication lag, or `None` if the cluster is not a standby.
     pub standby_lag: Option<StandbyLag>,
     /// `true` if the cluster is a standby and `raft status` reports a replication problem for it.
@@ -256,8 +274,10 @@ impl Etcd {
             renewals: Renewals::start(node.clone()),
             passwords: PasswordHashes::new(options.bcrypt_cost),
             refusals: Arc::default(),
-            used_tokens: Mutex::default(),
-            own_token_key: auth::new_token_key(),
+            tokens: LocalTokens::new(options.token_ttl),
+            large_requests: Arc::new(Semaphore::new(large_request_kib(node.budget()) as usize)),
+            watch_streams: Arc::default(),
+            slow_watchers: Arc::default(),
             is_current: AtomicBool::new(false),
             knows_users: AtomicBool::new(false),
             has_vote: AtomicBool::new(false),
@@ -276,7 +296,7 @@ impl Etcd {
         let client = Arc::default();
         let recorder = shared.collector.add_recorder();
         let counters = shared.call_counts.add_thread();
-        let caller = Arc::new(Caller::new(node.budget().account()));
+        let caller = Arc::new(Caller::new(node.budget().account(), Ipv4Addr::LOCALHOST.into()));
         let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
 
         tokio::spawn(Arc::clone(&service).follow_health());
@@ -296,9 +316,9 @@ impl Etcd {
     }
 
     /// Returns a handle for a new connection whose client has not authenticated yet.
-    pub(crate) fn for_connection(&self, account: Arc<Account>) -> Self {
+    pub(crate) fn for_connection(&self, account: Arc<Account>, address: IpAddr) -> Self {
         let node = self.node.for_new_client().as_user(UserId::ANONYMOUS);
-        Self { node, caller: Arc::new(Caller::new(account)), ..self.clone() }
+        Self { node, caller: Arc::new(Caller::new(account, address)), ..self.clone() }
     }
 
     /// Returns a handle for a client that has authenticated as `user`.
@@ -455,15 +475,9 @@ impl Etcd {
         self.own.read_inline_for_any_user(Consistency::Local, read).await
     }
 
-    /// Returns a receiver that is notified whenever the feed advances. Its value is the feed's
-    /// revision.
-    pub(crate) fn subscribe_to_feed(&self) -> Receiver<u64> {
-        self.feed_revision.subscribe()
-    }
-
     /// Waits until the feed has read all changes up to and including `revision`.
     pub(crate) async fn wait_for_feed(&self, revision: u64) {
-        let mut through = self.subscribe_to_feed();
+        let mut through = self.feed_revision.subscribe();
         // This cannot fail, because the sender lives as long as this service.
         let _reached = through.wait_for(|through| *through >= revision).await;
     }
@@ -475,24 +489,36 @@ impl Etcd {
     pub async fn counts(&self) -> Option<Counts> {
         let read = |store: &Store| {
             let standby = store.standby().filter(|_| store.is_standby());
-            let lag = standby.map(|standby| StandbyLag {
-                ms: standby.lag_ms(date_ms()),
-                revisions: standby.lag_revisions(),
-            });
-            let has_problem = standby.is_some_and(|standby| standby.diagnose(date_ms()).is_some());
-            (store.key_count(), store.lease_count(), lag, has_problem)
+            Counts {
+                keys: store.key_count(),
+                leases: store.lease_count(),
+                revision: store.revision(),
+                compacted: compacted_revision(store),
+                activity: store.activity(),
+                standby_lag: standby.map(|standby| StandbyLag {
+                    ms: standby.lag_ms(date_ms()),
+                    revisions: standby.lag_revisions(),
+                }),
+                has_standby_problem: standby.is_some_and(|it| it.diagnose(date_ms()).is_some()),
+                ..Counts::default()
+            }
         };
         let own = self.own.with_timeout(COUNTS_INTERVAL);
         // The caller receives `None` rather than counts of zero.
-        let (keys, leases, standby_lag, has_standby_problem) =
-            own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
+        let of_store = own.read_inline_for_any_user(Consistency::Local, read).await.ok()?;
         Some(Counts {
-            keys,
-            leases,
             watchers: self.feed().watchers(),
-            standby_lag,
-            has_standby_problem,
+            slow_watchers: Arc::strong_count(&self.slow_watchers) - 1,
+            watch_streams: Arc::strong_count(&self.watch_streams) - 1,
+            auth_revision: self.node.users().revision().0,
+            ..of_store
         })
+    }
+
+    /// Renders the metrics about calls in the Prometheus text format.
+    #[must_use]
+    pub fn call_metrics(&self) -> String {
+        self.call_counts.render(self.options.exports_call_durations)
     }
 
     /// Runs the service's periodic work. All of it shares one task, so that an idle server wakes up
@@ -508,6 +534,7 @@ impl Etcd {
             }
             let read_by_now = self.feed().release();
             self.release_history(read_by_now).await;
+            self.maintain_tokens();
             sleep(COUNTS_INTERVAL).await;
         }
     }
@@ -576,7 +603,7 @@ impl Etcd {
         // Drop the command before waiting, because it may hold the last reference to the request's
         // buffer.
         drop(command);
-        let response = pending.await.map_err(Status::from);
+        let response = pending.await.map_err(Status::of_write);
         counted.end(response.as_ref().is_err_and(|status| status.code == Code::Unavailable));
         match Answer::decode(&response?) {
             Ok(Answer::Refused(refusal)) | Err(refusal) => Err(refusal.into()),

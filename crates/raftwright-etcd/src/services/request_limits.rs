@@ -82,6 +82,16 @@ impl RequestLimits {
         (NESTED_OPS_MAX / OPS_MAX * self.txn_ops).clamp(NESTED_OPS_MAX, Self::CEILING.txn_ops)
     }
 
+    /// Checks the size of a JSON request in bytes.
+    pub(crate) fn check_json_length(self, bytes: usize) -> Result<(), Status> {
+        let max = self.json_bytes();
+        if bytes > max {
+            let why = format!("JSON requests are limited to {max} bytes by --max-request-bytes");
+            return Err(Status::too_large(why));
+        }
+        Ok(())
+    }
+
     /// Checks the size of an encoded gRPC message, regardless of its method.
     pub(crate) fn check_message(self, bytes: usize) -> Result<(), Status> {
         let max = self.message_bytes();
@@ -89,7 +99,10 @@ impl RequestLimits {
             return Ok(());
         }
         let text = format!("grpc: received message larger than max ({bytes} vs. {max})");
-        let why = format!("gRPC messages are limited to {max} bytes; send smaller requests");
+        let why = format!(
+            "gRPC messages are limited to {max} bytes; send smaller requests, or raise \
+             --max-request-bytes"
+        );
         Err(Status::with_text(Code::ResourceExhausted, text).because(why))
     }
 
@@ -108,7 +121,8 @@ impl RequestLimits {
             self.count_operations(request, 0, &mut count)?;
         }
         if request.len() > bytes_max {
-            let why = format!("{call} requests are limited to {bytes_max} bytes");
+            let setting = if bytes_max == self.bytes { " by --max-request-bytes" } else { "" };
+            let why = format!("{call} requests are limited to {bytes_max} bytes{setting}");
             return Err(Status::too_large(why));
         }
         Ok(count)
@@ -124,7 +138,7 @@ impl RequestLimits {
         let count = separators.take(max + 1).count();
         if count > max {
             return Err(Status::too_large(format_args!(
-                "JSON requests are limited to {max} values"
+                "JSON requests are limited to {max} values by --max-txn-ops"
             )));
         }
         Ok(count)

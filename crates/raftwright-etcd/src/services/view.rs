@@ -310,6 +310,7 @@ impl View<'_> {
         mut selection: Selection,
         mut visit: impl FnMut(Listed<'_>),
     ) -> Result<Totals, Status> {
+        self.etcd.counters.count_range();
         for part in &mut selection.parts {
             self.check_keys(&part.keys)?;
             part.revision = self.resolve(part.revision)?;

@@ -13,6 +13,8 @@
 //! ```text
 //! put c, get a..z, delete m     reads a..c at revision 7, c at 8, and the rest up to z at 7
 //! ```
+//!
+//! The exception is a key that is deleted and then put again. A read in between leaves it out.
 
 use std::collections::VecDeque;
 
@@ -110,19 +112,28 @@ impl KvService<'_> {
         let mut view = self.etcd.view_of_own_write(oldest).await?;
 
         let mut changed: Vec<Bounds> = Vec::new();
+        let mut later: Vec<Bounds> = Vec::new();
+        for step in &steps {
+            if let Step::Change(keys) = step {
+                later.push(keys.clone());
+            }
+        }
+        later.sort_unstable();
         for step in steps {
             match step {
                 Step::Change(keys) => {
+                    later.remove(later.partition_point(|it| *it < keys));
                     changed.insert(changed.partition_point(|it| *it < keys), keys)
                 }
                 Step::WholeRead => results.push_back(None),
                 Step::PartialRead(request) => {
                     let mut selection = selection_of(&request)?;
                     if request.revision <= 0 {
-                        self.etcd.throttle(changed.len() * CHANGE_WORK).await;
+                        self.etcd.throttle((changed.len() + later.len()) * CHANGE_WORK).await;
                         selection.parts = split(&selection.parts[0], &changed, before, after);
+                        omit_recreated(&mut selection.parts, &later, after);
                     }
-                    results.push_back(Some(Selected::read(&mut view, selection).await?));
+                    results.push_back(Some(Selected::read(&mut view, &request, selection).await?));
                 }
             }
         }
@@ -215,6 +226,16 @@ fn bounds_of(keys: &Keys) -> Bounds {
         Keys::One(key) => (key.clone(), Some([key, &b"\0"[..]].concat().into())),
         Keys::Between(first, end) => (first.clone(), Some(end.clone())),
         Keys::From(first) => (first.clone(), None),
+    }
+}
+
+/// Removes the keys that change `later` from the parts that are read at the revision `after`. Those
+/// keys were deleted with a range that has no end, which is the last part. `later` must be sorted.
+fn omit_recreated(parts: &mut VecDeque<Range>, later: &[Bounds], after: u64) {
+    const OMITTED: u64 = u64::MAX;
+    if let Some(last) = parts.pop_back_if(|part| part.revision == after) {
+        let pieces = split(&last, later, after, OMITTED);
+        parts.extend(pieces.into_iter().filter(|piece| piece.revision != OMITTED));
     }
 }
 

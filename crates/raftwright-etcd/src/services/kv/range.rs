@@ -11,7 +11,7 @@
 use raftwright_protocol::Consistency;
 use raftwright_store::{Found, Only, Range, Record};
 
-use crate::message::{Kind, Message, Records};
+use crate::message::{Fields, Kind, Message, Records};
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::messages::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::services::kv::{KvService, keys_of};
@@ -50,6 +50,16 @@ fn order_of(request: &RangeRequest) -> Option<Order> {
 /// Returns `true` if the records have to be sorted or filtered after they are read.
 fn needs_selection(request: &RangeRequest) -> bool {
     order_of(request).is_some() || !filter_of(request).passes_all()
+}
+
+/// Since 3.7, etcd answers `keys_only` from its index, which has no leases, unless it has to sort by
+/// value.
+pub(super) fn fields_of(request: &RangeRequest) -> Fields {
+    match (request.keys_only, request.sort_target()) {
+        (false, _) => Fields::All,
+        (true, SortTarget::Value) => Fields::WithoutValue,
+        (true, _) => Fields::WithoutValueAndLease,
+    }
 }
 
 fn limit_of(request: &RangeRequest) -> usize {
@@ -109,12 +119,16 @@ impl Selected {
             records.truncate(limit_of(request));
             records.shrink_to_fit();
         }
-        Self { records: Records::new(records, !request.keys_only), count, more }
+        Self { records: Records::new(records, fields_of(request)), count, more }
     }
 
-    /// Reads `selection` from `view`.
-    pub(super) async fn read(view: &mut View<'_>, selection: Selection) -> Result<Self, Status> {
-        let mut records = Records::new(Vec::new(), selection.has_values());
+    /// Reads `selection`, which is derived from `request`, from `view`.
+    pub(super) async fn read(
+        view: &mut View<'_>,
+        request: &RangeRequest,
+        selection: Selection,
+    ) -> Result<Self, Status> {
+        let mut records = Records::new(Vec::new(), fields_of(request));
         let Totals { count, more } = view.list(selection, |listed| records.push(listed)).await?;
         Ok(Self { records, count, more })
     }
@@ -156,6 +170,6 @@ impl KvService<'_> {
     async fn select(&self, request: &RangeRequest) -> Result<(u64, Selected), Status> {
         let selection = selection_of(request)?;
         let mut view = self.etcd.view(consistency_of(request), oldest_wanted(request)).await?;
-        Ok((view.revision(), Selected::read(&mut view, selection).await?))
+        Ok((view.revision(), Selected::read(&mut view, request, selection).await?))
     }
 }

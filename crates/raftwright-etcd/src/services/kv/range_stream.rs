@@ -12,7 +12,7 @@ use crate::messages::RangeRequest;
 use crate::messages::range_request::{SortOrder, SortTarget};
 use crate::services::kv::KvService;
 use crate::services::kv::range::{
-    Selected, consistency_of, filter_of, oldest_wanted, range_of, selection_of,
+    Selected, consistency_of, fields_of, filter_of, oldest_wanted, range_of, selection_of,
 };
 use crate::services::view::Totals;
 use crate::status::{Code, Status};
@@ -72,7 +72,7 @@ impl KvService<'_> {
         let selection = selection_of(&request)?;
         let mut view = self.etcd.view(consistency_of(&request), oldest_wanted(&request)).await?;
 
-        let no_records = || Records::new(Vec::new(), !request.keys_only);
+        let no_records = || Records::new(Vec::new(), fields_of(&request));
         let mut all = Message::default();
         let mut records = no_records();
         let mut batch_size = FIRST_RECORDS;

@@ -97,7 +97,7 @@ impl KvService<'_> {
             let operation = request_of(operation)?;
             let response = match operation {
                 Request::RequestRange(range) => {
-                    let selected = Selected::read(view, selection_of(range)?).await?;
+                    let selected = Selected::read(view, range, selection_of(range)?).await?;
                     selected.into_message(inner_header(view.revision()))
                 }
                 Request::RequestTxn(txn) => {

@@ -16,7 +16,7 @@ use std::{mem, vec};
 use bytes::Bytes;
 use raftwright_store::{Compare, CompareOp, Done, Found, Op, Range, Refusal, Test, Txn};
 
-use crate::message::{Message, Records};
+use crate::message::{Fields, Message, Records};
 use crate::messages::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::request_op::Request;
 use crate::messages::{
@@ -208,7 +208,7 @@ impl Results {
         if is_wanted {
             self.take_range(&RangeRequest::default()).records
         } else {
-            Records::new(Vec::new(), true)
+            Records::new(Vec::new(), Fields::All)
         }
     }
 

@@ -8,8 +8,8 @@ pub(crate) mod renewals;
 use bytes::Bytes;
 use raftwright::frontend::Frontend;
 use raftwright::users::{Access, Permissions, Scope};
-use raftwright_protocol::Consistency;
-use raftwright_store::{Answer, Command, Refusal, Store};
+use raftwright_protocol::{Consistency, UserId};
+use raftwright_store::{Answer, Command, Lease, Refusal, Store};
 use tokio::time::Instant;
 
 use crate::message::Message;
@@ -45,12 +45,6 @@ impl LeaseService<'_> {
         Ok(match method {
             Method::LeaseGrant => encode(&self.grant_lease(decode(request)?).await?),
             Method::LeaseRevoke => encode(&self.revoke_lease(decode(request)?).await?),
-            // Only the JSON gateway takes this path, with one lease per request. gRPC clients renew
-            // over a stream.
-            Method::LeaseKeepAlive => {
-                let responses = self.renew_leases(&[decode(request)?]).await?;
-                responses.first().map(encode).unwrap_or_default()
-            }
             Method::LeaseTimeToLive => self.lease_time(decode(request)?).await?,
             Method::LeaseLeases => self.list_leases(decode(request)?).await?,
             _ => return Err(Status::unknown_method()),
@@ -123,10 +117,6 @@ impl LeaseService<'_> {
 
     /// Handles `LeaseTimeToLive`. An unknown lease is reported with a TTL of -1.
     async fn lease_time(&self, request: LeaseTimeToLiveRequest) -> Result<Message, Status> {
-        // The remaining TTL is computed from the store's cluster time, which advances only with log
-        // entries. Bring that clock up to date by writing a renewal that lists no leases.
-        self.etcd.write(Command::RenewLeases(Vec::new())).await?;
-
         let id = request.id;
         let list_bytes = |store: &Store| {
             let keys = store.lease(id.cast_unsigned()).into_iter().flat_map(|lease| &lease.keys);
@@ -136,12 +126,11 @@ impl LeaseService<'_> {
         let _list = self.etcd.reserve(bytes).await?;
         self.etcd.throttle(bytes).await;
 
+        let now_ms = self.etcd.cluster_time().await?;
         let read = |store: &Store| {
             let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
             if let Some(lease) = store.lease(id.cast_unsigned()) {
-                // On a standby, leases do not count down until the standby is promoted.
-                let left = lease.ends_at.saturating_sub(store.time_ms());
-                response.ttl = seconds(if store.is_standby() { lease.ttl_ms } else { left });
+                response.ttl = seconds(remaining_ms(store, lease, now_ms));
                 response.granted_ttl = seconds(lease.ttl_ms);
                 if request.keys {
                     response.keys = lease.keys.iter().cloned().collect();
@@ -153,7 +142,7 @@ impl LeaseService<'_> {
             response.keys.iter().all(|key| user.allow(Access::Read, &Scope::key(key)))
         };
         let (revision, mut response) =
-            self.etcd.node.read_inline(Consistency::Linearizable, read, permits).await?;
+            self.etcd.node.read_inline(Consistency::Local, read, permits).await?;
         response.header = self.etcd.header(revision).await?;
         Ok(encode(&response))
     }
@@ -181,6 +170,27 @@ impl LeaseService<'_> {
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(encode(&LeaseLeasesResponse { header: self.etcd.header(revision).await?, leases }))
     }
+}
+
+impl Etcd {
+    /// Catches up with the leader, and returns the cluster time in milliseconds. A local read that
+    /// follows is linearizable.
+    ///
+    /// The store's own clock advances only with log entries. The node's clock also follows the
+    /// leader's heartbeats, including those that confirm the read.
+    pub(crate) async fn cluster_time(&self) -> Result<u64, Status> {
+        self.node.ready().await?;
+        Ok(self.node.as_user(UserId::ROOT).cluster_time().await?)
+    }
+}
+
+/// Returns the remaining TTL of a lease at the cluster time `now_ms`, in milliseconds.
+pub(crate) fn remaining_ms(store: &Store, lease: &Lease, now_ms: u64) -> u64 {
+    // On a standby, leases do not count down until the standby is promoted.
+    if store.is_standby() {
+        return lease.ttl_ms;
+    }
+    lease.ends_at.saturating_sub(now_ms.max(store.time_ms()))
 }
 
 /// Converts milliseconds to whole seconds.

@@ -10,10 +10,13 @@
 //! For example, if 100 puts arrive together, one round starts all 100 calls. When their entries
 //! have been applied, a later round sends all the responses that are ready with a single write.
 //!
-//! The memory of every call and every piece of a body is charged to the connection's account.
+//! The memory of every call and every piece of a body is charged to the connection's account. Two
+//! kinds of backpressure make a burst wait before that account is exhausted. A request's bytes return
+//! to its flow-control window only when its handler reads them. And a connection with many calls in
+//! progress is not read while it is short of memory.
 
 use std::future::{pending, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -27,11 +30,11 @@ use futures_util::{FutureExt, StreamExt};
 use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
-use raftwright::budget::{Account, Charge, OverBudget};
-use raftwright_etcd::{Chunk, Response};
+use raftwright::budget::{Account, Budget, Charge, OverBudget};
+use raftwright_etcd::{Chunk, Response, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::socket::Socket;
 use super::stream::Stream;
@@ -48,10 +51,26 @@ const PIECE_BYTES: usize = 256;
 /// slice would keep a whole read buffer alive.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// The HTTP/2 flow-control windows for requests. They do not limit memory, because incoming data is
-/// taken out of `h2` immediately and charged to the connection.
-const STREAM_WINDOW: u32 = 2 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
+/// The flow-control window of a request is this part of the client budget, so that a thousand
+/// large requests can wait on one connection. It is at least HTTP/2's default.
+const STREAM_WINDOW_SHARE: usize = 4096;
+const STREAM_WINDOW_MIN: usize = 64 * 1024;
+const STREAM_WINDOW_MAX: usize = 2 << 20;
+
+/// The window of the connection is never reached, so that waiting requests cannot block the others.
+const CONNECTION_WINDOW: u32 = 1 << 30;
+
+/// A connection with at least this many calls accepts another one only if it could still get
+/// 1/[`SPARE_SHARE`] of the client budget, which its calls need in order to finish.
+const MANY_CALLS: usize = 64;
+const SPARE_SHARE: usize = 8;
+
+/// If no call finishes for this long, the connection is read again, because its calls may be waiting
+/// for the client. New calls are then rejected once the account is exhausted.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// While memory is short, a response is aborted if its client has read nothing for this long.
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
@@ -81,6 +100,8 @@ struct Session<'a, B, F> {
     begin: B,
     calls: FuturesUnordered<F>,
     throttle: Throttle,
+    /// Set while the connection is short of memory. It is not read until this timer expires.
+    shortage: Option<Pin<Box<Sleep>>>,
 }
 
 /// Serves a connection until it is closed. When `closing` completes, the connection is shut down
@@ -91,9 +112,10 @@ pub(super) async fn serve(
     closing: impl Future<Output = ()>,
 ) {
     let socket = Socket::new(stream, connection.permit.account().empty_charge());
+    let window = connection.permit.account().budget().bytes_max() / STREAM_WINDOW_SHARE;
     let mut builder = Builder::new();
     builder
-        .initial_window_size(STREAM_WINDOW)
+        .initial_window_size(window.clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX) as u32)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(HEADER_BYTES_MAX as u32)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
@@ -111,7 +133,7 @@ pub(super) async fn serve(
     let begin = |head, body, respond, charge| run_call(connection, head, body, respond, charge);
     let calls = FuturesUnordered::new();
     let throttle = Throttle::default();
-    let mut session = Session { connection, h2, socket, begin, calls, throttle };
+    let mut session = Session { connection, h2, socket, begin, calls, throttle, shortage: None };
     let is_displaced = tokio::select! {
         biased;
         () = session.serve(closing) => false,
@@ -140,6 +162,7 @@ where
         // `h2` sends two GOAWAY frames. The first still allows requests that are in flight to
         // arrive. The final one follows when the client has acknowledged a ping.
         self.h2.graceful_shutdown();
+        self.connection.has_sent_goaway.set(()).expect("a connection is served once");
         let until = Instant::now() + CLOSE_TIMEOUT;
         while timeout(ANSWER_TIMEOUT, poll_fn(|context| self.poll_round(context))).await.is_err()
             && self.h2.has_streams()
@@ -175,11 +198,17 @@ where
     fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_run = false;
         loop {
-            if self.throttle.is_paused(context) {
+            let waits = self.waits_for_memory(context);
+            if waits || self.throttle.is_paused(context) {
                 self.socket.skip_reading();
             }
-            // Besides accepting requests, this writes the calls' pending frames to the socket.
-            match self.h2.poll_accept(context) {
+            // Both of these also write the calls' pending frames to the socket.
+            let accepted = if waits {
+                self.h2.poll_closed(context).map(|_| None)
+            } else {
+                self.h2.poll_accept(context)
+            };
+            match accepted {
                 Poll::Ready(Some(Ok((request, respond)))) => self.accept(request, respond),
                 Poll::Ready(_) => return Poll::Ready(()),
                 Poll::Pending if has_run => break,
@@ -189,12 +218,30 @@ where
             // the connection, which raises the memory budget for the following ones.
             while let Poll::Ready(Some(pause)) = self.calls.poll_next_unpin(context) {
                 self.throttle.add(pause);
+                if let Some(timer) = self.shortage.as_mut().filter(|timer| !timer.is_elapsed()) {
+                    timer.as_mut().reset(Instant::now() + PROGRESS_TIMEOUT);
+                }
             }
         }
         match ready!(self.socket.end_round(context)) {
             Ok(()) => Poll::Pending,
             Err(_) => Poll::Ready(()),
         }
+    }
+
+    /// Returns `true` if new requests must wait until some calls have finished.
+    fn waits_for_memory(&mut self, context: &mut Context<'_>) -> bool {
+        let account = self.connection.permit.account();
+        let spare_bytes = account.budget().bytes_max() / SPARE_SHARE;
+        if self.calls.len() < MANY_CALLS || account.charge(spare_bytes).is_ok() {
+            if self.shortage.take().is_some() {
+                // This round may have skipped reading, so schedule another.
+                context.waker().wake_by_ref();
+            }
+            return false;
+        }
+        let timer = self.shortage.get_or_insert_with(|| Box::pin(sleep(PROGRESS_TIMEOUT)));
+        timer.as_mut().poll(context).is_pending()
     }
 
     /// Starts a call for a new request, or rejects the request if the connection is out of memory.
@@ -228,8 +275,9 @@ async fn run_call(
     _charge: Charge,
 ) -> Duration {
     let account = connection.permit.account();
-    // Usually the whole request has already arrived, and no channel is needed for its body.
-    let first = poll_fn(|context| Poll::Ready(poll_piece(&mut stream, context))).await;
+    // Usually the whole request has already arrived, and no channel is needed for its body. Its bytes
+    // return to the connection's window when the stream is dropped.
+    let first = poll_fn(|context| Poll::Ready(stream.poll_data(context))).await;
     let (body, rest) = match first {
         Poll::Ready(None) => (Body::empty(), None),
         Poll::Ready(Some(Ok(whole))) if stream.is_end_stream() => (Body::from(whole), None),
@@ -244,6 +292,15 @@ async fn run_call(
             response = connection.endpoint.answer(connection, head, body) => response,
             _ = poll_fn(|context| respond.poll_reset(context)) => return throttle::CANCELLED,
         };
+        if response.extensions().get().is_some_and(Status::is_for_another_member) {
+            // gRPC clients then send the call again by themselves (RFC 9113, section 8.7), whereas
+            // they would report an error status. They try that only once, so they must first learn
+            // to avoid this connection.
+            connection.close_soon();
+            connection.has_sent_goaway.wait().await;
+            respond.send_reset(Reason::REFUSED_STREAM);
+            return Duration::ZERO;
+        }
         let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS
             || response.headers().get("grpc-status").is_some_and(|code| code == RESOURCE_EXHAUSTED);
         match send_response(response, &mut respond, account).await {
@@ -259,15 +316,6 @@ async fn run_call(
     }
 }
 
-/// Polls for the next piece of a request body, and returns its bytes to the flow-control window.
-fn poll_piece(
-    stream: &mut RecvStream,
-    context: &mut Context<'_>,
-) -> Poll<Option<Result<Bytes, h2::Error>>> {
-    let Some(piece) = ready!(stream.poll_data(context)?) else { return Poll::Ready(None) };
-    Poll::Ready(Some(stream.flow_control().release_capacity(piece.len()).map(|()| piece)))
-}
-
 /// Sets up a request body that arrives in several pieces. Returns the body and a future that feeds
 /// it.
 ///
@@ -278,6 +326,7 @@ fn receive(
     account: &Arc<Account>,
 ) -> (Body, Option<futures_util::future::BoxFuture<'_, ()>>) {
     let (pieces, mut received) = mpsc::unbounded_channel::<Result<(Bytes, Charge), OverBudget>>();
+    let mut window = stream.flow_control().clone();
     let fill = async move {
         let mut piece = first;
         let is_reset = loop {
@@ -290,7 +339,7 @@ fn receive(
             if pieces.send(charged).is_err() || is_refused {
                 break false;
             }
-            match poll_fn(|context| poll_piece(&mut stream, context)).await {
+            match stream.data().await {
                 Some(Ok(next)) => piece = next,
                 end => break end.is_some(),
             }
@@ -301,8 +350,13 @@ fn receive(
         drop(stream);
         pending().await
     };
-    let body =
-        stream::poll_fn(move |context| received.poll_recv(context).map_ok(|(piece, _)| piece));
+    let body = stream::poll_fn(move |context| {
+        received.poll_recv(context).map_ok(|(piece, _)| {
+            // This fails only if the stream is closed, and then needs no window.
+            let _released = window.release_capacity(piece.len());
+            piece
+        })
+    });
     (Body::from_stream(body), Some(Box::pin(fill)))
 }
 
@@ -345,10 +399,26 @@ async fn send_response(
             chunk.charge.insert(account.empty_charge()).set(bytes);
         }
         if !is_first {
-            wait_for_capacity(&mut stream).await?;
+            tokio::select! {
+                biased;
+                ready = wait_for_capacity(&mut stream) => ready?,
+                () = wait_for_shortage(account.budget()) => {
+                    // etcd's clients resume a watch after this error.
+                    stream.send_reset(Reason::INTERNAL_ERROR);
+                    return Ok(());
+                }
+            }
         }
         is_first = false;
         stream.send_data(chunk, false)?;
+    }
+}
+
+/// Waits for [`STALL_MAX`], and then until more than two thirds of the budget are in use.
+async fn wait_for_shortage(budget: &Budget) {
+    sleep(STALL_MAX).await;
+    while budget.bytes() <= budget.bytes_max() / 3 * 2 {
+        sleep(STALL_MAX).await;
     }
 }
 

@@ -78,7 +78,9 @@ class ShownKey {
 
   /** Reads the record at a revision; 0 is the newest. The request for the key list detects an isolated member. */
   async read(revision, keys_only) {
-    const { header, kvs } = await ask("/v3/kv/range", { key: btoa(this.key), revision, keys_only, serializable: true });
+    // As in etcd, a response without values has the leases only if it is sorted by value.
+    const request = { key: btoa(this.key), revision, keys_only, sort_target: "VALUE", serializable: true };
+    const { header, kvs } = await ask("/v3/kv/range", request);
     return kvs && { ...kvs[0], readAt: revision || header.revision };
   }
 
