@@ -138,11 +138,11 @@ pub(crate) fn parse_client_url(text: &str) -> Result<String, String> {
 /// Parses a member name. Commas and equals signs are not allowed, because etcd clients build lists
 /// such as `a=URL,b=URL`.
 pub(crate) fn parse_member_name(text: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_ascii_graphic() && c != ',' && c != '=';
+    let is_allowed = |c: char| !c.is_control() && c != ',' && c != '=';
     if (1..=255).contains(&text.len()) && text.chars().all(is_allowed) {
         Ok(text.to_owned())
     } else {
-        Err("must be 1 to 255 ASCII characters, without spaces, commas or '='".into())
+        Err("must have 1 to 255 bytes, without control characters, commas or '='".into())
     }
 }
 

@@ -12,7 +12,7 @@ use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::{Process, TIMEOUT, TestDir, free_ports, http, raft, run};
 
 /// Returns the URL flags for a server. The advertised peer URL is left at its default.
-fn urls(peer: u16, client: u16) -> String {
+pub(crate) fn urls(peer: u16, client: u16) -> String {
     format!(
         "--listen-peer-urls=http://localhost:{peer} --listen-client-urls=http://127.0.0.1:{client} \
          --advertise-client-urls=http://127.0.0.1:{client}"
@@ -147,7 +147,7 @@ fn the_settings_of_common_manifests_work() {
 fn what_has_no_effect_in_etcd_does_not_stop_a_start() {
     let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
     let warned = "--cert-file=c --client-cert-auth --peer-cert-file=c --peer-client-cert-auth --peer-auto-tls \
-                  --cors=http://a --tls-max-version=TLS1.2 --bcrypt-cost=99 --max-request-bytes=33554432";
+                  --cors=* --tls-max-version=TLS1.2 --bcrypt-cost=99 --max-request-bytes=33554432";
     let flags =
         format!("{} {warned} --client-cert-file=c --corrupt-check-time=1h", urls(peer, client));
     let mut first = command(&test_dir, &flags);
@@ -173,6 +173,48 @@ fn what_has_no_effect_in_etcd_does_not_stop_a_start() {
     }
     server.wait_err(READY);
     assert_eq!(put(client), "3");
+}
+
+#[test]
+fn a_file_from_an_editor_or_a_template_names_the_data_directory() {
+    let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
+    let lines = urls(peer, client).replace(" --", "\r\n").replace("--", "").replace('=', ":\t");
+    let text = format!(
+        "\u{feff}data-dir: data\r\n{lines}\r\nname: b\r\nname: a ü\r\nlog-level: warning\r\n\
+         initial-cluster: a ü=http://localhost:2380,\r\nquota-backend-bytes: 8.589934592e+09\r\n\
+         auto-compaction-mode: revision\r\nauto-compaction-retention: 5m\r\n\
+         corrupt-check-time: 172800000000000\r\nlog-level: info"
+    );
+    fs::write(test_dir.join("etcd.yml"), text).expect("written");
+    let _server = start(&test_dir, "--config-file=etcd.yml");
+    assert!(test_dir.join("data/member").exists());
+    assert_eq!(ask(client, "maintenance/status", "{}")["dbSizeQuota"], "8589934592");
+    assert_eq!(ask(client, "cluster/member/list", "{}")["members"][0]["name"], "a ü");
+}
+
+#[test]
+fn the_log_goes_to_a_rotated_file_and_has_one_schema() {
+    let (test_dir, [peer, client]) = (TestDir::new(), free_ports());
+    let path = test_dir.join("etcd.log");
+    fs::write(&path, "old\n".repeat(1 << 18)).expect("written");
+    let flags = format!(
+        "{} --log-outputs=etcd.log,stderr --enable-log-rotation \
+         --log-rotation-config-json={{\"maxsize\":1}}",
+        urls(peer, client)
+    );
+    let server = start(&test_dir, &flags);
+    assert_eq!(put(client), "2");
+    assert!(server.kill().out.is_empty());
+    let log = fs::read_to_string(path).expect("a log");
+    assert!(log.contains(READY), "{log}");
+    for line in log.lines() {
+        let record: Value = line.parse().expect("JSON");
+        assert!(["level", "ts", "msg"].iter().all(|name| record[name].is_string()), "{line}");
+    }
+    let files = fs::read_dir(test_dir.path()).expect("listed").map(|file| file.expect("a file"));
+    let is_old_log = |file: &fs::DirEntry| file.file_name().to_string_lossy().starts_with("etcd-2");
+    let sizes = files.filter(is_old_log).map(|file| file.metadata().expect("a size").len());
+    assert!(sizes.sum::<u64>() >= 1 << 20);
 }
 
 #[test]

@@ -2,17 +2,20 @@
 //! binary is invoked under the name `etcd`.
 //!
 //! - `table` lists every etcd flag and says whether it is supported, ignored or refused.
-//! - `settings` reads the flags from the command line, the environment or a YAML file.
+//! - `settings` reads the flags from the command line, the environment or a YAML file. `yaml` and
+//!   `go_syntax` parse files and values as etcd does.
 //! - `translate` builds the server configuration from the flags. It uses `peers` for the cluster
 //!   membership flags, and `api` for the flags that configure the client API.
 //! - `dry_run` reports whether the server would start with that configuration.
 
 mod api;
 mod dry_run;
+mod go_syntax;
 mod peers;
 mod settings;
 pub mod table;
 mod translate;
+mod yaml;
 
 use std::env::{self, consts};
 

@@ -10,6 +10,7 @@ mod config;
 pub(crate) mod errors;
 mod joining;
 pub(crate) mod log;
+pub(crate) mod log_file;
 mod notices;
 pub(crate) mod peers;
 mod show;
@@ -27,11 +28,11 @@ use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::host::environment::ignored_variables;
 use crate::host::signals;
-use crate::output::{Format, Printer};
+use crate::output::Printer;
 use crate::route::Route;
 use args::ServerArgs;
 use errors::service_problem;
-use log::{Log, LogFormat};
+use log::{Log, LogFormat, LogOutput};
 use notices::Notices;
 
 /// The default limit on the output of the `print` message when standard output is a terminal, in
@@ -45,8 +46,9 @@ const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 /// The settings that apply to the server's process, as opposed to the server's own [`Config`].
 pub(crate) struct ServerProcess {
     log: Log,
-    /// Prints the output of the `print` and `count` messages.
-    output: Printer,
+    /// Prints the state machine's output, such as that of the `print` message. If this is `None`,
+    /// that output goes to the log.
+    output: Option<Printer>,
     /// Whether `raft dev` started this server. If so, the server reads fault injection commands
     /// from standard input, and exits when standard input is closed.
     until_stdin_closes: bool,
@@ -64,13 +66,21 @@ impl ServerProcess {
     /// Creates the process settings. `route` determines which flags appear in hints.
     pub(crate) fn new(args: &ServerArgs, route: Route, context: &Context) -> Self {
         // Containers and service managers merge standard output and standard error into one log. If
-        // the log is JSON, the output must therefore be JSON too.
+        // the log is JSON, the output must therefore become part of it.
         let is_json = args.options.log_format == Some(LogFormat::Json) && !args.is_classic;
         Self {
             log: Log::new(args, route, context.output),
-            output: if is_json { Printer { format: Format::Jsonl } } else { context.output },
+            output: (!is_json || context.output.format.is_json()).then_some(context.output),
             until_stdin_closes: args.until_stdin_closes,
         }
+    }
+
+    /// Sends the log, including the state machine's output, to `outputs` instead of standard error.
+    pub(crate) fn with_log_outputs(mut self, outputs: Vec<LogOutput>) -> Self {
+        if !outputs.is_empty() {
+            self.log.outputs = outputs;
+        }
+        Self { output: None, ..self }
     }
 
     /// Runs the server until it is stopped or fails. `notes` are messages about the settings, and
@@ -91,6 +101,9 @@ impl ServerProcess {
             && let Some(url) = config.client_url()
         {
             self.log.route.set_own_url(&config.address, &url);
+        }
+        if let Err(problem) = self.log.open_files() {
+            return exit_with_problem(problem, self.log);
         }
         let notices = Notices::start(self.log.clone())?;
         for note in notes {
@@ -113,9 +126,16 @@ impl ServerProcess {
 
         let output = self.output;
         let route = self.log.route.clone();
+        let log = notices.clone();
         let hooks = Hooks {
             stop,
-            lines: Some(Box::new(move |line| show::show_line(&line, &output))),
+            lines: Some(Box::new(move |line| match output {
+                Some(output) => show::show_line(&line, &output),
+                None => {
+                    log.output_line(line.index.0, &show::text_for_log(&line));
+                    Ok(())
+                }
+            })),
             routes: Some(Box::new(|source| api::routes(source, route))),
             on_node_start: Some(Box::new(move |node| {
                 has_node.store(true, Ordering::Relaxed);

@@ -8,9 +8,9 @@ use raftwright_cli::etcd_flags::{OTHERS, Row, SECURITY, Treatment};
 fn a_flag_about_security_is_ignored_only_if_that_lets_nobody_in() {
     let ignored = SECURITY.iter().filter(|row| row.treatment == Treatment::Ignored);
     for (name, _) in ignored.flat_map(Row::flags) {
-        // Ignoring the first two flags grants no additional access. The others configure
+        // Ignoring the first flag grants no additional access. The others configure
         // connections that this server never opens.
-        let harmless = ["tls-max-version", "cors", "client-cert-file", "client-key-file"];
+        let harmless = ["tls-max-version", "client-cert-file", "client-key-file"];
         assert!(harmless.contains(&name) || name.starts_with("discovery-"), "{name}");
     }
     for (name, _) in OTHERS.iter().flat_map(Row::flags) {

@@ -10,7 +10,9 @@ use raftwright::budget::Budget;
 use raftwright_etcd::{ApiOptions, BCRYPT_COST, BCRYPT_COSTS, JwtKeys, RequestLimits};
 use raftwright_service::http::RequestFilter;
 
-use super::settings::{Settings, invalid, number};
+use super::go_syntax::{duration, integer};
+use super::settings::{Settings, invalid};
+use super::translate::owned;
 use crate::errors::Problem;
 
 /// How long a JSON Web Token is valid if `--auth-token` has no `ttl` option. etcd has the same
@@ -24,7 +26,7 @@ pub(super) fn api_options(
     client_memory: Option<usize>,
 ) -> Result<ApiOptions, Problem> {
     let default = ApiOptions::default();
-    let seconds = settings.parse("auth-token-ttl", number::<u64>)?.filter(|seconds| *seconds > 0);
+    let seconds = settings.parse("auth-token-ttl", integer::<u64>)?.filter(|seconds| *seconds > 0);
     // Cap the TTL at `u32::MAX` seconds (136 years), so that adding it to a timestamp cannot
     // overflow.
     let token_ttl = seconds.map(|seconds| Duration::from_secs(seconds.min(u32::MAX.into())));
@@ -33,24 +35,30 @@ pub(super) fn api_options(
         token_ttl: token_ttl.unwrap_or(default.token_ttl),
         jwt: jwt_keys(settings).map_err(|why| invalid("auth-token", why))?.map(Arc::new),
         bcrypt_cost: bcrypt_cost(settings)?,
+        exports_call_durations: settings.text("metrics") == Some("extensive"),
         ..default
     })
 }
 
-/// Builds the HTTP request filter from `--host-whitelist` and `--enable-grpc-gateway`.
-pub(super) fn request_filter(settings: &Settings) -> Result<RequestFilter, Problem> {
-    let mut hosts = settings.list("host-whitelist", |host| Ok(host.to_owned()))?;
+/// Builds the HTTP request filter from `--host-whitelist`, `--cors` and `--enable-grpc-gateway`.
+pub(super) fn request_filter(settings: &mut Settings) -> Result<RequestFilter, Problem> {
+    let mut hosts = settings.list("host-whitelist", owned)?;
     if hosts.iter().any(|host| host == "*") {
         hosts.clear();
     }
-    Ok(RequestFilter { hosts, refuses_json: !settings.is_on("enable-grpc-gateway") })
+    let origins = settings.list("cors", owned)?;
+    if origins.iter().any(|origin| origin == "*") {
+        let why = "any site could use a browser's access to this server; list the sites instead";
+        settings.warn(format!("* in --cors is ignored: {why}"));
+    }
+    Ok(RequestFilter { hosts, origins, refuses_json: !settings.is_on("enable-grpc-gateway") })
 }
 
 /// Reads `--max-request-bytes` and `--max-txn-ops`. Logs a warning if a value has to be capped, or
 /// if the memory budget for clients is too small for the largest allowed request.
 fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<RequestLimits, Problem> {
     let mut limit = |name, ceiling: usize| {
-        let wanted = settings.parse(name, number::<usize>)?.unwrap_or_default();
+        let wanted = settings.parse(name, integer::<usize>)?.unwrap_or_default();
         if wanted > ceiling {
             settings.warn(format!("--{name} is {wanted}, which is too high; using {ceiling}"));
         }
@@ -74,13 +82,13 @@ fn limits(settings: &mut Settings, client_memory: Option<usize>) -> Result<Reque
 
 /// Reads `--bcrypt-cost`, and logs a warning if a different cost has to be used.
 fn bcrypt_cost(settings: &mut Settings) -> Result<u32, Problem> {
-    let wanted = settings.parse("bcrypt-cost", number::<u32>)?.unwrap_or_default();
+    let wanted = settings.parse("bcrypt-cost", integer::<u64>)?.unwrap_or_default();
     let cost = match wanted {
-        4..=31 => wanted.min(*BCRYPT_COSTS.end()),
+        4..=31 => (wanted as u32).min(*BCRYPT_COSTS.end()),
         // bcrypt only defines the costs 4 to 31. For any other value, etcd uses its default.
         _ => BCRYPT_COST,
     };
-    if cost != wanted {
+    if u64::from(cost) != wanted {
         settings.warn(format!("--bcrypt-cost is {wanted}, which is out of range; using {cost}"));
     }
     Ok(cost)
@@ -109,21 +117,12 @@ fn jwt_keys(settings: &mut Settings) -> Result<Option<JwtKeys>, String> {
     let read = |file| fs::read(file).map_err(|error| format!("cannot read {file}: {error}"));
     let private = take("priv-key").map(read).transpose()?;
     let public = take("pub-key").map(read).transpose()?;
-    let ttl = take("ttl").map(ttl).transpose()?.unwrap_or(JWT_TTL);
+    let ttl = take("ttl").map(duration).transpose()?;
+    // A duration that is not positive selects the default.
+    let ttl = ttl.flatten().unwrap_or(JWT_TTL);
     let algorithm = take("sign-method").unwrap_or_default();
     for name in options.keys() {
         settings.warn(format!("{name} in --auth-token is ignored: etcd has no such option"));
     }
     JwtKeys::new(algorithm, private.as_deref(), public.as_deref(), ttl).map(Some)
-}
-
-/// Parses the `ttl` option. Unlike our other durations it may exceed one year, because tokens
-/// issued to applications often do.
-fn ttl(text: &str) -> Result<Duration, String> {
-    if let Ok(signed) = text.parse::<jiff::SignedDuration>()
-        && let Ok(ttl) = Duration::try_from(signed)
-    {
-        return Ok(ttl);
-    }
-    Err("ttl must be a duration such as 10m".into())
 }

@@ -295,7 +295,7 @@ fn peer_args(
             ));
         }
     };
-    let peer_allowed_name = settings.list("peer-cert-allowed-cn", owned)?;
+    let peer_allowed_name = settings.names("peer-cert-allowed-cn")?;
     if !peer_allowed_name.is_empty() {
         refuse_any(
             settings,
@@ -308,7 +308,7 @@ fn peer_args(
         peer_key: path("peer-key-file"),
         peer_ca: path("peer-trusted-ca-file"),
         peer_allowed_name,
-        peer_allowed_host: settings.list("peer-cert-allowed-hostname", owned)?,
+        peer_allowed_host: settings.names("peer-cert-allowed-hostname")?,
         for_dials,
         peer_crl: path("peer-crl-file"),
         from_any_address: settings.is_on("peer-skip-client-san-verification"),

@@ -16,17 +16,34 @@
 use std::collections::BTreeMap;
 use std::{fs, mem};
 
-use yaml_rust2::{Yaml, YamlLoader};
-
 use super::table::{self, Treatment};
+use super::yaml::Yaml;
 use crate::errors::Problem;
 
 /// The sections of the YAML file, each with the prefix that turns its keys into flag names.
-const SECTIONS: [(&str, &str); 4] = [
+///
+/// etcd also reads two internal structures, which are the only place for a revocation list in a file.
+const SECTIONS: [(&str, &str); 6] = [
+    ("clienttlsinfo", "client-info-"),
+    ("peertlsinfo", "peer-info-"),
     ("client-transport-security", ""),
     ("peer-transport-security", "peer-"),
     ("socket-options", "socket-"),
     ("discovery-config", "discovery-"),
+];
+
+/// The keys of the two sections about TLS. etcd reads these settings nowhere else in the file.
+const TLS_KEYS: [&str; 10] = [
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "client-cert-auth",
+    "trusted-ca-file",
+    "auto-tls",
+    "allowed-cn",
+    "allowed-hostname",
+    "skip-client-san-verification",
 ];
 
 const EXPERIMENTAL: &str = "ETCD_EXPERIMENTAL_";
@@ -37,6 +54,8 @@ const ONLY_THE_FILE: &str = "--config-file overrides all other flags and variabl
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     given: BTreeMap<&'static str, String>,
+    /// The exact values of the allowed names that came from the file.
+    from_file: BTreeMap<&'static str, Yaml>,
     /// Messages about the flags, which are logged when the server starts.
     pub(super) notes: Vec<String>,
 }
@@ -51,8 +70,33 @@ pub(super) fn invalid(name: &str, why: impl std::fmt::Display) -> Problem {
     Problem::usage(format!("--{name}: {why}")).hint("for usage, run: etcd --help")
 }
 
-pub(super) fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("'{text}' is not a number in the allowed range"))
+/// Returns the flag that a key of the YAML file sets, or why etcd ignores the key. `prefix` comes
+/// from [`SECTIONS`], and is `None` at the top level of the file.
+fn flag_of_key(key: &str, prefix: Option<&str>) -> Result<&'static str, &'static str> {
+    const UNKNOWN: &str = "etcd has no such setting";
+    let name = match (prefix, key) {
+        (Some(info @ ("client-info-" | "peer-info-")), _) => match key {
+            "crlfile" => info.replace("info-", "crl-file"),
+            "allowedcn" => info.replace("info-", "cert-allowed-cn"),
+            "allowedhostname" => info.replace("info-", "cert-allowed-hostname"),
+            _ => return Err(UNKNOWN),
+        },
+        (Some("" | "peer-"), _) if !TLS_KEYS.contains(&key) => return Err(UNKNOWN),
+        (Some(""), "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
+        (Some("peer-"), "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        (Some(prefix), _) => format!("{prefix}{key}"),
+        (None, _) if TLS_KEYS.contains(&key.strip_prefix("peer-").unwrap_or(key)) => {
+            return Err(
+                "etcd reads it only in client-transport-security or peer-transport-security",
+            );
+        }
+        (None, _) if key.contains("cert-allowed") || key.contains("crl") => return Err(UNKNOWN),
+        (None, _) => key.into(),
+    };
+    match table::find(&name) {
+        None | Some(("version" | "help" | "h" | "config-file" | "proxy", ..)) => Err(UNKNOWN),
+        Some((name, ..)) => Ok(name),
+    }
 }
 
 impl Settings {
@@ -68,6 +112,9 @@ impl Settings {
         let mut settings = Self::default();
         let mut arguments = arguments.into_iter();
         while let Some(argument) = arguments.next() {
+            if argument == "--" && arguments.as_slice().is_empty() {
+                break;
+            }
             let Some(flag) = argument.strip_prefix("--").or(argument.strip_prefix('-')) else {
                 return Err(Problem::usage(format!("'{argument}' is not a flag"))
                     .hint("use an equals sign to set a boolean flag: --flag=false"));
@@ -94,8 +141,9 @@ impl Settings {
         let (name, values, _) = table::find(name).ok_or_else(unknown)?;
         let value = match &*value.to_ascii_lowercase() {
             _ if !is_boolean(values) => value,
-            "1" | "t" | "true" | "yes" | "on" => "true",
-            "0" | "f" | "false" | "no" | "off" => "false",
+            "1" | "t" | "true" | "y" | "yes" | "on" => "true",
+            "0" | "f" | "false" | "n" | "no" | "off" => "false",
+            _ if table::is_ignored(name) => value,
             _ => return Err(invalid(name, "must be true or false")),
         };
         self.given.insert(name, value.to_owned());
@@ -148,10 +196,8 @@ impl Settings {
             None | Some(("version" | "help" | "h" | "proxy", ..)) => {
                 self.ignore(variable, "etcd has no such setting")
             }
-            Some((name, _, row)) if row.treatment == Treatment::Ignored => {
-                self.given.entry(name).or_insert_with(|| value.into());
-            }
             Some((name, ..)) if !self.given.contains_key(name) => self.set(name, value)?,
+            Some((name, ..)) if table::is_ignored(name) => {}
             Some((name, ..)) if variable.starts_with(EXPERIMENTAL) => {
                 self.ignore(variable, &format!("--{name} is also set"));
             }
@@ -209,48 +255,42 @@ impl Settings {
     fn replace_by_file(&mut self, file: &str) -> Result<(), Problem> {
         let others = mem::take(&mut self.given);
         let failed = |why: &dyn std::fmt::Display| invalid("config-file", format!("{file}: {why}"));
-        let text = fs::read_to_string(file).map_err(|error| failed(&error))?;
-        let documents = YamlLoader::load_from_str(&text).map_err(|error| failed(&error))?;
-        if let Some(document) = documents.first() {
-            self.read_section(document, None).map_err(|problem| failed(&problem))?;
-        }
+        let bytes = fs::read(file).map_err(|error| failed(&error))?;
+        let document = Yaml::parse(&bytes).map_err(|error| failed(&error))?;
+        self.read_section(&document, None).map_err(|problem| failed(&problem))?;
         for name in others.into_keys().filter(|name| *name != "config-file") {
             self.warn_ignored(name, ONLY_THE_FILE);
         }
         Ok(())
     }
 
-    /// Reads one YAML mapping. `prefix` comes from [`SECTIONS`], and is `None` at the top level of
-    /// the file.
+    /// Reads one YAML mapping. `prefix` is as for [`flag_of_key`].
     fn read_section(&mut self, section: &Yaml, prefix: Option<&str>) -> Result<(), Problem> {
-        let keys = section
-            .as_hash()
-            .ok_or_else(|| Problem::usage("expected lines of the form KEY: VALUE"))?;
-        for (key, value) in keys.iter().filter(|(_, value)| !value.is_null()) {
+        let mut keys = match section {
+            Yaml::Null => Vec::new(),
+            Yaml::Map(keys) => Vec::from_iter(keys),
+            _ => return Err(Problem::usage("expected lines of the form KEY: VALUE")),
+        };
+        // Read experimental names first, so that the stable name of a setting takes precedence.
+        keys.sort_by_key(|(key, _)| !key.starts_with("experimental-"));
+        for (key, value) in keys {
             // etcd matches keys case-insensitively.
-            let key = &*key.as_str().unwrap_or_default().to_ascii_lowercase();
-            if key == "<<" {
-                // YAML's merge key must be supported, because it may pull in security settings. In
-                // a list of mappings the first has precedence, so read it last.
-                let merged = value.as_vec().map_or(std::slice::from_ref(value), Vec::as_slice);
-                for mapping in merged.iter().rev() {
-                    self.read_section(mapping, prefix)?;
+            let key = key.to_ascii_lowercase();
+            let inner = SECTIONS.iter().find(|(name, _)| prefix.is_none() && *name == key);
+            match (inner, flag_of_key(&key, prefix), value.to_flag()) {
+                (_, Ok(name), Some(text)) if name.contains("allowed") && !value.is_empty() => {
+                    // Even an empty name in a list is a restriction.
+                    self.set(name, &format!("[{text}]"))?;
+                    self.from_file.insert(name, value.clone());
                 }
-                continue;
-            }
-            let name = match (prefix.unwrap_or_default(), key) {
-                ("", "allowed-cn" | "allowed-hostname") => format!("client-cert-{key}"),
-                ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-                (prefix, _) => format!("{prefix}{}", key.trim_start_matches(prefix)),
-            };
-            match (SECTIONS.iter().find(|section| section.0 == key), text_of(value)) {
-                (Some((_, prefix)), _) => self.read_section(value, Some(prefix))?,
-                (_, Some(text)) if text.is_empty() => {}
-                _ if table::find(&name).is_none() => {
-                    self.warn(format!("{key} in the file is ignored: etcd has no such setting"));
+                (.., Some(text)) if text.is_empty() => {}
+                (Some((_, prefix)), ..) => self.read_section(value, Some(prefix))?,
+                (_, Err(why), _) => self.warn(format!("{key} in the file is ignored: {why}")),
+                (_, Ok(name), Some(text)) => self.set(name, &text)?,
+                (_, Ok(name), None) if table::is_ignored(name) => self.set(name, "{}")?,
+                (_, Ok(name), None) => {
+                    return Err(invalid(name, "expected a single value or a list"));
                 }
-                (_, Some(text)) => self.set(&name, &text)?,
-                (_, None) => return Err(invalid(&name, "expected a single value or a list")),
             }
         }
         Ok(())
@@ -288,25 +328,43 @@ impl Settings {
         self.text(name).map(parse).transpose().map_err(|why| invalid(name, why))
     }
 
-    /// Parses a comma-separated list. Returns an empty list if the flag has no value.
+    /// Returns a list of names that a certificate may have. In a file, a name may contain commas.
+    pub(super) fn names(&self, name: &str) -> Result<Vec<String>, Problem> {
+        match self.from_file.get(name).filter(|_| self.is_given(name)) {
+            Some(Yaml::List(names)) => Ok(names.iter().filter_map(Yaml::to_flag).collect()),
+            Some(single) => Ok(single.to_flag().into_iter().collect()),
+            None => self.list(name, |item| Ok(item.into())),
+        }
+    }
+
+    /// Parses a comma-separated list. Empty items are skipped, because templates often leave a
+    /// comma at the end.
     pub(super) fn list<T>(
         &self,
         name: &str,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Result<Vec<T>, Problem> {
-        let parse = |text: &str| text.split(',').map(str::trim).map(&parse).collect();
+        let parse = |text: &str| {
+            text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(&parse).collect()
+        };
         self.parse(name, parse).map(Option::unwrap_or_default)
     }
 }
 
-/// Converts a YAML value to the text that the equivalent flag would have. A list becomes
-/// comma-separated. Returns `None` if the value has no such form.
-fn text_of(value: &Yaml) -> Option<String> {
-    match value {
-        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
-        Yaml::Integer(number) => Some(number.to_string()),
-        Yaml::Boolean(is_on) => Some(is_on.to_string()),
-        Yaml::Array(list) => Some(list.iter().map(text_of).collect::<Option<Vec<_>>>()?.join(",")),
-        _ => None,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_keeps_its_restrictions_on_certificates() {
+        let file = "ClientTLSInfo: {CRLFile: revoked.pem}\n\
+                    client-transport-security: {allowed-cn: ['Doe, John'], allowed-hostname: []}\n\
+                    peer-transport-security: {allowed-cn: ['']}";
+        let mut settings = Settings::default();
+        settings.read_section(&Yaml::parse(file.as_bytes()).unwrap(), None).unwrap();
+        assert_eq!(settings.text("client-crl-file"), Some("revoked.pem"));
+        assert_eq!(settings.names("client-cert-allowed-cn").unwrap(), ["Doe, John"]);
+        assert!(!settings.is_given("client-cert-allowed-hostname"));
+        assert_eq!(settings.names("peer-cert-allowed-cn").unwrap(), [""]);
     }
 }

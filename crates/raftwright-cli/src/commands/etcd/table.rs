@@ -89,7 +89,7 @@ pub const SECURITY: &[Row] = &[
         "a client's certificate must have one of these common names or host names (etcd accepts \
          the common names only in its configuration file)"),
     row(Supported, "auth-token=simple",
-        "either simple, for tokens that the server signs itself, or \
+        "either simple, for random tokens, or \
          jwt,sign-method=NAME,priv-key=FILE,pub-key=FILE,ttl=5m with any method except ES512"),
     row(Supported, "auth-token-ttl=600",
         "how long a simple token stays valid after its last use, in seconds"),
@@ -97,8 +97,10 @@ pub const SECURITY: &[Row] = &[
     row(Supported, "host-whitelist=*",
         "the host names allowed in HTTP requests without TLS; gRPC requests are not checked"),
     row(Supported, "enable-grpc-gateway=true", "false disables the JSON API and the web console"),
+    row(Supported, "cors",
+        "the sites whose pages may call the JSON API from a browser; * is ignored, because any \
+         site could then use the browser's access"),
     warned("tls-max-version=TLS1.3", "TLS 1.3 is always used if the client offers it"),
-    warned("cors=*", "cross-origin requests from browsers are never allowed"),
     row(Ignored, "client-cert-file client-key-file",
         "the server never connects to its own client URLs"),
     row(Ignored, "discovery-cacert discovery-cert discovery-key discovery-user discovery-password \
@@ -121,8 +123,9 @@ pub const OTHERS: &[Row] = &[
         "the name of this member in --initial-cluster and in the member list"),
     row(Supported, "data-dir",
         "the data directory, NAME.etcd by default; existing etcd data in it is imported"),
-    row(Supported, "listen-client-urls=http://localhost:2379 listen-client-http-urls",
+    row(Supported, "listen-client-urls=http://localhost:2379",
         "each of these URLs serves gRPC and HTTP"),
+    row(Supported, "listen-client-http-urls", "these URLs serve everything except gRPC"),
     row(Supported, "advertise-client-urls",
         "the client URLs to publish in the member list; defaults to one of the URLs that the \
          server listens on"),
@@ -154,6 +157,12 @@ pub const OTHERS: &[Row] = &[
          hour"),
     row(Supported, "log-level=info log-format=json",
         "the levels panic and fatal are treated as error; the format console selects plain text"),
+    row(Supported, "log-outputs=default",
+        "any of stderr, stdout and file paths; default and systemd/journal mean stderr"),
+    row(Supported, "enable-log-rotation=false log-rotation-config-json={}",
+        "rotates the log files; the settings are maxsize (100 MiB), maxage (days), maxbackups, \
+         localtime and compress"),
+    row(Supported, "metrics=basic", "extensive adds the histogram grpc_server_handling_seconds"),
     row(Ignored, "initial-cluster-token", "every new cluster gets its own ID automatically"),
     row(Ignored, "heartbeat-interval",
         "the heartbeat interval is always one tenth of the election timeout"),
@@ -192,11 +201,9 @@ pub const OTHERS: &[Row] = &[
     row(Ignored, "socket-reuse-address=false socket-reuse-port=false \
          experimental-set-member-localaddr=false",
         "socket options are not configurable"),
-    row(Ignored, "logger log-outputs enable-log-rotation=false log-rotation-config-json",
-        "the log is always written to standard error"),
+    row(Ignored, "logger", "there is only one logger"),
     row(Ignored, "warning-apply-duration warning-unary-request-duration",
         "slow requests are reported in the metrics, not in the log"),
-    row(Ignored, "metrics", "all metrics are always served"),
     row(Ignored, "enable-pprof=false enable-distributed-tracing=false distributed-tracing-address \
          distributed-tracing-instance-id distributed-tracing-sampling-rate \
          distributed-tracing-service-name",
@@ -212,11 +219,21 @@ pub const OTHERS: &[Row] = &[
     warned("discovery discovery-srv discovery-endpoints discovery-token",
         "discovery is not supported; if one of the discovery flags is set, a member without data \
          refuses to start unless --initial-cluster is also set"),
+    row(Ignored, "cluster-active-size=false cluster-remove-delay=false cluster-sync-interval=false \
+         config=false force=false max-result-buffer=false max-retry-attempts=false \
+         peer-heartbeat-interval=false peer-election-timeout=false retry-interval=false \
+         snapshot=false v=false vv=false",
+        "etcd ignores these flags of its version 0.4 too"),
     row(Refused, "proxy=off", NO_V2),
 ];
 
 const NO_DISCOVERY: &str = "discovery is not supported";
 const NO_V2: &str = "the v2 API and its proxy are not available";
+
+/// Returns `true` if the flag has no effect, so that its value need not be valid.
+pub(super) fn is_ignored(name: &str) -> bool {
+    find(name).is_some_and(|(.., row)| row.treatment == Ignored)
+}
 
 /// Looks up a flag and returns its canonical name, its values and its row. Every flag is also
 /// accepted with the prefix `experimental-`.

@@ -8,7 +8,6 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueEnum;
 use raftwright::AllowedNames;
 use raftwright_protocol::fill;
 use raftwright_service::http::{HttpAddress, ListenUrl};
@@ -16,20 +15,25 @@ use raftwright_service::{ApiOptions, Config};
 use raftwright_store::Retention;
 
 use super::api::{api_options, request_filter};
+use super::go_syntax::{duration, integer};
 use super::peers::{Peers, peers};
-use super::settings::{Settings, invalid, number};
+use super::settings::{Settings, invalid};
 use crate::commands::server::ServerProcess;
-use crate::commands::server::args::{ServerArgs, ServerOptions, retention};
-use crate::commands::server::log::{LogFormat, LogLevel};
+use crate::commands::server::args::{ServerArgs, ServerOptions};
+use crate::commands::server::log::{LogFormat, LogLevel, LogOutput};
+use crate::commands::server::log_file::Rotation;
 use crate::commands::server::peers::PeerArgs;
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::host::select::FlagNames;
 use crate::host::system;
-use crate::values::{address, duration, election_timeout, parse_interval, parse_member_name};
+use crate::values::{address, parse_member_name};
 
 /// The storage quota if `--quota-backend-bytes` is 0. etcd also defaults to 2 GiB.
 const DEFAULT_QUOTA: u64 = 2 << 30;
+
+/// The shortest interval for periodic work. etcd has the same limit for progress notifications.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 const FLAGS: FlagNames =
     FlagNames { cluster: "--initial-cluster", listen: "--initial-advertise-peer-urls" };
@@ -46,19 +50,13 @@ pub(super) fn translate(
     let dir = settings.text("data-dir").map_or_else(|| format!("{name}.etcd"), Into::into);
     let Peers { own, cluster, is_address_unconfirmed, bind, args, route } =
         peers(settings, &name, dir.as_ref())?;
-    let quota = settings.parse("quota-backend-bytes", number::<i64>)?.unwrap_or_default();
-    let milliseconds = |text: &str| {
-        election_timeout(&format!("{text}ms"))
-            .map_err(|_| "must be a number of milliseconds from 50 to 60000".into())
-    };
+    let quota = settings.parse("quota-backend-bytes", integer::<i64>)?.unwrap_or_default();
     let variables = own_variables()?;
     let mut options = ServerOptions {
         name: Some(name),
         data_dir: Some(dir.into()),
         bind: bind.or(variables.bind),
-        election_timeout: settings
-            .parse("election-timeout", milliseconds)?
-            .or(variables.election_timeout),
+        election_timeout: election_timeout(settings)?,
         quota: u64::try_from(quota).ok().filter(|quota| *quota > 0).or(variables.quota),
         client_url: settings
             .text("advertise-client-urls")
@@ -96,7 +94,8 @@ pub(super) fn translate(
         flags: FLAGS,
         is_classic: false,
     };
-    let process = ServerProcess::new(&args, route, context);
+    let process =
+        ServerProcess::new(&args, route, context).with_log_outputs(log_outputs(settings)?);
     let mut config = match args.config(context, &mut settings.notes) {
         Ok(config) => config,
         Err(problem) => return Ok((process, Err(problem))),
@@ -117,7 +116,7 @@ pub(super) fn translate(
         // `raft server`, which depends on the disk size.
         default_quota: (quota == 0).then_some(DEFAULT_QUOTA),
         etcd_wal_dir: settings.text("wal-dir").map(PathBuf::from),
-        etcd_serves_v2: matches!(settings.text("enable-v2"), Some("true" | "True" | "TRUE" | "1")),
+        etcd_serves_v2: settings.is_on("enable-v2"),
         force_new_cluster: settings.is_on("force-new-cluster"),
         logs_readiness: true,
         stops_when_removed: true,
@@ -144,40 +143,85 @@ pub(super) fn owned(text: &str) -> Result<String, String> {
 }
 
 /// Parses a duration. A number without a unit is in nanoseconds, as in etcd's YAML file. Returns
-/// `None` for zero, which selects the default.
+/// `None` unless it is positive, which selects the default.
 fn interval(text: &str) -> Result<Option<Duration>, String> {
-    if is_zero(text) {
-        return Ok(None);
-    }
-    let unit = if number::<u64>(text).is_ok() { "ns" } else { "" };
-    parse_interval(&format!("{text}{unit}")).map(Some)
+    let interval = match integer::<i64>(text) {
+        Ok(nanoseconds) => duration(&format!("{nanoseconds}ns"))?,
+        Err(_) => duration(text)?,
+    };
+    Ok(interval.map(|interval| interval.max(INTERVAL_MIN)))
 }
 
-/// Returns `true` for zero with or without a unit, such as `0` or `0s`.
-fn is_zero(text: &str) -> bool {
-    text.starts_with('0') && !text.contains(|c| matches!(c, '1'..='9'))
+/// Reads `--election-timeout`, and logs a warning if it has to be changed.
+fn election_timeout(settings: &mut Settings) -> Result<Option<Duration>, Problem> {
+    let wanted = settings.parse("election-timeout", integer::<u64>)?.unwrap_or_default();
+    if wanted == 0 {
+        return Err(invalid("election-timeout", "must be a number of milliseconds above zero"));
+    }
+    let ms = wanted.clamp(50, 60_000);
+    if ms != wanted {
+        settings.warn(format!("--election-timeout is {wanted}, which is out of range; using {ms}"));
+    }
+    Ok(Some(Duration::from_millis(ms)))
 }
 
 /// Translates the `--auto-compaction-*` flags. In periodic mode, a number without a unit is in
 /// hours.
-fn history(settings: &Settings) -> Result<Retention, Problem> {
+fn history(settings: &mut Settings) -> Result<Retention, Problem> {
+    const NAME: &str = "auto-compaction-retention";
     let is_periodic = match settings.text("auto-compaction-mode") {
         Some("periodic") => true,
         Some("revision") => false,
         _ => return Err(invalid("auto-compaction-mode", "must be periodic or revision")),
     };
-    let parse = |text: &str| match (is_periodic, number::<u64>(text)) {
-        _ if is_zero(text) => Ok(Retention::MANUAL),
-        (true, Ok(hours)) => retention(&format!("{hours}h")),
-        (true, Err(_)) => duration(text).and_then(|_| retention(text)),
-        (false, revisions) => revisions.map(Retention::of_revisions),
+    let text = settings.text(NAME).unwrap_or_default().to_owned();
+    let age = match text.parse::<u64>() {
+        Ok(0) => None,
+        Ok(revisions) if !is_periodic => return Ok(Retention::of_revisions(revisions)),
+        Ok(hours) => Some(Duration::from_secs(hours.saturating_mul(3600))),
+        Err(_) => settings.parse(NAME, duration)?.flatten(),
     };
-    Ok(settings.parse("auto-compaction-retention", parse)?.unwrap_or(Retention::MANUAL))
+    let Some(age) = age else { return Ok(Retention::MANUAL) };
+    if is_periodic {
+        return Ok(Retention::of_age(age.as_millis().clamp(1, u64::MAX.into()) as u64));
+    }
+    let revisions = age.as_nanos() as u64;
+    settings.warn(format!(
+        "--{NAME} is {text}, but the mode is revision; as in etcd, this keeps {revisions} \
+         revisions; to keep a period of time, use --auto-compaction-mode=periodic"
+    ));
+    Ok(Retention::of_revisions(revisions))
 }
 
 fn log_level(text: &str) -> Result<LogLevel, String> {
-    let text = if matches!(text, "panic" | "fatal") { "error" } else { text };
-    LogLevel::from_str(text, true).map_err(|_| "must be debug, info, warn or error".into())
+    match &*text.to_ascii_lowercase() {
+        "debug" => Ok(LogLevel::Debug),
+        "info" => Ok(LogLevel::Info),
+        "warn" | "warning" => Ok(LogLevel::Warn),
+        "error" | "dpanic" | "panic" | "fatal" => Ok(LogLevel::Error),
+        _ => Err("must be debug, info, warn or error".into()),
+    }
+}
+
+/// Translates `--log-outputs` and the flags for log rotation.
+fn log_outputs(settings: &Settings) -> Result<Vec<LogOutput>, Problem> {
+    let mut rotation = None;
+    if settings.is_on("enable-log-rotation") {
+        rotation = settings.parse("log-rotation-config-json", Rotation::parse)?;
+    }
+    let mut outputs = Vec::new();
+    for name in settings.list("log-outputs", owned)? {
+        let output = match &*name {
+            // systemd connects standard error to its journal.
+            "default" | "stderr" | "/dev/stderr" | "systemd/journal" => LogOutput::Stderr,
+            "stdout" | "/dev/stdout" => LogOutput::Stdout,
+            path => LogOutput::File(path.strip_prefix("file://").unwrap_or(path).into(), rotation),
+        };
+        if !outputs.contains(&output) {
+            outputs.push(output);
+        }
+    }
+    Ok(outputs)
 }
 
 fn log_format(text: &str) -> Result<LogFormat, String> {
@@ -200,7 +244,7 @@ pub(super) fn listen_url(text: &str) -> Result<ListenUrl, String> {
             let free = || TcpListener::bind("127.0.0.1:0")?.local_addr();
             let port = match port {
                 "0" => free().map_err(|error| error.to_string())?.port(),
-                port => number(port)?,
+                port => port.parse().map_err(|_| format!("'{port}' is not a port number"))?,
             };
             // An `Address` without a host means localhost, including IPv6 where available.
             let host = match host {
@@ -213,7 +257,7 @@ pub(super) fn listen_url(text: &str) -> Result<ListenUrl, String> {
         }
         _ => return Err(format!("expected a URL such as https://10.0.0.1:2379, got '{text}'")),
     };
-    Ok(ListenUrl { address, needs_tls: scheme.ends_with('s') })
+    Ok(ListenUrl { address, needs_tls: scheme.ends_with('s'), serves_grpc: true })
 }
 
 /// Returns the wildcard host that covers all addresses of this machine. In Go, and therefore in
@@ -224,12 +268,17 @@ fn all_addresses() -> &'static str {
 
 fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
     let mut urls = settings.list("listen-client-urls", listen_url)?;
-    urls.extend(settings.list("listen-client-http-urls", listen_url)?);
+    let http_urls = settings.list("listen-client-http-urls", listen_url)?;
+    urls.extend(http_urls.into_iter().map(|url| ListenUrl { serves_grpc: false, ..url }));
     // The same port may be listed with both http and https, and then accepts both.
     let mut client_urls: Vec<ListenUrl> = Vec::new();
     for url in urls {
         match client_urls.iter_mut().find(|known| known.address == url.address) {
-            Some(known) => known.needs_tls &= url.needs_tls,
+            Some(known) if known.serves_grpc == url.serves_grpc => known.needs_tls &= url.needs_tls,
+            Some(_) => {
+                let why = format!("{} is also in --listen-client-urls", url.address);
+                return Err(invalid("listen-client-http-urls", why));
+            }
             None => client_urls.push(url),
         }
     }
@@ -237,11 +286,11 @@ fn client_urls(settings: &Settings) -> Result<Vec<ListenUrl>, Problem> {
 }
 
 fn client_names(settings: &Settings) -> Result<AllowedNames, Problem> {
-    let common_names = settings.list("client-cert-allowed-cn", owned)?;
+    let common_names = settings.names("client-cert-allowed-cn")?;
     if !common_names.is_empty() {
         refuse_any(settings, &["client-cert-allowed-hostname"], "cannot be used with allowed-cn")?;
     }
-    let hosts = settings.list("client-cert-allowed-hostname", owned)?;
+    let hosts = settings.names("client-cert-allowed-hostname")?;
     Ok(fill!(AllowedNames { common_names, hosts }))
 }
 
@@ -306,8 +355,8 @@ fn client_tls(settings: &mut Settings, options: &mut ServerOptions) -> Result<()
     let (cert, key) = match (path("cert-file"), path("key-file")) {
         (Some(cert), Some(key)) => (cert, key),
         (None, None) if settings.is_on("auto-tls") => {
-            let years = settings.parse("self-signed-cert-validity", number::<u8>)?;
-            let file = self_signed(years.unwrap_or_default().max(1))
+            let years = settings.parse("self-signed-cert-validity", integer::<u64>)?;
+            let file = self_signed(years.unwrap_or_default().clamp(1, 255) as u8)
                 .map_err(|error| invalid("auto-tls", error))?;
             (file.clone(), file)
         }

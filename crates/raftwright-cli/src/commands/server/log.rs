@@ -1,10 +1,12 @@
-//! Formats the server's log lines as text or JSON, and writes them to standard error.
+//! Formats the server's log lines as text or JSON, and writes them to its outputs.
 //!
 //! An event that reports a problem may have a `remedy` field, such as `add_member`. This module
 //! expands it into a command that the operator can copy, and appends that command to the message.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum;
 use jiff::Timestamp;
@@ -14,10 +16,12 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::commands::server::args::ServerArgs;
+use crate::commands::server::log_file::{LogFile, Rotation};
 use crate::errors::{
     Problem, add_command, how_to_join, init_or_join, replace_command, resync_command,
     update_command,
 };
+use crate::exit::Exit;
 use crate::local_cluster::LeaderNotice;
 use crate::output::Printer;
 use crate::output::text::format_timestamp;
@@ -39,7 +43,15 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Writes log lines to standard error.
+/// A destination of the log.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum LogOutput {
+    Stderr,
+    Stdout,
+    File(PathBuf, Option<Rotation>),
+}
+
+/// Writes log lines.
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) level: LogLevel,
@@ -51,6 +63,9 @@ pub(super) struct Log {
     pub(super) has_classic_time: bool,
     /// Determines how the commands in remedies reach the cluster.
     pub(super) route: Route,
+    pub(super) outputs: Vec<LogOutput>,
+    /// The files among `outputs`, once they are open.
+    pub(super) files: Arc<Mutex<Vec<LogFile>>>,
 }
 
 /// One log message. Its JSON form uses the same keys as etcd's log.
@@ -66,8 +81,16 @@ pub(super) struct LogLine {
 
 impl Log {
     pub(super) fn new(args: &ServerArgs, route: Route, output: Printer) -> Self {
+        let plain = Self {
+            level: LogLevel::Info,
+            format: None,
+            has_classic_time: false,
+            route,
+            outputs: vec![LogOutput::Stderr],
+            files: Arc::default(),
+        };
         if args.until_stdin_closes {
-            return Self { level: LogLevel::Info, format: None, has_classic_time: false, route };
+            return plain;
         }
         let default = if output.format.is_json() { LogFormat::Json } else { LogFormat::Text };
         let level = args.options.log_level.unwrap_or(LogLevel::Info);
@@ -76,8 +99,23 @@ impl Log {
             level,
             format,
             has_classic_time: args.is_classic || io::stderr().is_terminal(),
-            route,
+            ..plain
         }
+    }
+
+    /// Opens the log files.
+    pub(super) fn open_files(&mut self) -> Result<(), Problem> {
+        let mut files = Vec::new();
+        for output in &self.outputs {
+            if let LogOutput::File(path, rotation) = output {
+                files.push(LogFile::open(path, *rotation).map_err(|error| {
+                    let what = format!("cannot open the log file {}: {error}", path.display());
+                    Problem::new(Exit::Io, what).hint("check the path in --log-outputs")
+                })?);
+            }
+        }
+        self.files = Arc::new(Mutex::new(files));
+        Ok(())
     }
 
     /// Formats the timestamp of a text line.
@@ -89,24 +127,47 @@ impl Log {
         }
     }
 
-    /// Writes a line with a single call, so that it is not interleaved with other output. Write
-    /// errors are ignored.
+    /// Writes a line to all outputs.
     pub(super) fn write(&self, line: LogLine) {
-        // There is no other place to report that standard error has failed.
-        let _ = io::stderr().write_all((self.render(line) + "\n").as_bytes());
+        let text = self.render(line) + "\n";
+        if self.outputs.contains(&LogOutput::Stderr) {
+            write_to_stderr(&text);
+        }
+        self.write_elsewhere(&text);
     }
 
-    /// Writes the fatal error that makes the server exit.
+    /// Writes a rendered line to all outputs other than standard error. If a file fails, the line
+    /// goes to standard error instead, together with the reason.
+    fn write_elsewhere(&self, text: &str) {
+        if self.outputs.contains(&LogOutput::Stdout) {
+            // As for standard error, a reader that has gone away must not stop the server.
+            let _ = io::stdout().write_all(text.as_bytes());
+        }
+        for file in self.files.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
+            if let Err(error) = file.write(text, Timestamp::now()) {
+                let what = format!("cannot write or rotate {}: {error}", file.path.display());
+                write_to_stderr(&(self.render(LogLine::new(LogLevel::Error, &what)) + "\n"));
+                if !self.outputs.contains(&LogOutput::Stderr) {
+                    write_to_stderr(text);
+                }
+            }
+        }
+    }
+
+    /// Writes the fatal error that makes the server exit. It always goes to standard error too.
     pub(super) fn write_problem(&self, problem: &Problem) {
         let mut line = LogLine::new(LogLevel::Error, &problem.what);
         if self.format == Some(LogFormat::Json) {
             line.fields.insert("error", problem.object()["error"].take());
-            return self.write(line);
+            let text = self.render(line) + "\n";
+            write_to_stderr(&text);
+            return self.write_elsewhere(&text);
         }
         if self.format.is_some() {
-            let _ = write!(io::stderr(), "{} ", self.timestamp(&line));
+            write_to_stderr(&format!("{} ", self.timestamp(&line)));
         }
         Printer::default().write_problem(problem);
+        self.write_elsewhere(&(self.render(line) + "\n"));
     }
 
     /// Formats a line, without the trailing newline.
@@ -140,6 +201,12 @@ impl Log {
         // has already escaped them.
         if self.format == Some(LogFormat::Json) { text } else { escaped(&text).into_owned() }
     }
+}
+
+/// Writes with a single call, so that the text is not interleaved with other output.
+fn write_to_stderr(text: &str) {
+    // There is no other place to report that standard error has failed.
+    let _ = io::stderr().write_all(text.as_bytes());
 }
 
 fn with_milliseconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {

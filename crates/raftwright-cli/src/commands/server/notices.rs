@@ -64,6 +64,15 @@ impl Notices {
         }
     }
 
+    /// Queues a line that the state machine has printed at the log index `index`.
+    pub(super) fn output_line(&self, index: u64, text: &str) {
+        if LogLevel::Info >= self.level {
+            let mut line = LogLine::new(LogLevel::Info, text);
+            line.fields.insert("index", index.into());
+            self.enqueue(line);
+        }
+    }
+
     /// Queues a line without blocking. If the queue is full, the line is dropped.
     fn enqueue(&self, line: LogLine) {
         if self.queue.try_send(QueuedNotice::Notice(line)).is_err() {
@@ -173,6 +182,8 @@ mod tests {
             format: Some(LogFormat::Text),
             has_classic_time: false,
             route: crate::Route::default(),
+            outputs: Vec::new(),
+            files: Arc::default(),
         };
         let (queue, items) = mpsc::sync_channel(length);
         let dropped = Arc::<AtomicU64>::default();

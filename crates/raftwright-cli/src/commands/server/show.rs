@@ -35,6 +35,14 @@ pub(super) fn show_line(line: &Line, output: &Printer) -> io::Result<()> {
     to.get_mut().flush()
 }
 
+/// Returns the text of an output line for the log, where it is cut off after [`PIECE_BYTES`].
+pub(super) fn text_for_log(line: &Line) -> String {
+    let mut to = io::Cursor::new(vec![0; PIECE_BYTES].into_boxed_slice());
+    // Writing fails when the buffer is full.
+    let ending = if write_text(&line.show, &mut to).is_ok() { "" } else { "..." };
+    String::from_utf8_lossy(&to.get_ref()[..to.position() as usize]).into_owned() + ending
+}
+
 fn write_text(show: &Show, to: &mut dyn Write) -> io::Result<()> {
     match show {
         Show::Text(text) => to.write_all(text),
