@@ -152,14 +152,17 @@ func textOf(response proto.Message, err error) (string, error) {
 	return compact(text)
 }
 
-// A jsonClient uses the JSON gateway, over HTTP/1.1.
+// A jsonClient uses the JSON gateway, over HTTP/1.1 or HTTP/2.
 type jsonClient struct {
 	url       string
 	transport *http.Transport
 }
 
-func newJSONClient(url string, config *tls.Config) client {
-	return jsonClient{url, &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}}
+func newJSONClient(url string, config *tls.Config, isHTTP2 bool) client {
+	var protocols http.Protocols
+	protocols.SetHTTP1(!isHTTP2)
+	protocols.SetHTTP2(isHTTP2)
+	return jsonClient{url, &http.Transport{TLSClientConfig: config, DisableKeepAlives: true, Protocols: &protocols}}
 }
 
 func (c jsonClient) send(ctx context.Context, call call) stream {

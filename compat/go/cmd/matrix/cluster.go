@@ -139,8 +139,11 @@ func (c *cluster) connect(ctx context.Context, protocol string, member int, name
 	if c.access != certificate {
 		config = nil
 	}
-	if protocol == "json" {
-		return newJSONClient(c.url(member), config), nil
+	switch protocol {
+	case "json", "json-http2":
+		return newJSONClient(c.url(member), config, protocol == "json-http2"), nil
+	case "json-websocket":
+		return newWebsocketClient(c.url(member), config, c.kind == etcd), nil
 	}
 	return newGRPCClient(ctx, c.url(member), config)
 }

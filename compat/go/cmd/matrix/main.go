@@ -40,6 +40,14 @@ const (
 	password    access = "password"    // HTTP on loopback, authenticated as root
 )
 
+// protocols returns the ways to send a call. etcd serves JSON over HTTP/2 only with TLS.
+func (a access) protocols() []string {
+	if a == certificate {
+		return []string{"grpc", "json", "json-http2", "json-websocket"}
+	}
+	return []string{"grpc", "json", "json-websocket"}
+}
+
 // A run executes one script on new clusters, with one access mode and one protocol.
 type run struct {
 	name     string
@@ -100,7 +108,7 @@ func selectRuns(pattern string) ([]run, error) {
 	var runs []run
 	for _, access := range []access{plain, certificate, password} {
 		for _, script := range scripts {
-			for _, protocol := range []string{"grpc", "json"} {
+			for _, protocol := range access.protocols() {
 				name := fmt.Sprintf("%s/%s/%s", access, script.name, protocol)
 				if steps := script.stepsOf(name); selected.MatchString(name) && len(steps) > 0 {
 					runs = append(runs, run{name, len(runs), access, protocol, steps})
@@ -116,7 +124,7 @@ func selectRuns(pattern string) ([]run, error) {
 
 // compareAll executes all runs, prints a table row for each, and returns the number of failed runs.
 func compareAll(site *site, runs []run) (failed int) {
-	fmt.Printf("%-40s%6s%10s%12s\n", "run", "same", "expected", "unexpected")
+	fmt.Printf("%-52s%6s%10s%12s\n", "run", "same", "expected", "unexpected")
 	var group sync.WaitGroup
 	var output sync.Mutex
 	turns := make(chan struct{}, parallel)
@@ -127,7 +135,7 @@ func compareAll(site *site, runs []run) (failed int) {
 			<-turns
 			output.Lock()
 			defer output.Unlock()
-			fmt.Printf("%-40s%6d%10d%12d\n", run.name, verdict.same, verdict.expected, len(verdict.unexpected))
+			fmt.Printf("%-52s%6d%10d%12d\n", run.name, verdict.same, verdict.expected, len(verdict.unexpected))
 			for _, report := range verdict.unexpected {
 				fmt.Println("  UNEXPECTED:", report)
 			}
