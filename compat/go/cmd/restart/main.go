@@ -25,6 +25,7 @@ BINARY is the raft binary to check (default target/debug/raft).
 
 type settings struct {
 	rounds  int
+	clients int
 	idle    time.Duration
 	timeout time.Duration
 }
@@ -37,7 +38,7 @@ type check struct {
 // The checks for each access mode share a cluster, so the checks that change the cluster run last.
 var checks = map[cluster.Access][]check{
 	cluster.Plain:       {{"rolling", checkRollingRestart}},
-	cluster.Password:    {{"idle", checkIdle}, {"rolling", checkRollingRestart}},
+	cluster.Password:    {{"idle", checkIdle}, {"rolling", checkRollingRestart}, {"crowd", checkCrowd}},
 	cluster.Certificate: {{"idle", checkIdle}, {"streams", checkStreams}, {"gzip", checkGzip}, {"removed", checkRemoved}},
 }
 
@@ -53,6 +54,7 @@ func run() error {
 	flags := flag.NewFlagSet("restart", flag.ExitOnError)
 	only := flags.String("only", "", "run only the checks that match this regular expression, such as password/rolling")
 	flags.IntVar(&s.rounds, "rounds", 1, "number of rounds; each restarts both followers, the leader, and the next leader")
+	flags.IntVar(&s.clients, "clients", 200, "number of clients in the check password/crowd")
 	flags.DurationVar(&s.idle, "idle", 6*time.Second, "how long idle connections must stay open")
 	flags.DurationVar(&s.timeout, "timeout", cluster.Timeout, "timeout for each request")
 	previous := flags.String("previous", "", "binary of the previous release; only checks a rolling upgrade from that release")

@@ -315,6 +315,9 @@ func (c *Cluster) command(m *Member) []string {
 	for _, other := range c.Members {
 		server.InitialCluster = append(server.InitialCluster, other.Name+"="+c.scheme()+other.peerAddress())
 	}
+	if m.joins {
+		server.Flags = append(server.Flags, "--initial-cluster-state", "existing")
+	}
 	if c.source != nil {
 		server.Variables = append(c.standbyVariables(), "RAFT_HTTP="+m.ClientAddress())
 	}

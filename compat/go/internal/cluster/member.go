@@ -24,6 +24,7 @@ type Member struct {
 	server  *process // nil while the server is meant to be down
 	tracer  *process // nil unless the disk is stalled
 	cuts    []string // addresses to which this member's packets are dropped
+	joins   bool     // whether the server joins the existing cluster if it has no data
 }
 
 // URL returns the address for etcd clients.
@@ -75,6 +76,46 @@ func (m *Member) Terminate() error {
 	case <-time.After(Timeout):
 		return fmt.Errorf("%s still runs %v after SIGTERM, see %s", m.Name, Timeout, m.logPath())
 	}
+}
+
+// Replace removes the running server from the cluster, deletes its data, and adds it again as a new
+// member. The cluster must use etcd's flags.
+func (m *Member) Replace() error {
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
+	defer cancel()
+	id, err := m.ID(ctx)
+	if err != nil {
+		return err
+	}
+	// The server exits by itself once it is removed, which WaitFor must not take for a crash.
+	server := m.server
+	m.server = nil
+	defer server.kill()
+	// Retry, because etcd rejects changes until its members have been connected for five seconds.
+	admin := Without(m.cluster.Members, m)[0].probe
+	err = m.cluster.WaitFor("the removal", func(context.Context) error {
+		_, err := admin.MemberRemove(ctx, id)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	m.server = server
+	if _, err := m.ExitCode(); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(m.DataDir()); err != nil {
+		return err
+	}
+	err = m.cluster.WaitFor("the addition", func(context.Context) error {
+		_, err := admin.MemberAdd(ctx, []string{m.cluster.scheme() + m.peerAddress()})
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	m.joins = true
+	return errors.Join(m.Start(), m.cluster.WaitHealthy())
 }
 
 // Pause stops the server with SIGSTOP. Its connections stay open.
