@@ -19,7 +19,8 @@
 //! and got the lock with the same key, and any write of the first call can arrive late. Two rules keep
 //! a failed call from deleting the key of a holder:
 //!
-//! - Each call writes the key, and deletes it only if no other call has written it since.
+//! - A repeated call writes the key again, unless it has been canceled by then. A call deletes the key
+//!   only if it was the last to write it.
 //! - A call that did not create the key deletes it only while it is not first in the queue.
 
 use std::sync::Arc;
@@ -106,8 +107,10 @@ impl Queues<'_> {
         value: Bytes,
         mut caller: oneshot::Sender<Result<Acquired, Status>>,
     ) {
-        let (entry, written) = match self.join_queue(name, lease, value).await {
-            Ok(joined) => joined,
+        let is_canceled = || caller.is_closed();
+        let (entry, written) = match self.join_queue(name, lease, value, is_canceled).await {
+            Ok(Some(joined)) => joined,
+            Ok(None) => return,
             Err(status) => {
                 // The call may have been canceled.
                 let _sent = caller.send(Err(status));
@@ -155,13 +158,15 @@ impl Queues<'_> {
     }
 
     /// Creates the client's key in a queue. If the key already exists, the same client is repeating
-    /// its request, and keeps its position. Also returns the revision of this write.
+    /// its request, and keeps its position. Also returns the revision at which this call wrote the
+    /// key. Returns `None` if a repeated call was canceled before it wrote anything.
     async fn join_queue(
         &self,
         name: &Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<(QueueEntry, u64), Status> {
+        is_canceled: impl Fn() -> bool,
+    ) -> Result<Option<(QueueEntry, u64)>, Status> {
         // Check the key length first, so that a rejected request leaves no lease behind. The suffix
         // is a slash and up to 16 hexadecimal digits.
         if name.len() + 17 > KEY_BYTES_MAX {
@@ -179,17 +184,24 @@ impl Queues<'_> {
         let txn = Txn {
             compares: vec![Compare { key: key.clone(), test: Test::Created(CompareOp::Equal, 0) }],
             success: vec![put.clone()],
-            failure: vec![Op::Get(Range::of(Keys::One(key.clone()))), put],
+            failure: vec![Op::Get(Range::of(Keys::One(key.clone())))],
         };
         let kv = KvService { etcd: self.etcd };
-        let TxnOutcome { revision, mut results, .. } = kv.run(Command::Txn(txn)).await?;
-        let created = match results.0.next() {
-            Some(Done::Got(old)) => {
-                old.records.first().ok_or(Refusal::Malformed)?.create_revision()
+        loop {
+            let TxnOutcome { revision, mut results, .. } =
+                kv.run(Command::Txn(txn.clone())).await?;
+            let mut entry = QueueEntry { key: key.clone(), created: revision.cast_signed(), lease };
+            let Some(Done::Got(old)) = results.0.next() else { return Ok(Some((entry, revision))) };
+            if is_canceled() {
+                return Ok(None);
             }
-            _ => revision,
-        };
-        Ok((QueueEntry { key, created: created.cast_signed(), lease }, revision))
+            let old = old.records.first().ok_or(Refusal::Malformed)?;
+            entry.created = old.create_revision().cast_signed();
+            // The earlier call may have deleted the key meanwhile.
+            if let (revision, true) = self.run_if_held(&entry, put.clone()).await? {
+                return Ok(Some((entry, revision)));
+            }
+        }
     }
 
     /// Runs `op` if the entry's key still exists with the same creation revision. Returns the
@@ -268,7 +280,11 @@ mod tests {
         let queues = Queues { etcd: &etcd };
         let name = Bytes::from("l");
         let (held, _) = queues.acquire(name.clone(), 0, Bytes::new()).await.unwrap();
-        let (late, written) = queues.join_queue(&name, held.lease, Bytes::new()).await.unwrap();
+        let join =
+            |is_canceled| queues.join_queue(&name, held.lease, "old".into(), move || is_canceled);
+        assert!(join(true).await.unwrap().is_none());
+        let (late, written) = join(false).await.unwrap().unwrap();
+        assert_eq!(written, held.created.cast_unsigned() + 1, "the canceled call wrote nothing");
         queues.leave_queue(&name, &late, written).await;
         assert!(queues.wait_until_first(&name, &held).await.is_ok());
     }
