@@ -92,6 +92,9 @@ async fn answer_within_limits(
     let answer = async {
         let request = reader.only_message().await?;
         etcd.counters.count_received(call, request.len());
+        if call.waits() {
+            reader.end_turn();
+        }
         etcd.call(call, request, recording).await
     };
     let message = within_time_limit(headers, answer).await?;

@@ -112,6 +112,12 @@ impl BodyReader {
         Ok(())
     }
 
+    /// Lets the next large request in. A call that may wait indefinitely does this, and charges what
+    /// it keeps by itself.
+    pub(super) fn end_turn(&mut self) {
+        self.reservation = None;
+    }
+
     /// Charges the memory for `length` bytes of a request, unless it has been reserved.
     fn charge_for(&mut self, length: usize) -> Result<(), OverBudget> {
         let reserved = self.reservation.as_ref().map_or(0, |it| it.charge.bytes());
