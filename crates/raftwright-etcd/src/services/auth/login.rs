@@ -44,6 +44,7 @@ pub enum Client {
 pub(crate) struct Login {
     name: String,
     password_hash: String,
+    auth_enabled_at: Option<raftwright_protocol::Index>,
 }
 
 /// Extracts the token from a request's headers.
@@ -246,16 +247,20 @@ impl Etcd {
     pub(crate) fn login_of(&self, headers: &HeaderMap) -> Option<Login> {
         token_of(headers).filter(|_| self.requires_logins())?;
         let name = self.name_of(self.node.user())?;
-        let password_hash = self.node.users().whole_view().users.get(&name)?.password_hash.clone();
-        Some(Login { name, password_hash })
+        let users = self.node.users();
+        let users = users.whole_view();
+        let password_hash = users.users.get(&name)?.password_hash.clone();
+        Some(Login { name, password_hash, auth_enabled_at: users.auth_enabled_at })
     }
 
-    /// Returns `true` if the user's password has changed since the login.
+    /// Returns `true` if the user's password has changed since the login, or if authentication was
+    /// disabled in between.
     pub(crate) fn is_revoked(&self, login: Option<&Login>) -> bool {
         let Some(login) = login.filter(|_| self.requires_logins()) else { return false };
         let users = self.node.users();
         let user = users.whole_view().users.get(&login.name);
         user.is_some_and(|user| user.password_hash != login.password_hash)
+            || users.whole_view().auth_enabled_at != login.auth_enabled_at
     }
 
     /// Returns a user's name, or `None` if the user is anonymous or unknown.
