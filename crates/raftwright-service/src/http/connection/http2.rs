@@ -111,7 +111,7 @@ pub(super) async fn serve(
     connection: &Connection,
     closing: impl Future<Output = ()>,
 ) {
-    let socket = Socket::new(stream, connection.permit.account().empty_charge());
+    let socket = Socket::new(stream, connection.permit.account());
     let window = connection.permit.account().budget().bytes_max() / STREAM_WINDOW_SHARE;
     let mut builder = Builder::new();
     builder

@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
-use raftwright::budget::Charge;
+use raftwright::budget::{Account, Charge};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::server_name::NameCorrection;
@@ -21,6 +21,10 @@ use super::stream::Stream;
 
 /// A round stops reading once it has read this many bytes.
 const ROUND_BYTES: usize = 128 * 1024;
+
+/// The same for an unauthenticated connection. A full round could hold 9,000 tiny requests, and other
+/// connections wait while they are rejected.
+const UNAUTHENTICATED_ROUND_BYTES: usize = 2 * 1024;
 
 /// The size of the output buffer, and the smaller size that is used if the connection's memory
 /// budget has no room for the full buffer.
@@ -49,21 +53,27 @@ struct State {
     /// Set while the stream has not accepted all output, because the client is not reading.
     is_blocked: bool,
     charge: Charge,
+    account: Arc<Account>,
+}
+
+fn round_bytes(account: &Account) -> usize {
+    if account.is_authenticated() { ROUND_BYTES } else { UNAUTHENTICATED_ROUND_BYTES }
 }
 
 impl Socket {
-    pub(super) fn new(stream: Box<dyn Stream>, charge: Charge) -> Self {
+    pub(super) fn new(stream: Box<dyn Stream>, account: &Arc<Account>) -> Self {
         let names = NameCorrection::new();
         let output = Vec::new();
         let state = State {
             stream,
             names,
-            quota: ROUND_BYTES,
+            quota: round_bytes(account),
             may_read: true,
             output,
             written: 0,
             is_blocked: false,
-            charge,
+            charge: account.empty_charge(),
+            account: Arc::clone(account),
         };
         Self(Arc::new(Mutex::new(state)))
     }
@@ -81,7 +91,7 @@ impl Socket {
     pub(super) fn end_round(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.state();
         let was_held_back = state.quota == 0 || state.is_blocked;
-        state.quota = ROUND_BYTES;
+        state.quota = round_bytes(&state.account);
         state.may_read = true;
         ready!(state.poll_send(context))?;
         if was_held_back {
@@ -142,7 +152,15 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut state.stream).poll_read(context, buffer))?;
+        let stream = Pin::new(&mut state.stream);
+        if state.quota < buffer.remaining() {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(state.quota));
+            ready!(stream.poll_read(context, &mut part))?;
+            let count = part.filled().len();
+            buffer.advance(count);
+        } else {
+            ready!(stream.poll_read(context, buffer))?;
+        }
         let read = buffer.filled_mut().get_mut(before..).unwrap_or_default();
         state.quota = state.quota.saturating_sub(read.len());
         state.names.correct(read);
