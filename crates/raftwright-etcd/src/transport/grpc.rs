@@ -93,7 +93,7 @@ async fn answer_within_limits(
         let request = reader.only_message().await?;
         etcd.counters.count_received(call, request.len());
         if call.waits() {
-            reader.end_turn();
+            reader.end_turn()?;
         }
         etcd.call(call, request, recording).await
     };

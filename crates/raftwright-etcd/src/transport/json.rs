@@ -144,7 +144,7 @@ pub(super) async fn answer(
     let (request, response) = types_of(method)?;
     let request = only_request(&etcd, head, &mut reader, request).await?;
     if method.waits() {
-        reader.end_turn();
+        reader.end_turn()?;
     }
     let message = within_time_limit(&head.headers, etcd.call(method, request, recording)).await?;
     // The response may have to wait for the memory that the requests hold.

@@ -112,10 +112,11 @@ impl BodyReader {
         Ok(())
     }
 
-    /// Lets the next large request in. A call that may wait indefinitely does this, and charges what
-    /// it keeps by itself.
-    pub(super) fn end_turn(&mut self) {
-        self.reservation = None;
+    /// Lets the next large request in, and moves this one to the connection's own share. A call that
+    /// may wait indefinitely must do this.
+    pub(super) fn end_turn(&mut self) -> Result<(), OverBudget> {
+        let reserved = self.reservation.take().map_or(0, |it| it.charge.bytes());
+        self.charge.grow(reserved / COPIES)
     }
 
     /// Charges the memory for `length` bytes of a request, unless it has been reserved.

@@ -11,7 +11,7 @@ use axum::http::HeaderMap;
 use raftwright::frontend::Frontend;
 use raftwright::users::{Access, ROOT_ROLE, Users};
 use raftwright_protocol::health::NoAnswer;
-use raftwright_protocol::{Consistency, UserId};
+use raftwright_protocol::{Consistency, Index, UserId};
 use raftwright_store::{Keys, Store, StoreStatus};
 use tokio::task::spawn_blocking;
 
@@ -44,7 +44,7 @@ pub enum Client {
 pub(crate) struct Login {
     name: String,
     password_hash: String,
-    auth_enabled_at: Option<raftwright_protocol::Index>,
+    auth_enabled_at: Option<Index>,
 }
 
 /// Extracts the token from a request's headers.
