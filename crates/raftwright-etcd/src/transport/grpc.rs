@@ -98,6 +98,7 @@ async fn answer_within_limits(
         etcd.call(call, request, recording).await
     };
     let message = within_time_limit(headers, answer).await?;
+    etcd.confirm_token(call, headers, &message).await?;
     // Release the request's memory. Otherwise the responses of a connection could wait for each other.
     drop(reader);
 

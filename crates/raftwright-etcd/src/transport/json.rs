@@ -147,6 +147,7 @@ pub(super) async fn answer(
         reader.end_turn()?;
     }
     let message = within_time_limit(&head.headers, etcd.call(method, request, recording)).await?;
+    etcd.confirm_token(method, &head.headers, &message).await?;
     // The response may have to wait for the memory that the requests hold.
     drop(reader);
 

@@ -15,7 +15,8 @@ use raftwright_protocol::{Consistency, Index, UserId};
 use raftwright_store::{Keys, Store, StoreStatus};
 use tokio::task::spawn_blocking;
 
-use crate::method::{Callers, Method};
+use crate::message::{Kind, Message};
+use crate::method::{Callers, Method, Service};
 use crate::services::{Etcd, REQUEST_TIMEOUT};
 use crate::status::{Code, Status};
 
@@ -336,6 +337,23 @@ impl Etcd {
         self.node.as_user(UserId::ROOT).ready().await?;
         let why = "the token has expired, or its user has changed; authenticate again";
         find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token").because(why))
+    }
+
+    /// Verifies the token of a read of keys again before its response is sent. The member may have
+    /// been behind when the call arrived, and have applied a change of the password since.
+    pub(crate) async fn confirm_token(
+        &self,
+        call: Method,
+        headers: &HeaderMap,
+        response: &Message,
+    ) -> Result<(), Status> {
+        if call.row().service == Service::Kv
+            && response.kind == Kind::Read
+            && let Some(token) = token_of(headers).filter(|_| self.requires_logins())
+        {
+            Box::pin(self.log_in_with_token(token)).await?;
+        }
+        Ok(())
     }
 
     /// Checks that `user` exists and may call this method.
