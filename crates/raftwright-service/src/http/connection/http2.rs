@@ -79,6 +79,10 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// what one round can read, so that it never triggers.
 const RESETS_MAX: usize = 16 * 1024;
 
+/// How many streams that the server has reset `h2` remembers, in order to ignore their late frames.
+/// Each takes about 550 bytes outside the budget, and a client can cause resets at will.
+const REMEMBERED_RESETS_MAX: usize = 128;
+
 /// The budget of `h2` for small data frames, each of which counts as 256 bytes. It is higher than
 /// what one round can read, because a client with thousands of leases renews them all at once.
 const SMALL_FRAME_BUDGET: usize = 16 << 20;
@@ -120,6 +124,7 @@ pub(super) async fn serve(
         .max_header_list_size(HEADER_BYTES_MAX as u32)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_concurrent_reset_streams(REMEMBERED_RESETS_MAX)
         .data_frame_budget(SMALL_FRAME_BUDGET)
         // Disable this limit, because late frames for finished calls add up over the life of a long
         // connection.
