@@ -99,11 +99,15 @@ impl Etcd {
         let mut changes = self.own.leadership();
         let mut has_leader = false;
         let mut has_obstacle = false;
+        let mut has_lost_leader = false;
         loop {
+            let is_urgent = std::mem::take(&mut has_lost_leader);
             let poll = async {
                 // Poll more often without a leader, because this server may just have been removed.
                 let interval = if has_leader { STATUS_INTERVAL } else { STATUS_INTERVAL / 4 };
-                sleep(interval).await;
+                if !is_urgent {
+                    sleep(interval).await;
+                }
                 self.own_status().await
             };
             tokio::select! {
@@ -114,6 +118,7 @@ impl Etcd {
                         self.set_removed(false);
                     }
                     has_leader = leadership != Leadership::Unknown;
+                    has_lost_leader = !has_leader;
                     // An obstacle is a reason why this server cannot serve even with a leader. A
                     // new server's obstacle disappears when it finds its first leader, so clear the
                     // flag now. The next poll sets it again if an obstacle remains.

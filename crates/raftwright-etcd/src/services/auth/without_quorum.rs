@@ -7,6 +7,7 @@
 
 use std::sync::atomic::Ordering;
 
+use raftwright_protocol::MembershipState;
 use raftwright_store::Store;
 
 use crate::messages::{AuthPasswordRequest, AuthenticateResponse};
@@ -42,6 +43,13 @@ impl Etcd {
         // Run both checks concurrently, because `etcdctl` allows only 2 s for authentication.
         let (lacks_quorum, is_right) = tokio::join!(lacks_quorum, is_right);
         if !lacks_quorum || !is_right? {
+            return Ok(None);
+        }
+        // A member that does not report its status may still be the only survivor.
+        let state = self.own_status().await.map(|status| status.membership_state).ok();
+        // A member that is just joining or leaving must not issue a token that only it accepts,
+        // because the client would take it to the other members.
+        if self.is_serving() || matches!(state, Some(MembershipState::Removed { .. })) {
             return Ok(None);
         }
         let header = self.header(self.read_own(Store::revision).await?).await?;
