@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"raft/compat/internal/cluster"
@@ -21,9 +22,13 @@ type visitor struct {
 	key    string
 	watch  clientv3.WatchChan
 	turns  atomic.Int64
+	// Set before a running member is removed. A put that this member has forwarded may then have
+	// an unknown outcome.
+	allowsUnknown atomic.Bool
 }
 
-// checkCrowd replaces a follower and then the leader. No login, put or watch may fail.
+// checkCrowd stops and replaces a follower and then the leader. No login, put or watch may fail. It
+// then replaces a member that is still running.
 func checkCrowd(s settings, c *cluster.Cluster) error {
 	ctx, fail := context.WithCancelCause(context.Background())
 	defer fail(nil)
@@ -54,9 +59,18 @@ func replaceMembers(ctx context.Context, c *cluster.Cluster, visitors []visitor)
 		if err := waitForTurns(ctx, visitors); err != nil {
 			return err
 		}
-		if err := m.Replace(); err != nil {
+		if err := m.Replace(true); err != nil {
 			return fmt.Errorf("cannot replace %s: %w", m.Name, err)
 		}
+	}
+	if err := waitForTurns(ctx, visitors); err != nil {
+		return err
+	}
+	for number := range visitors {
+		visitors[number].allowsUnknown.Store(true)
+	}
+	if err := leader.Replace(false); err != nil {
+		return fmt.Errorf("cannot replace the running %s: %w", leader.Name, err)
 	}
 	return waitForTurns(ctx, visitors)
 }
@@ -96,16 +110,22 @@ func (v *visitor) takeTurn(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	put, err := v.client.Put(ctx, v.key, "")
+	if errors.Is(err, rpctypes.ErrTimeout) && v.allowsUnknown.Load() {
+		return nil
+	}
 	if err != nil {
 		return fmt.Errorf("a put failed: %w", err)
 	}
-	select {
-	case response := <-v.watch:
-		if len(response.Events) != 1 || response.Events[0].Kv.ModRevision != put.Header.Revision {
-			return fmt.Errorf("the watch missed revision %d: %v %v", put.Header.Revision, response.Events, response.Err())
+	for revision := int64(0); revision < put.Header.Revision; {
+		select {
+		case response := <-v.watch:
+			if len(response.Events) == 0 {
+				return fmt.Errorf("the watch ended before revision %d: %v", put.Header.Revision, response.Err())
+			}
+			revision = response.Events[len(response.Events)-1].Kv.ModRevision
+		case <-ctx.Done():
+			return fmt.Errorf("the watch did not report revision %d", put.Header.Revision)
 		}
-	case <-ctx.Done():
-		return fmt.Errorf("the watch did not report revision %d", put.Header.Revision)
 	}
 	v.turns.Add(1)
 	return nil

@@ -78,16 +78,21 @@ func (m *Member) Terminate() error {
 	}
 }
 
-// Replace removes the running server from the cluster, deletes its data, and adds it again as a new
-// member. The cluster must use etcd's flags.
-func (m *Member) Replace() error {
+// Replace removes the server from the cluster, deletes its data, and adds it again as a new member.
+// The cluster must use etcd's flags.
+func (m *Member) Replace(stopsFirst bool) error {
 	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
 	defer cancel()
 	id, err := m.ID(ctx)
 	if err != nil {
 		return err
 	}
-	// The server exits by itself once it is removed, which WaitFor must not take for a crash.
+	if stopsFirst {
+		if err := m.Terminate(); err != nil {
+			return err
+		}
+	}
+	// A running server exits by itself once it is removed, which WaitFor must not take for a crash.
 	server := m.server
 	m.server = nil
 	defer server.kill()
@@ -100,9 +105,10 @@ func (m *Member) Replace() error {
 	if err != nil {
 		return err
 	}
-	m.server = server
-	if _, err := m.ExitCode(); err != nil {
-		return err
+	if m.server = server; server != nil {
+		if _, err := m.ExitCode(); err != nil {
+			return err
+		}
 	}
 	if err := os.RemoveAll(m.DataDir()); err != nil {
 		return err
