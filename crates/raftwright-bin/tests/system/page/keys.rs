@@ -328,18 +328,19 @@ fn a_login_has_the_rights_of_its_user_until_it_ends() {
     );
     shows_nothing_of(&browser, "violet");
 
-    // Any change to a user invalidates the tokens, as if they had expired.
+    // A change of roles keeps the login, but the page discards what it has loaded.
     ask(port, &root, "auth/user/grant", r#"{"user":"alice","role":"root"}"#);
-    wait_for(&browser, "#login-note", "Your session has expired. Log in again.");
-    log_in(&browser, "alice");
+    browser.until("document.querySelector('#tab-cluster')");
     click(&browser, "#tab-cluster");
     put(port, &root, "team/secret", "secret");
     browser.until("document.querySelector('#logs').textContent.includes('secret')");
     super::append(&browser, "I like beer.");
     browser.until(&format!("{}?.dataset.outcome === 'applied'", super::ANSWER));
     ask(port, &root, "auth/user/revoke", r#"{"name":"alice","role":"root"}"#);
-    wait_for(&browser, "#login-note", "Your session has expired. Log in again.");
+    wait_for(&browser, "#tabs a", "Keys|Leases");
     shows_nothing_of(&browser, "secret");
+    ask(port, &root, "auth/user/changepw", r#"{"name":"alice","password":"new"}"#);
+    wait_for(&browser, "#login-note", "Your session has expired. Log in again.");
 
     log_in(&browser, "root");
     browser.run("location.hash = 'keys/team/secret'");
