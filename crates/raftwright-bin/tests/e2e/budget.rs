@@ -164,7 +164,9 @@ fn many_connections_that_release_nothing_leave_room_for_small_requests() {
         (0..50).for_each(|_| _ = client.begin("Watch/Watch"));
         synchronise(client);
     }
-    check_others_are_served(port);
+    let mut polite = Http2::open(port, WIDE);
+    polite.ask("KV/Put", &put("polite", 1000));
+    assert!(polite.ask("KV/Range", &field(1, "polite")).len() > 1000);
 }
 
 #[test]
