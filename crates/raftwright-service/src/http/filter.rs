@@ -1,5 +1,5 @@
 //! Rejects the kinds of requests that the operator has disabled on the client addresses. gRPC calls
-//! are never filtered.
+//! over HTTP/2 are never filtered.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version, header};

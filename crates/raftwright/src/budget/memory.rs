@@ -13,9 +13,9 @@
 //!
 //! As greedy clients release memory and ask again, their shares even out.
 //!
-//! B gets less than half, because by that rule alone, twenty clients that never release their memory
-//! would leave a millionth. The last fifth of the budget is therefore kept for connections that hold
-//! little. The less a connection holds, the more of that fifth is open to it.
+//! If each client could take half of the free memory, twenty clients that never release theirs would
+//! exhaust the budget. The last fifth is therefore kept for connections that hold little, which is why
+//! B gets 24 MiB instead of 30. The less a connection holds, the more of that fifth it may use.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ const HEAVY_BYTES: usize = 256 * 1024;
 const KEPT_SHARE: usize = 5;
 
 /// A connection may hold this many bytes even if the budget is exhausted, which is enough for a
-/// watch stream, a stream of lease renewals and a few small calls. Other accounts get an eighth.
+/// watch stream, a stream of lease renewals and a few small calls. An account without a connection
+/// is guaranteed one eighth of this.
 pub(super) const GUARANTEED_BYTES: usize = 48 * 1024;
 
 /// Extra bytes that a connection may hold beyond its share, in small charges only. A connection

@@ -51,8 +51,8 @@ const PIECE_BYTES: usize = 256;
 /// slice would keep a whole read buffer alive.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// The flow-control window of a request is this part of the client budget, so that a thousand
-/// large requests can wait on one connection. It is at least HTTP/2's default.
+/// The flow-control window of a request is this part of the client budget, so that many large
+/// requests can wait at once. It is at least HTTP/2's default.
 const STREAM_WINDOW_SHARE: usize = 4096;
 const STREAM_WINDOW_MIN: usize = 64 * 1024;
 const STREAM_WINDOW_MAX: usize = 2 << 20;
@@ -298,9 +298,9 @@ async fn run_call(
             _ = poll_fn(|context| respond.poll_reset(context)) => return throttle::CANCELLED,
         };
         if response.extensions().get().is_some_and(Status::is_for_another_member) {
-            // gRPC clients then send the call again by themselves (RFC 9113, section 8.7), whereas
-            // they would report an error status. They try that only once, so they must first learn
-            // to avoid this connection.
+            // Go's gRPC client then resends the call by itself (RFC 9113, section 8.7), whereas it
+            // would report an error status. It resends only once, so it must first learn to avoid
+            // this connection.
             connection.close_soon();
             connection.has_sent_goaway.wait().await;
             respond.send_reset(Reason::REFUSED_STREAM);
