@@ -127,7 +127,16 @@ impl Status {
             .because(format_args!("a transaction has {what}; split it, or raise --max-txn-ops"))
     }
 
+    pub(crate) fn invalid_token() -> Self {
+        Self::new(Code::Unauthenticated, "invalid auth token")
+            .because("the token has expired, or its user has changed; authenticate again")
+    }
+
     pub(crate) fn permission_denied(what: impl Display) -> Self {
+        // etcd's clients authenticate again after this error.
+        if what.to_string().contains(raftwright_protocol::users::TOKEN_REVOKED) {
+            return Self::invalid_token();
+        }
         Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
             "{what}; to list the permissions, run: raft auth user list, raft auth role list"
         ))

@@ -104,6 +104,14 @@ impl Server {
         answer["error"].is_null()
     }
 
+    /// Authenticates a call now, and returns a future that sends its body later.
+    async fn begin(&self, path: &str, token: &str, request: Value) -> impl Future<Output = Value> {
+        let head = Request::post(format!("/v3/{path}")).header("authorization", token);
+        let (head, body) = head.body(Body::from(request.to_string())).expect("valid").into_parts();
+        let call = self.api.find_call(&head, &Client::Trusted).await.expect("a valid token");
+        async move { next(&mut self.api.answer(call, &head, body).await.into_body()).await }
+    }
+
     /// Puts the keys `k00000`, `k00001` and so on, 100 in each revision. The values decrease as the
     /// keys increase.
     async fn fill(&self, hundreds: usize) {
@@ -477,5 +485,59 @@ async fn each_watch_of_the_health_reports_a_change() {
     server.node.shutdown().await.expect("it stops");
     for stream in &mut streams {
         assert_eq!(status(stream).await, not_serving);
+    }
+}
+
+/// A call that was authenticated before the change is in the same position as a call on a member that
+/// has not applied the change yet.
+#[tokio::test]
+async fn a_changed_password_stops_calls_that_were_already_authenticated() {
+    let mut server =
+        Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;
+    let root = json!({ "name": "root", "password": "pw", "user": "root", "role": "root" });
+    server.administer(&["user/add", "user/grant", "enable"].map(|path| (path, root.clone()))).await;
+    server.token = server.log_in("root").await;
+
+    let key = json!({ "key": bytes("a"), "name": "other" });
+    let mut late_calls = Vec::new();
+    for path in ["kv/put", "kv/range", "auth/role/add"] {
+        late_calls.push(server.begin(path, &server.token, key.clone()).await);
+    }
+    server.administer(&[("user/changepw", root)]).await;
+    for call in late_calls {
+        assert_eq!(call.await["error"], "etcdserver: invalid auth token");
+    }
+    server.token = server.log_in("root").await;
+    assert_eq!(server.call("kv/range", key).await["count"], Value::Null);
+}
+
+/// Renewals of one user share a command, which the store rejects as a whole.
+#[tokio::test]
+async fn a_forbidden_renewal_does_not_fail_the_others_in_its_batch() {
+    let mut server =
+        Server::start_with(ApiOptions { bcrypt_cost: 4, ..ApiOptions::default() }).await;
+    for id in [1, 2] {
+        server.call("lease/grant", json!({ "ID": id, "TTL": 600 })).await;
+    }
+    server.call("kv/put", json!({ "key": bytes("secret"), "lease": 2 })).await;
+    let user = |name| json!({ "name": name, "password": "pw", "user": name, "role": name });
+    let perm = json!({ "permType": "READWRITE", "key": bytes("a") });
+    let calls = [
+        ("user/add", user("root")),
+        ("user/grant", user("root")),
+        ("user/add", user("alice")),
+        ("role/add", user("alice")),
+        ("role/grant", json!({ "name": "alice", "perm": perm })),
+        ("user/grant", user("alice")),
+        ("enable", json!({})),
+    ];
+    server.administer(&calls).await;
+    server.token = server.log_in("alice").await;
+
+    let renew = |id| server.call("lease/keepalive", json!({ "ID": id }));
+    let answers = futures_util::future::join_all([1, 2].repeat(20).into_iter().map(renew)).await;
+    for [allowed, forbidden] in answers.as_chunks().0 {
+        assert_eq!(allowed["result"]["TTL"], "600", "{allowed}");
+        assert_eq!(forbidden["error"]["message"], "etcdserver: permission denied", "{forbidden}");
     }
 }

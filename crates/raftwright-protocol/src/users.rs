@@ -27,6 +27,13 @@ const NUMBER_DOMAIN: &[u8] = b"raft number of a user, version 1\0";
 /// The bit that is set in the ID of every user who authenticates with a certificate.
 const CERTIFICATE_BIT: u128 = 1 << 127;
 
+/// The bits of an ID that hold the stamp of a token, unless [`CERTIFICATE_BIT`] is set.
+const STAMP_BITS: u128 = (u32::MAX as u128) << STAMP_SHIFT;
+const STAMP_SHIFT: u32 = 80;
+
+/// The text of [`Reason::Denied`](crate::Reason::Denied) for an ID whose stamp is out of date.
+pub const TOKEN_REVOKED: &str = "the auth token was revoked by a change of the password";
+
 /// The name prefix of users who authenticate with a certificate. The rest of the user name is the
 /// name in the certificate.
 pub const CERTIFICATE_PREFIX: &str = "cert:";
@@ -78,6 +85,28 @@ impl UserId {
         u64::try_from(self.0).ok()
     }
 
+    /// Adds a *stamp*, which identifies the password that the user's auth token was issued for.
+    ///
+    /// A member verifies a token against its own copy of the users, which may be stale. The stamp
+    /// travels with the user's writes, so that they are rejected wherever the password has changed.
+    /// An ID without a [number](Self::number) is returned unchanged.
+    #[must_use]
+    pub fn with_stamp(self, stamp: u32) -> Self {
+        match self.number() {
+            Some(1..) => Self(self.0 | u128::from(stamp.max(1)) << STAMP_SHIFT),
+            _ => self,
+        }
+    }
+
+    /// Returns the plain ID of the user, without any [stamp](Self::with_stamp).
+    #[must_use]
+    pub const fn without_stamp(self) -> Self {
+        if self.0 & CERTIFICATE_BIT != 0 || self.0 as u64 == 0 {
+            return self;
+        }
+        Self(self.0 & !STAMP_BITS)
+    }
+
     /// Returns `true` for [`Self::ROOT`].
     #[must_use]
     pub const fn is_root(self) -> bool {
@@ -88,7 +117,7 @@ impl UserId {
 /// Formats the ID as `root`, as the user's number, or as the hash of the name in the certificate.
 impl fmt::Display for UserId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.number() {
+        match self.without_stamp().number() {
             Some(0) => f.write_str("root"),
             Some(number) => write!(f, "{number}"),
             None => write!(f, "{:032x}", self.0),

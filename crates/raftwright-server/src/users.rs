@@ -10,11 +10,12 @@ use std::mem;
 use bytes::Bytes;
 use raftwright_core::Index;
 use raftwright_protocol::users::{
-    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope, Tokens,
-    User, UserId, UsersView,
+    AdminCommand, AuditRecord, NAME_BYTES_MAX, Permission, Permissions, ROOT_ROLE, Scope,
+    TOKEN_REVOKED, Tokens, User, UserId, UsersView,
 };
 use raftwright_protocol::wire::{ADMIN_COMMAND_BYTES_MAX, encode_admin_command};
 use raftwright_protocol::{Reason, fill};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of audit records that are kept. Like the limits on users and permissions below, it
 /// affects the replicated state and must be the same on all members.
@@ -200,7 +201,10 @@ impl Users {
             return Ok(());
         }
 
-        let what = match self.logins.get(&user) {
+        let plain = user.without_stamp();
+        let is_revoked = || user != plain && self.is_auth_enabled() && user != self.stamp(plain);
+        let what = match self.logins.get(&plain) {
+            Some(_) if is_revoked() => TOKEN_REVOKED.into(),
             Some(login) if login.is_root || permits(&login.permissions) => return Ok(()),
             Some(login) => format!("user {} has no permission for this request", login.name),
             None if user == UserId::ANONYMOUS => "authentication is required".into(),
@@ -209,10 +213,19 @@ impl Users {
         Err(Reason::Denied { what })
     }
 
+    /// Returns the ID of a user with the [stamp](UserId::with_stamp) of the current password.
+    #[must_use]
+    pub fn stamp(&self, user: UserId) -> UserId {
+        let Some(found) = self.view.users.get(self.name(user)) else { return user };
+        // Disabling authentication also revokes all tokens.
+        let enabled_at = self.view.auth_enabled_at.map_or(0, |index| index.0);
+        user.with_stamp(xxh3_64_with_seed(found.password_hash.as_bytes(), enabled_at) as u32)
+    }
+
     /// Returns a user's name, or a placeholder if the user is anonymous or has been removed.
     #[must_use]
     pub fn name(&self, user: UserId) -> &str {
-        match self.logins.get(&user) {
+        match self.logins.get(&user.without_stamp()) {
             Some(login) => &login.name,
             None if user.is_root() => "root",
             None if user == UserId::ANONYMOUS => "(no login)",
@@ -514,6 +527,41 @@ mod tests {
             users.apply(Index(1), 0, UserId::ROOT, command).unwrap();
         }
         assert_eq!(Users::new(users.whole_view().clone()), users);
+    }
+
+    #[test]
+    fn a_stamp_ends_with_the_password_or_with_authentication() {
+        let mut users = Users::default();
+        let set_password =
+            |hash: &str| AdminCommand::SetPassword { name: "a".into(), hash: hash.into() };
+        let add = AdminCommand::AddUser { name: "a".into(), hash: "first".into() };
+        for command in [add, AdminCommand::SetAuthEnabled(true)] {
+            users.apply(Index(1), 0, UserId::ROOT, command).unwrap();
+        }
+        let plain = users.view.users["a"].id("a");
+        let stamped = users.stamp(plain);
+        assert_eq!((stamped.without_stamp(), users.name(stamped)), (plain, "a"));
+
+        let after = |commands: Vec<AdminCommand>| {
+            let mut users = users.clone();
+            for command in commands {
+                users.apply(Index(2), 0, UserId::ROOT, command).unwrap();
+            }
+            assert_eq!(users.check(plain, |_| true), Ok(()));
+            users.check(stamped, |_| true)
+        };
+        let revoked = Err(Reason::Denied { what: TOKEN_REVOKED.into() });
+        assert_eq!(after(vec![set_password("first")]), Ok(()));
+        assert_eq!(after(vec![set_password("second")]), revoked);
+        assert_eq!(after(vec![AdminCommand::SetAuthEnabled(false)]), Ok(()));
+        assert_eq!(after([false, true].map(AdminCommand::SetAuthEnabled).into()), revoked);
+    }
+
+    #[test]
+    fn at_the_limit_only_existing_names_can_be_changed() {
+        let known = BTreeMap::from_iter((0..USERS_MAX).map(|number| (number.to_string(), ())));
+        assert_eq!(check_name("user", "7", &known), Ok(()));
+        assert!(check_name("user", "new", &known).unwrap_err().contains("limit"));
     }
 
     #[test]

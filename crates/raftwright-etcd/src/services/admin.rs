@@ -58,9 +58,9 @@ impl AdminService<'_> {
         // A new leader rejects every user except root until it has committed an entry. That may be
         // the very problem that the operator is investigating, so run diagnostic requests as root.
         let node = if is_diagnosis(&request) {
-            &self.etcd.node.as_user(UserId::ROOT)
+            self.etcd.node.as_user(UserId::ROOT)
         } else {
-            &self.etcd.node
+            self.etcd.writer()
         };
         let frame = node.relay(u128::from_be_bytes(secret), &sent.frame)?.await?;
         let mut response = encode(&SendResponse { frame });

@@ -250,7 +250,7 @@ impl ClusterService<'_> {
 
     /// Applies a membership change, waiting at most [`REQUEST_TIMEOUT`].
     async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
-        let changed = timeout(REQUEST_TIMEOUT, self.etcd.node.change_members(change)).await;
+        let changed = timeout(REQUEST_TIMEOUT, self.etcd.writer().change_members(change)).await;
         changed.map_err(|_| Status::timed_out())?.map_err(change_error)?;
         Ok(())
     }
@@ -258,7 +258,7 @@ impl ClusterService<'_> {
     /// Makes a server a voter as soon as it has caught up with the log. Returns `false` if that
     /// takes longer than [`VOTE_TIMEOUT`], in which case the change continues in the background.
     async fn add_voter(&self, address: &str) -> Result<bool, Status> {
-        let change = self.etcd.node.change_members(MemberChange::Add(address.to_owned()));
+        let change = self.etcd.writer().change_members(MemberChange::Add(address.to_owned()));
         match timeout(VOTE_TIMEOUT, change).await {
             Ok(Ok((Changed::Undone { .. }, _))) => Err(not_enough_started()),
             Ok(Ok(_)) => Ok(true),

@@ -116,6 +116,8 @@ type Connect = Box<dyn Fn(Address) -> io::Result<Client> + Send + Sync>;
 pub struct Etcd {
     /// A node handle that acts as this connection and user.
     pub(crate) node: Node<Store>,
+    /// The user, with the stamp of the token if the client has sent one. See [`Self::writer`].
+    pub(crate) login: UserId,
     /// The connection's memory accounts and CPU meters.
     pub(crate) caller: Arc<Caller>,
     /// The client's name in `raft top`.
@@ -297,7 +299,8 @@ impl Etcd {
         let recorder = shared.collector.add_recorder();
         let counters = shared.call_counts.add_thread();
         let caller = Arc::new(Caller::new(node.budget().account(), Ipv4Addr::LOCALHOST.into()));
-        let service = Arc::new(Self { node, caller, client, counters, recorder, shared });
+        let service =
+            Arc::new(Self { login: node.user(), node, caller, client, counters, recorder, shared });
 
         tokio::spawn(Arc::clone(&service).follow_health());
         tokio::spawn(Arc::clone(&service).follow_changes());
@@ -317,13 +320,19 @@ impl Etcd {
 
     /// Returns a handle for a new connection whose client has not authenticated yet.
     pub(crate) fn for_connection(&self, account: Arc<Account>, address: IpAddr) -> Self {
-        let node = self.node.for_new_client().as_user(UserId::ANONYMOUS);
-        Self { node, caller: Arc::new(Caller::new(account, address)), ..self.clone() }
+        let (node, caller) = (self.node.for_new_client(), Arc::new(Caller::new(account, address)));
+        Self { node, caller, ..self.clone() }.as_user(UserId::ANONYMOUS)
     }
 
     /// Returns a handle for a client that has authenticated as `user`.
     pub(crate) fn as_user(&self, user: UserId) -> Self {
-        Self { node: self.node.as_user(user), ..self.clone() }
+        Self { node: self.node.as_user(user.without_stamp()), login: user, ..self.clone() }
+    }
+
+    /// Returns the node handle for requests that change something. The leader rejects them if the
+    /// client's token has been revoked, even if this member does not know that yet.
+    pub(crate) fn writer(&self) -> Node<Store> {
+        self.node.as_user(self.login)
     }
 
     /// Copies every change from the store into the feed, so that each change is read only once for
@@ -599,7 +608,7 @@ impl Etcd {
     /// the rejection is returned as an error.
     pub(crate) async fn write(&self, command: Command) -> Result<Answer, Status> {
         let counted = self.counters.begin_write();
-        let pending = self.node.write(command.encode());
+        let pending = self.writer().write(command.encode());
         // Drop the command before waiting, because it may hold the last reference to the request's
         // buffer.
         drop(command);

@@ -169,7 +169,7 @@ impl Api {
         let last = client.as_ref().map(|(user, agent)| (*user, &agent[..]));
         let shown = shown.or(last.map(|(user, _)| user)).unwrap_or(UserId::ANONYMOUS);
 
-        if user != etcd.node.user() || last != Some((shown, agent)) {
+        if user != etcd.login || last != Some((shown, agent)) {
             let mut service = etcd.as_user(user);
             let users = etcd.node.users();
             let name = match self.certificate.get() {

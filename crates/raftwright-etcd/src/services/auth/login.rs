@@ -267,7 +267,7 @@ impl Etcd {
     /// Returns a user's name, or `None` if the user is anonymous or unknown.
     #[must_use]
     pub fn name_of(&self, id: UserId) -> Option<String> {
-        let users = self.node.users();
+        let (users, id) = (self.node.users(), id.without_stamp());
         let found = users.whole_view().users.iter().find(|(name, user)| user.id(name) == id);
         match found {
             Some((name, _)) => Some(name.clone()),
@@ -318,13 +318,15 @@ impl Etcd {
         signed.map_err(|error| Status::refusal(Code::Internal, error))?.map(Some)
     }
 
-    /// Verifies a token against this member's copy of the users, and returns its user.
+    /// Verifies a token against this member's copy of the users, and returns its user with the
+    /// token's stamp.
     fn use_token(&self, token: &str) -> Option<UserId> {
         let users = self.node.users();
-        match &self.options.jwt {
-            Some(keys) => keys.user_of(&users, token),
-            None => self.accept_own_token(users.whole_view(), token),
-        }
+        let user = match &self.options.jwt {
+            Some(keys) => keys.user_of(&users, token)?,
+            None => self.accept_own_token(users.whole_view(), token)?,
+        };
+        Some(users.stamp(user))
     }
 
     /// Verifies a token and returns its user, or fails with etcd's `invalid auth token`.
@@ -335,8 +337,7 @@ impl Etcd {
         }
         // This member may not have applied the token or its user yet. Catch up and try again.
         self.node.as_user(UserId::ROOT).ready().await?;
-        let why = "the token has expired, or its user has changed; authenticate again";
-        find().ok_or_else(|| Status::new(Code::Unauthenticated, "invalid auth token").because(why))
+        find().ok_or_else(Status::invalid_token)
     }
 
     /// Verifies the token of a read of keys again before its response is sent. The member may have

@@ -121,7 +121,7 @@ impl AuthService<'_> {
             if is_conditional {
                 command = AdminCommand::IfUnchanged { since, commands: vec![command] };
             }
-            let (Err(text), _) = self.etcd.node.administer(command).await? else { break };
+            let (Err(text), _) = self.etcd.writer().administer(command).await? else { break };
             // If a concurrent change has made the request invalid, the new plan has etcd's error.
             let before = since;
             (planned, since, header) = plan_now().await?;

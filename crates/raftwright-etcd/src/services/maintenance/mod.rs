@@ -219,7 +219,7 @@ impl MaintenanceService<'_> {
             return Err(precondition("bad leader transferee"));
         };
 
-        let moved = timeout(REQUEST_TIMEOUT, self.etcd.node.transfer(Some(&address))).await;
+        let moved = timeout(REQUEST_TIMEOUT, self.etcd.writer().transfer(Some(&address))).await;
         moved.map_err(|_| Status::timed_out())??;
         Ok(MoveLeaderResponse { header: None })
     }
