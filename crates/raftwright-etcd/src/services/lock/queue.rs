@@ -24,13 +24,16 @@
 //! - A call that did not create the key deletes it only while it is not first in the queue.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use raftwright_protocol::UserId;
 use raftwright_protocol::users::end_of_prefix;
 use raftwright_store::{
     Command, Compare, CompareOp, Done, KEY_BYTES_MAX, Keys, Op, Range, Refusal, Store, Test, Txn,
 };
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use crate::convert::key_value;
 use crate::messages::range_request::{SortOrder, SortTarget};
@@ -45,6 +48,9 @@ use crate::status::{Code, Status};
 /// TTL in seconds of the lease that is granted if a request specifies no lease. etcd uses the same
 /// TTL.
 const TTL: i64 = 60;
+
+/// How long to wait before trying again to delete the key of a failed call.
+const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Estimated memory use of the task that waits in a queue, in bytes.
 const TASK_BYTES: usize = 8 * 1024;
@@ -153,8 +159,17 @@ impl Queues<'_> {
             let failure = vec![Op::Txn(Box::new(txn))];
             txn = Txn { compares: vec![Compare { key, test }], success: Vec::new(), failure };
         }
-        // If this fails, the key is deleted when its lease expires.
-        let _left = self.etcd.write(Command::Txn(txn)).await;
+        // The client may keep its lease alive forever, so the key must go even if the cluster is
+        // unavailable at the moment, or if the user has lost the permission to delete it.
+        let etcd = self.etcd.as_user(UserId::ROOT);
+        while let Err(status) = etcd.write(Command::Txn(txn.clone())).await {
+            let may_pass = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
+            if !may_pass || etcd.phase() != Phase::Open || etcd.node.has_ended() {
+                let why = format!("{}; the key stays until its lease expires", status.text);
+                return etcd.refusals.log("the release of a lock after a failed call", &why);
+            }
+            sleep(RELEASE_PAUSE).await;
+        }
     }
 
     /// Creates the client's key in a queue. If the key already exists, the same client is repeating
@@ -287,5 +302,16 @@ mod tests {
         assert_eq!(written, held.created.cast_unsigned() + 1, "the canceled call wrote nothing");
         queues.leave_queue(&name, &late, written).await;
         assert!(queues.wait_until_first(&name, &held).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_failed_call_releases_the_lock_even_if_its_user_no_longer_exists() {
+        let (_dir, etcd) = crate::services::watch::tests::start().await;
+        let name = Bytes::from("l");
+        let (held, _) =
+            Queues { etcd: &etcd }.acquire(name.clone(), 0, Bytes::new()).await.unwrap();
+        let removed = Arc::new(etcd.as_user(UserId::of_number(7)));
+        Queues { etcd: &removed }.leave_queue(&name, &held, held.created.cast_unsigned()).await;
+        assert!(Queues { etcd: &etcd }.wait_until_first(&name, &held).await.is_err());
     }
 }
