@@ -58,6 +58,7 @@ pub use refusal_log::RefusalLog;
 pub use services::auth::jwt::JwtKeys;
 pub use services::auth::login::Client;
 pub use services::health::{Phase, READY_CHECKS, ROLLOUT_CHECK};
+pub use services::long_responses::STALL_MAX;
 pub use services::maintenance::ETCD_VERSION;
 pub use services::request_limits::RequestLimits;
 pub use services::{Counts, Etcd, StandbyLag};

@@ -27,7 +27,7 @@ use crate::status::{Code, Status};
 use crate::unread::Unread;
 
 /// A response expires if its client reads nothing for this long.
-pub(crate) const STALL_MAX: Duration = Duration::from_secs(60);
+pub const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of chunks per response that have been encoded but not yet written to the socket.
 const CHUNKS_IN_FLIGHT: usize = 3;

@@ -31,7 +31,7 @@ use h2::server::{Builder, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use http_body_util::BodyExt;
 use raftwright::budget::{Account, Budget, Charge, OverBudget};
-use raftwright_etcd::{Chunk, Response, Status};
+use raftwright_etcd::{Chunk, Response, STALL_MAX, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -68,9 +68,6 @@ const SPARE_SHARE: usize = 8;
 /// If no call finishes for this long, the connection is read again, because its calls may be waiting
 /// for the client. New calls are then rejected once the account is exhausted.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// While memory is short, a response is aborted if its client has read nothing for this long.
-const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// How many bytes of a response `h2` may buffer. The next chunk is added only when there is room.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
