@@ -249,6 +249,12 @@ impl ClusterClock {
 }
 
 impl Replica {
+    /// Returns the cluster time from which this member would continue if it were elected now.
+    #[must_use]
+    pub const fn settled_cluster_time(&self) -> u64 {
+        self.clock.settled_cluster_time()
+    }
+
     /// Queues a wake-up entry if one is due.
     pub(super) fn wake_state_machine(&mut self) {
         if self.clock.time_until_wake(self.idle_machine()) == Some(0) && self.accepts_entries() {

@@ -19,12 +19,13 @@
 //! holder had only 3 s in which it could renew.
 //!
 //! Few leases happen to expire right after the cluster time has jumped ahead. To catch such jumps
-//! anyway, `lease lasts` also checks whether a lease with any other TTL could have expired early.
+//! anyway, `lease lasts` also checks whether a lease with any other TTL could have expired early,
+//! or would if another member were elected now.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raftwright_core::{Term, Time};
+use raftwright_core::{LogId, Term, Time};
 use raftwright_protocol::Request;
 use raftwright_server::replica::{Origin, Ready, Replica};
 use raftwright_store::{Command, LEASE_FORMAT};
@@ -57,6 +58,8 @@ pub(super) struct LeaseChecker {
     /// The largest lag of the cluster time behind the fastest clock at any lease command, in
     /// milliseconds.
     lag: u64,
+    /// The entry of that command.
+    lag_entry: LogId,
 }
 
 /// A point in time as measured by two clocks, in milliseconds.
@@ -93,6 +96,11 @@ impl LeaseChecker {
     /// of all clocks.
     const fn fastest_clock(&self, now: Time) -> u64 {
         now.0 + now.0 * self.skew / 1000 + self.jumps
+    }
+
+    /// Returns by how many milliseconds `cluster_time` lags less than the cluster time once did.
+    const fn caught_up(&self, cluster_time: u64, now: Time) -> u64 {
+        self.lag.saturating_sub(self.fastest_clock(now).saturating_sub(cluster_time))
     }
 
     /// Records when a client sends a command, if it is a lease command.
@@ -180,6 +188,16 @@ impl Checkers {
         {
             self.probe(probe);
         }
+        // Only a member that has all committed entries can be elected.
+        let LogId { index, term } = self.leases.lag_entry;
+        if replica.raft().term_at(index) == Ok(term) {
+            let early = self.leases.caught_up(replica.settled_cluster_time(), self.observer.now);
+            if early > ROUNDING {
+                let what =
+                    format!("a lease could expire {early} ms early if host {host} were elected");
+                self.fail("lease lasts", what);
+            }
+        }
     }
 
     /// Checks all leases after the model has applied a new command.
@@ -222,17 +240,16 @@ impl Checkers {
     /// Checks that the cluster time never catches up after it has fallen behind. If it did, a lease
     /// that was granted in between could expire early by the same amount.
     fn check_time_does_not_catch_up(&mut self, seen: &AppliedCommand, sent: Option<Moment>) {
-        let lag_at = |fastest: u64| fastest.saturating_sub(seen.time_ms);
-        let now = self.leases.fastest_clock(self.observer.now);
-        let early = self.leases.lag.saturating_sub(lag_at(now));
+        let early = self.leases.caught_up(seen.time_ms, self.observer.now);
         if early > ROUNDING {
             self.fail(
                 "lease lasts",
                 format!("a lease could expire {early} ms early at {}", seen.at),
             );
         }
-        if let Some(sent) = sent {
-            self.leases.lag = self.leases.lag.max(lag_at(sent.fastest));
+        let lag = sent.map_or(0, |sent| sent.fastest.saturating_sub(seen.time_ms));
+        if lag > self.leases.lag {
+            (self.leases.lag, self.leases.lag_entry) = (lag, seen.at);
         }
     }
 
