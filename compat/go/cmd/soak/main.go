@@ -5,11 +5,14 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"time"
 
 	"raft/compat/internal/cluster"
@@ -18,8 +21,8 @@ import (
 const usage = `usage: compat/run soak [BINARY] [OPTIONS]
 
 Runs three servers under a Kubernetes-like load, with a fault every minute. No acknowledged write may be
-lost, and the usage of memory, disk space and file descriptors must not grow. BINARY is the raft binary to
-check (default target/debug/raft).
+lost, the usage of memory, disk space and file descriptors must not grow, and raft status must report each
+fault and nothing else. BINARY is the raft binary to check (default target/debug/raft).
 
 `
 
@@ -34,6 +37,7 @@ type soak struct {
 	duration, interval time.Duration
 	data               int64  // bytes of ballast
 	results            string // directory for samples.csv and soak.svg
+	backup             string // directory of the continuous backup
 
 	cluster *cluster.Cluster
 	load    *load
@@ -54,7 +58,7 @@ func run() error {
 	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; runs shorter than 1h skip the leak check")
 	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; the history is compacted every five intervals")
 	dataMiB := flags.Int64("data", 0, "MiB of extra data to read and overwrite at random; a member's memory must stay below a quarter of this size")
-	options, err := cluster.ParseArguments(flags, usage)
+	options, err := cluster.ParseArgumentsWithoutEtcd(flags, usage)
 	if err != nil {
 		return err
 	}
@@ -64,18 +68,36 @@ func run() error {
 	if err := cluster.Isolate(); err != nil {
 		return fmt.Errorf("cannot create namespaces: %w", err)
 	}
-	if !options.IsEtcd {
+	s.results, s.backup = options.Dir, filepath.Join(options.Dir, "backup")
+	if err := s.prepareBackup(options.Program); err != nil {
+		return err
+	}
+	options.Access = cluster.Password
+	options.Variables = []string{
 		// With the default threshold, this light load would take twenty minutes to fill the log for
 		// the first time, and the warm-up would take most of the run.
-		options.Variables = []string{"RAFT_SNAPSHOT_BYTES=32MiB"}
+		"RAFT_SNAPSHOT_BYTES=32MiB",
+		"RAFT_BACKUP=" + s.backup, "RAFT_BACKUP_KEY=" + s.backupKey(), "RAFT_BACKUP_RETENTION=20m",
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
 		// Use the cache size that a server would choose if it had only the allowed memory.
 		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/memoryPerCache), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
 	}
-	s.results = options.Dir
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
-	return cluster.With(options, s.check)
+	if err := cluster.With(options, s.check); err != nil {
+		return err
+	}
+	return os.RemoveAll(s.backup)
+}
+
+func (s *soak) backupKey() string {
+	return s.backup + ".key"
+}
+
+// prepareBackup replaces the backup directory and the key of an earlier run.
+func (s *soak) prepareBackup(program string) error {
+	return errors.Join(os.RemoveAll(s.backup), os.RemoveAll(s.backupKey()), os.MkdirAll(s.backup, 0o700),
+		exec.Command(program, "backup", "keygen", s.backupKey()).Run())
 }
 
 func (s *soak) check(c *cluster.Cluster) (err error) {
@@ -92,7 +114,7 @@ func (s *soak) check(c *cluster.Cluster) (err error) {
 		err = s.round(number)
 	}
 	if err = errors.Join(err, s.load.stop()); err == nil {
-		err = s.checkData()
+		err = errors.Join(s.checkData(), s.checkBackup())
 	}
 	for _, m := range c.Members {
 		err = errors.Join(err, m.CheckNoPanic())
@@ -126,6 +148,9 @@ func (s *soak) round(number int) error {
 		if err := s.cluster.CheckAlive(); err != nil {
 			return err
 		}
+		if err := s.checkHealthy(context.Background()); err != nil {
+			return fmt.Errorf("after %s: %w", what, err)
+		}
 		next, err := takeSample(s.cluster, time.Since(s.start))
 		if err != nil {
 			return err
@@ -137,7 +162,7 @@ func (s *soak) round(number int) error {
 	return save(s.results, s.samples, s.duration)
 }
 
-// inject injects a fault, heals it, and waits until all members serve clients.
+// inject injects a fault, heals it, and waits until the cluster is healthy.
 func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err error) {
 	members := s.cluster.Members
 	leader, err := s.cluster.Leader()
@@ -158,13 +183,19 @@ func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err erro
 	err = fault.Inject(victim, cluster.Without(members, victim))
 	// Some faults last longer than the server's request timeout of 7 s.
 	time.Sleep(2*time.Second + rand.N(s.interval/6))
+	if err == nil {
+		err = s.checkReported(victim)
+	}
 	for _, m := range members {
 		err = errors.Join(err, m.Heal())
 	}
 	if err != nil {
 		return what, err
 	}
-	return what, s.cluster.WaitHealthy()
+	if err := s.cluster.WaitHealthy(); err != nil {
+		return what, err
+	}
+	return what, s.cluster.WaitFor("a diagnosis without findings", s.checkHealthy)
 }
 
 // checkData checks that all members have exactly the acknowledged data, after the load has stopped.

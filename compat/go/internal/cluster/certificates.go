@@ -25,7 +25,7 @@ func (c *Cluster) createCertificates() (*tls.Config, error) {
 	}
 	commands := [][]string{create("ca"), issue(clientName, "extendedKeyUsage=clientAuth")}
 	for _, m := range c.Members {
-		commands = append(commands, issue(m.Name, "subjectAltName=IP:"+m.ip()))
+		commands = append(commands, issue(m.Name, "subjectAltName=IP:"+m.IP()))
 	}
 	for _, command := range commands {
 		if err := run(command...); err != nil {

@@ -295,6 +295,16 @@ func (c *Cluster) Output(command ...string) ([]byte, error) {
 	return exec.Command(command[0], c.withAccess(command[1:])...).Output()
 }
 
+// OutputVia is like Output, but connects to a member's client URL. The cluster must use passwords.
+func (c *Cluster) OutputVia(m *Member, arguments ...string) ([]byte, error) {
+	access := []string{"--endpoints", m.URL(), "--cacert", c.path("ca.pem"), "--user", "root:" + rootPassword}
+	output, err := exec.Command(c.options.Program, slices.Concat(arguments, access)...).Output()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		err = fmt.Errorf("%w: %s", err, exit.Stderr)
+	}
+	return output, err
+}
+
 func (c *Cluster) withAccess(command []string) []string {
 	return append(command, "--timeout", Timeout.String(),
 		"--secret-file", c.path("secret"), "--endpoints", c.list((*Member).peerAddress))

@@ -18,7 +18,7 @@ func NewMachines(dir string) (machines []Machine, err error) {
 		if err := m.createNetwork(); err != nil {
 			return nil, err
 		}
-		machines = append(machines, Machine{m.Name, m.ip(), m})
+		machines = append(machines, Machine{m.Name, m.IP(), m})
 	}
 	return machines, nil
 }

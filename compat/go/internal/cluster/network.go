@@ -37,7 +37,7 @@ func Isolate() error {
 // DropTo silently drops the packets from this member to another one. The opposite direction is
 // unaffected.
 func (m *Member) DropTo(other *Member) error {
-	return m.drop(other.ip())
+	return m.drop(other.IP())
 }
 
 // DropToClients drops the packets from this member to the clients. Their requests still arrive.
@@ -63,7 +63,9 @@ func createRouter() error {
 		run("ip", "rule", "delete", "priority", "0"))
 }
 
-func (m *Member) ip() string          { return fmt.Sprintf("198.18.1.%d", m.index+1) }
+// IP returns the address of the member's machine.
+func (m *Member) IP() string { return fmt.Sprintf("198.18.1.%d", m.index+1) }
+
 func (m *Member) peerAddress() string { return m.address(9990) }
 
 // address returns this member's address for a port. A standby shares its source's IP addresses, so
@@ -72,7 +74,7 @@ func (m *Member) address(port int) string {
 	if m.cluster.source != nil {
 		port += 100
 	}
-	return fmt.Sprint(m.ip(), ":", port)
+	return fmt.Sprint(m.IP(), ":", port)
 }
 
 // namespace returns the file that holds the member's network namespace.
@@ -93,8 +95,8 @@ func (m *Member) createNetwork() error {
 		{"unshare", "--net=" + m.namespace(), "ip", "link", "set", "lo", "up"},
 		{"ip", "link", "add", m.Name, "up", "type", "veth", "peer", "name", "eth0", "netns", m.namespace()},
 		{"ip", "address", "add", routerIP, "dev", m.Name},
-		{"ip", "route", "add", m.ip(), "dev", m.Name, "src", ClientIP},
-		m.inNetwork("ip", "address", "add", m.ip(), "peer", routerIP, "dev", "eth0"),
+		{"ip", "route", "add", m.IP(), "dev", m.Name, "src", ClientIP},
+		m.inNetwork("ip", "address", "add", m.IP(), "peer", routerIP, "dev", "eth0"),
 		m.inNetwork("ip", "link", "set", "eth0", "up"),
 		m.inNetwork("ip", "route", "add", "default", "via", routerIP),
 	} {
