@@ -10,6 +10,7 @@ use prost::Message;
 use raftwright_core::{Index, Term};
 use raftwright_log::{Kind, encode_entry};
 use raftwright_protocol::backup::{Predecessor, Writer};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::dates::find_stop;
 use crate::folder::Folder;
@@ -276,5 +277,29 @@ fn an_unfinished_backup_with_later_changes_is_named() {
         memory.log(last..=last, FIRST, |_| 0);
         let all = run(list_all(&memory)).unwrap();
         assert_eq!(choose_backup(&all, Until::Newest).unwrap().possible_successor, successor);
+    }
+}
+
+#[test]
+fn an_object_of_a_newer_format_is_not_called_corrupt() {
+    let memory = Memory::new();
+    let name = memory.folder().name_of(&CheckpointNumber(2));
+    let mut object = b"raftbak\x04".to_vec();
+    object.extend(xxh3_64_with_seed(&object, xxh3_64(name.as_bytes())).to_le_bytes());
+    run(memory.create(&name, object.into())).unwrap();
+    let error = run(list_all(&memory)).unwrap_err();
+    assert!(matches!(&error, Error::Unsupported(why) if why.contains("format 4")), "{error}");
+}
+
+#[test]
+fn an_ambiguous_choice_describes_each_candidate() {
+    let mut memory = Memory::new();
+    memory.succeed(2, 200, "lab");
+    memory.id = folder_name(1);
+    memory.log(11..=12, FIRST, |_| 0);
+    let text =
+        choose_backup(&run(list_all(&memory)).unwrap(), Until::Newest).unwrap_err().to_string();
+    for part in ["2 backups could", "up to entry 12", "members lab, up to entry 200"] {
+        assert!(text.contains(part), "{text}");
     }
 }

@@ -65,6 +65,7 @@ mod sizes;
 mod snapshots;
 mod standby;
 mod state_machines;
+mod status;
 mod stopping;
 mod survivor;
 #[cfg(target_os = "linux")]

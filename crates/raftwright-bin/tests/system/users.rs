@@ -87,6 +87,12 @@ fn clients_log_in_with_certificates_of_their_company() {
     ask(Some(&carol), &["log", "append", "x"]).exits(0);
     ask(Some(&bob), &["log", "append", "x"]).exits(6);
     assert_healthy_but_for_load(&ask(None, &["status", "-o", "json"]));
+
+    // Unusable files are reported, and the old certificates stay in use.
+    std::fs::write(test_dir.join("server.pem"), "not a certificate").expect("written");
+    server.wait_err("the old ones stay in use");
+    ask(Some(&carol), &["log", "append", "x"]).exits(0);
+    ask(None, &["status"]).exits(3).says(["certificate unusable"]);
 }
 
 #[test]

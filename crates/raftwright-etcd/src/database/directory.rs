@@ -222,3 +222,18 @@ fn replay_v2_store(
     // Remove the number of the namespace, which clients do not see.
     Ok((members, store.client_paths.iter().map(|path| path[2..].to_owned()).collect()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::WalEntry;
+
+    #[test]
+    fn a_gap_between_the_database_and_the_log_is_an_error() {
+        let mut wal = Wal::new(5);
+        wal.entries = [8, 9].map(|index| WalEntry { index, ..WalEntry::default() }).into();
+        wal.last_index = 9;
+        assert!(tail_after(&wal, 7).is_ok());
+        assert!(tail_after(&wal, 6).unwrap_err().to_string().contains("lacks some of the entries"));
+    }
+}

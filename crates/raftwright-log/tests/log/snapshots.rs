@@ -523,3 +523,29 @@ fn a_snapshot_that_only_lists_its_files_is_not_a_saved_one() {
     let error = open_saved(&to).unwrap_err().to_string();
     assert!(error.contains("it lists files that it does not contain"), "{error}");
 }
+
+/// An older snapshot would not fit either, and the error must not suggest that the source is corrupt.
+#[test]
+fn a_save_that_cannot_be_written_reports_the_target_and_leaves_no_file() {
+    let (_, _dir, source) = new();
+    assert!(source.save(&MemDisk::default(), "kept.snap", &mut |_| {}).unwrap().is_none());
+    write(&source, LogId::new(5, 2), &state(3000, &[5000])).unwrap();
+    let (full, failing) = (MemDisk::default(), MemDisk::default());
+    full.set_free(Some(4000));
+    failing.fail_sync_after(0);
+    let save = |to: &MemDisk| source.save(to, "kept.snap", &mut |_| {}).unwrap_err();
+    assert!(matches!(save(&full), SnapshotError::NoSpace { .. }));
+    assert!(matches!(save(&failing), SnapshotError::Io { .. }));
+    assert_eq!([full.names(), failing.names()].concat(), Vec::<String>::new());
+}
+
+#[test]
+fn a_corrupt_list_of_starts_is_rebuilt() {
+    let disk = MemDisk::default();
+    let epoch = open(&disk, 1).unwrap().1.recovered.boot.epoch;
+    disk.put("STARTS", vec![7; 100]);
+    let recovered = open(&disk, 2).unwrap().1.recovered;
+    assert!(recovered.notes.iter().any(|note| note.contains("STARTS is corrupt")), "{recovered:?}");
+    assert_eq!(recovered.boot.epoch, epoch + 1);
+    assert_eq!(open(&disk, 3).unwrap().1.recovered.notes, Vec::<String>::new());
+}

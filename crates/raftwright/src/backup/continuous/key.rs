@@ -242,4 +242,13 @@ mod tests {
             assert_eq!(parse(wrong.as_bytes()), None, "{wrong}");
         }
     }
+
+    #[test]
+    fn a_key_of_an_older_version_is_recognized() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("# a comment\n{OLD_KEY_PREFIX}1ABC\n")).unwrap();
+        assert_eq!(BackupKey::read(&file).unwrap_err().class, FailureClass::TooOld);
+        std::fs::write(&file, "beer").unwrap();
+        assert_eq!(BackupKey::read(&file).unwrap_err().class, FailureClass::Usage);
+    }
 }
