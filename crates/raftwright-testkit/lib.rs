@@ -5,8 +5,8 @@
 
 #[cfg(feature = "e2e")]
 pub mod e2e;
-pub mod fuzz;
 pub mod log;
+pub mod memory;
 pub mod system;
 
 use std::env;

@@ -6,8 +6,7 @@ use std::io::{self, Cursor, ErrorKind};
 use raftwright::StateMachine;
 use raftwright::users::{Access, Scope};
 use raftwright_etcd::{Database, Imported, is_database};
-use raftwright_store::{Keys, ReadMode, Storage, StorageOptions, Store};
-use raftwright_testkit::fuzz::{Cap, Random, within};
+use raftwright_store::{Keys, ReadMode, Storage, StorageOptions};
 
 const SNAPSHOTS: [&[u8]; 4] = [
     include_bytes!("files/etcd-3.4.db"),
@@ -40,15 +39,6 @@ fn replaced(snapshot: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
         file[at..at + new.len()].copy_from_slice(new);
     }
     file
-}
-
-/// Recomputes the checksums of both meta pages.
-fn mend_checksums(file: &mut [u8]) {
-    for meta in [16, PAGE + 16] {
-        let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-        let hash = file[meta..meta + 56].iter().fold(0xcbf2_9ce4_8422_2325, add);
-        file[meta + 56..meta + 64].copy_from_slice(&hash.to_le_bytes());
-    }
 }
 
 #[test]
@@ -155,52 +145,4 @@ fn a_branch_that_leads_to_itself_or_has_a_wrong_count_is_refused() {
     change_branches(&|page| page[10..12].fill(0));
     change_branches(&|page| page[10..12].fill(0xff));
     change_branches(&|page| page[12..16].fill(0xff));
-}
-
-/// Overwrites a few integers, mostly in page headers and page elements, and sometimes truncates the
-/// file.
-fn damage(file: &mut Vec<u8>, random: &mut Random) {
-    let pages = (file.len() / PAGE) as u64;
-    for _ in 0..=random.below(3) {
-        let reach = [24, 96, 512, PAGE as u64 - 8][random.below(4) as usize];
-        let width = 1 << random.below(4);
-        let at = (random.below(pages) * PAGE as u64 + random.below(reach)) as usize / width * width;
-        let number = match random.below(5) {
-            0 => random.below(pages + 2),
-            1 => u64::MAX >> random.below(64),
-            2 => u64::from(file[at]) + 1,
-            3 => u64::from(file[at]).saturating_sub(1),
-            _ => random.next_u64(),
-        };
-        file[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
-    }
-    mend_checksums(file);
-    if random.below(16) == 0 {
-        file.truncate(random.below(pages) as usize * PAGE);
-    }
-}
-
-/// Any file that is accepted must yield a state from which a server can start.
-#[test]
-fn random_damage_causes_no_panic_no_great_work_and_no_invalid_state() {
-    let runs = if raftwright_testkit::is_long() { 400_000 } else { 4000 };
-    let mut accepted = 0;
-    for seed in raftwright_testkit::seeds(runs) {
-        let mut file = without_hash(SNAPSHOTS[seed as usize % SNAPSHOTS.len()]);
-        damage(&mut file, &mut Random::new(seed));
-        let cap = Cap { base: 64 << 10, each: 8 };
-        let store = match within(cap, file.len(), || read(&file)) {
-            Ok(imported) => imported.store,
-            Err(error) => {
-                assert_ne!(error.kind(), ErrorKind::UnexpectedEof, "seed {seed}");
-                continue;
-            }
-        };
-        let (snapshot, mut bytes) = (store.snapshot().unwrap(), Vec::new());
-        snapshot.write(&mut bytes).unwrap();
-        let restored = Store::default().restore(&mut &*bytes);
-        assert!(restored.is_ok(), "seed {seed}: {restored:?}");
-        accepted += 1;
-    }
-    assert!((runs / 10..runs * 9 / 10).contains(&accepted), "{accepted} were accepted");
 }

@@ -159,14 +159,15 @@ pub use security::{
     x509::names::AllowedNames,
 };
 
-/// Certificate verification, shared with the other TLS clients in the `raft` binary. This is not a
-/// stable interface.
+/// Certificate verification, shared with the other TLS clients in the `raft` binary and with the
+/// fuzzer. This is not a stable interface.
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod x509 {
     pub use crate::security::x509::fields::issuer_of;
     pub use crate::security::x509::keys::{own_certificate, verify_tls12, verify_tls13};
-    pub use crate::security::x509::trust::TrustedServers;
+    pub use crate::security::x509::revocation::RevocationLists;
+    pub use crate::security::x509::trust::{TrustedClients, TrustedServers};
 }
 
 /// Clients that connect to a cluster over the network, usually from another process.

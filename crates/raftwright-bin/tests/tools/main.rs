@@ -1,7 +1,7 @@
 //! Tests of `raft log`, `raft backup recover`, `raft dev` and `raft sim`, using the real binary.
 
+mod corrupt_logs;
 mod dev;
-mod fuzz;
 mod log;
 mod recover;
 mod sim;

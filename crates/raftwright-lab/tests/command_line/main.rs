@@ -2,7 +2,7 @@
 //! `raftwright-lab`. The tests start no processes.
 
 mod control;
-mod fuzz;
+mod odd_input;
 mod reference;
 mod syntax;
 mod usage;

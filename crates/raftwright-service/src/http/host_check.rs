@@ -101,6 +101,3 @@ pub(crate) fn requested_host(headers: &HeaderMap) -> Option<String> {
 fn is_safe_host(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok()
 }
-
-#[cfg(test)]
-mod fuzz;

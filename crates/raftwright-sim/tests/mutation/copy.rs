@@ -72,10 +72,10 @@ pub(crate) fn mutate_all(mutants: &[Mutant], target: &Path) -> PathBuf {
     let members = |folder: &'static str| {
         list(&root().join(folder)).into_iter().map(move |name| Path::new(folder).join(name))
     };
-    for krate in members("crates").chain(members("examples")) {
+    for krate in members("crates").chain(members("examples")).chain(["fuzz".into()]) {
         let single = ["Cargo.toml", "build.rs"].map(|name| krate.join(name));
         files.extend(single.into_iter().filter(|file| root().join(file).exists()));
-        // The testkit's manifest is valid even without its sources.
+        // The manifests of the testkit and the fuzzer are valid even without their sources.
         for part in ["src", "examples", "proto"] {
             collect(&krate.join(part), &mut files);
         }

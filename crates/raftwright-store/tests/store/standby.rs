@@ -10,7 +10,6 @@ use raftwright_store::standby::{Phase, Reimport, Standby, Step, UNKNOWN_TTL_MS};
 use raftwright_store::{
     Answer, Command, Keys, LeaseTtl, Limits, Record, RecordMeta, Refusal, Store, Txn, message,
 };
-use raftwright_testkit::fuzz::hex;
 
 use crate::support::{apply, saved};
 
@@ -364,4 +363,8 @@ fn steps_and_snapshots_keep_their_bytes() {
         std::fs::write(golden, &lines).expect("a writable golden file");
     }
     assert_eq!(lines, std::fs::read_to_string(golden).expect("a readable golden file"));
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -19,7 +19,7 @@ use super::signed::Signed;
 /// The CRLs that are in effect. They are sorted newest first, because webpki uses only the first
 /// list that matches a certificate.
 #[derive(Debug, Default)]
-pub(crate) struct RevocationLists(Vec<List>);
+pub struct RevocationLists(Vec<List>);
 
 #[derive(Debug)]
 struct List {
@@ -40,7 +40,10 @@ struct Recency {
 
 impl RevocationLists {
     /// Parses any number of CRLs in PEM format, or a single CRL in DER format.
-    pub(crate) fn parse(file: Vec<u8>) -> Result<Self, String> {
+    ///
+    /// # Errors
+    /// Returns the reason why a list cannot be parsed.
+    pub fn parse(file: Vec<u8>) -> Result<Self, String> {
         let found = CertificateRevocationListDer::pem_slice_iter(&file);
         let found = found.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
         let found = if found.is_empty() { vec![file.into()] } else { found };

@@ -31,7 +31,7 @@ pub struct TrustedServers {
 
 /// A verifier for the certificates of clients, and of members that connect to this server.
 #[derive(Debug)]
-pub(crate) struct TrustedClients {
+pub struct TrustedClients {
     trusted: Vec<CertificateDer<'static>>,
     subjects: Vec<DistinguishedName>,
     revoked: RevocationLists,
@@ -50,7 +50,12 @@ impl TrustedServers {
 }
 
 impl TrustedClients {
-    pub(crate) fn new(
+    /// Creates a verifier that accepts the `trusted` certificates and those that they have issued,
+    /// unless they are `revoked` or lack an `allowed` name.
+    ///
+    /// # Errors
+    /// Fails if none of the `trusted` certificates can be parsed.
+    pub fn new(
         trusted: Vec<CertificateDer<'static>>,
         revoked: RevocationLists,
         allowed: AllowedNames,

@@ -1,0 +1,168 @@
+//! Fuzzes the store's decoders of commands, queries, responses and snapshots.
+//!
+//! A decoder must not panic or exceed its memory limit. If it accepts an input, encoding the result
+//! must give the same bytes.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use raftwright_server::{Index, Queries, StateMachine};
+use raftwright_store::standby::Step;
+use raftwright_store::{
+    Answer, Command, LeaseTtl, Query, Record, RecordMeta, Refusal, Store, message,
+};
+use raftwright_testkit::memory::{Cap, within};
+
+use crate::store_support::chance::Chance;
+use crate::store_support::{apply, keeping, saved, try_apply};
+use crate::{Part, Verdict};
+
+pub const PARTS: &[Part] = &[command, query, answer, snapshot];
+
+/// The snapshot of a store after 30 random transactions.
+static OLD: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let (mut store, mut chance) = (keeping(6), Chance::new(2, 8));
+    apply(&mut store, &message(b"count"));
+    for _ in 0..30 {
+        let txn = chance.txn(store.revision());
+        apply(&mut store, &Command::from(txn).encode());
+    }
+    saved(&store)
+});
+
+/// Returns a store that was restored from `OLD`.
+fn old() -> Store {
+    let mut store = keeping(6);
+    store.restore(&mut &OLD[..]).expect("a snapshot");
+    store
+}
+
+/// Returns the commands that take a standby through an import and most of a cutover.
+fn steps() -> Vec<Bytes> {
+    let record = Record::checked(b"k", b"v", RecordMeta { lease: 5, ..RecordMeta::created_at(2) })
+        .expect("a record");
+    let length = (record.as_bytes().len() as u32).to_le_bytes();
+    let bytes = Bytes::from([&length, record.as_bytes()].concat());
+    let steps = [
+        Step::Begin,
+        Step::InvalidateUsers,
+        Step::NoOp,
+        Step::Stage { after: 0, bytes: bytes.slice(..9) },
+        Step::Import { after: 1, source: 7, compacted: 1, bytes: bytes.slice(9..) },
+        Step::Seen { revision: 2, date_ms: 1000 },
+        Step::Publish { after: 0, bytes },
+        Step::Compact(2),
+        Step::Leases {
+            epoch: 1,
+            ttls_ms: vec![LeaseTtl { id: 5, ttl_ms: 9000 }, LeaseTtl { id: 6, ttl_ms: 0 }],
+        },
+        Step::Users(3),
+        Step::Problem("why".into()),
+        Step::Lifted { epoch: 1 },
+        Step::Fence { epoch: 1 },
+    ];
+    steps.map(|step| Command::Standby(step).encode()).into()
+}
+
+/// Returns a standby that has applied the first `count` commands from `steps`.
+fn standby(count: usize) -> Store {
+    let mut store = Store::default();
+    steps().iter().take(count).for_each(|step| drop(apply(&mut store, step)));
+    store
+}
+
+fn command(input: &[u8]) -> Verdict {
+    let bytes = Bytes::copy_from_slice(input);
+    let cap = Cap { base: 4096, each: 40 };
+    let command = within(cap, input.len(), || Command::decode(&bytes));
+    // Applying any input must produce a response, unless the input has a newer format. A rejected
+    // input must change nothing.
+    let mut store = old();
+    let (before, said) = (store.version(Index(0)), store.messages().count());
+    let response = try_apply(&mut store, &bytes);
+    if let Err(refusal @ Refusal::UnknownFormat { .. }) = command {
+        assert!(response.is_err());
+        assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
+        return Err(refusal.to_string());
+    }
+    let response = response.expect("a known format");
+    let command = match command {
+        Ok(command) => command,
+        Err(refusal) => {
+            assert_eq!(Answer::decode(&response), Ok(Answer::Refused(refusal)));
+            assert_eq!((store.version(Index(0)), store.messages().count()), (before, said));
+            return Err(refusal.to_string());
+        }
+    };
+    assert_eq!(command.encode(), bytes);
+    if let Command::Standby(_) = command {
+        // Whatever state the command leaves a standby in, that state must survive a snapshot and a
+        // restore.
+        for mut standby in [1, 3, 4, 12, 13].map(standby) {
+            apply(&mut standby, &bytes);
+            Store::default().restore(&mut &*saved(&standby)).expect("a valid snapshot");
+        }
+    }
+    match &command {
+        Command::Message(_) => assert_eq!(store.messages().count(), said + 1),
+        _ => drop(Answer::decode(&response).expect("an answer")),
+    }
+    Ok(())
+}
+
+fn query(input: &[u8]) -> Verdict {
+    let bytes = Bytes::copy_from_slice(input);
+    let cap = Cap { base: 4096, each: 4 };
+    let query = within(cap, input.len(), || Query::decode(&bytes));
+    let store = old();
+    let answer = Answer::decode(&store.query(&input.to_vec().into())).expect("an answer");
+    assert!(saved(&store) == *OLD, "a query changed the store");
+    match query {
+        Ok(query) => {
+            assert_eq!(query.encode(), bytes);
+            assert_eq!(answer, store.ask(&query));
+            Ok(())
+        }
+        Err(refusal) => {
+            assert_eq!(answer, Answer::Refused(refusal));
+            Err(refusal.to_string())
+        }
+    }
+}
+
+fn answer(input: &[u8]) -> Verdict {
+    let bytes = Bytes::copy_from_slice(input);
+    let cap = Cap { base: 4096, each: 40 };
+    let answer = within(cap, input.len(), || Answer::decode(&bytes));
+    let answer = answer.map_err(|refusal| refusal.to_string())?;
+    assert_eq!(answer.encode(), bytes);
+    Ok(())
+}
+
+fn snapshot(input: &[u8]) -> Verdict {
+    let mut store = keeping(6);
+    // The limit allows for two buffers, the records and the tree.
+    let cap = Cap { base: 1 << 18, each: 60 };
+    let before = saved(&store);
+    let restored = within(cap, input.len(), || store.restore(&mut &input[..]));
+    if let Err(error) = restored {
+        assert!(saved(&store) == before, "a failed restore changed something");
+        return Err(error.to_string());
+    }
+    assert!(saved(&store) == input, "the restored store has another snapshot");
+    // The restored store must be able to serve queries and apply changes.
+    let mut chance = Chance::new(9, 8);
+    for revision in store.revision().saturating_sub(8)..=store.revision() {
+        let range = Query::Range(chance.range(revision));
+        drop(store.ask(&range));
+        drop(store.ask(&Query::Events { keys: chance.some_keys(), after: revision, skip: 0 }));
+    }
+    if store.revision() < u64::MAX - 20 {
+        for _ in 0..8 {
+            apply(&mut store, &Command::from(chance.txn(8)).encode());
+        }
+        let mut again = keeping(6);
+        again.restore(&mut &saved(&store)[..]).expect("a valid snapshot");
+    }
+    Ok(())
+}
