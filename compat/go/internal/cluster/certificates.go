@@ -16,7 +16,7 @@ func (c *Cluster) createCertificates() (*tls.Config, error) {
 	create := func(name string, options ...string) []string {
 		return slices.Concat([]string{
 			"openssl", "req", "-x509", "-noenc", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256",
-			"-subj", "/CN=" + name, "-out", c.path(name + ".pem"), "-keyout", c.path(name + ".key"),
+			"-days", "365", "-subj", "/CN=" + name, "-out", c.path(name + ".pem"), "-keyout", c.path(name + ".key"),
 		}, options)
 	}
 	issue := func(name, extension string) []string {
