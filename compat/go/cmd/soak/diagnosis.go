@@ -9,9 +9,14 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"raft/compat/internal/cluster"
 )
+
+// aftermath is how long the diagnosis may still report the packets that a fault has dropped. Its loss
+// rate covers the last 10 s.
+const aftermath = 20 * time.Second
 
 // finding is one problem in the output of `raft status -o json`.
 type finding struct {
@@ -48,9 +53,13 @@ func (s *soak) checkReported(victim *cluster.Member) error {
 	})
 }
 
-// checkHealthy returns an error if the diagnosis has any finding.
+// checkHealthy returns an error if the diagnosis has any finding, except for an aftereffect of the
+// last fault.
 func (s *soak) checkHealthy(context.Context) error {
 	findings, err := s.diagnose(s.cluster.Members[0])
+	if time.Since(s.healed) < aftermath {
+		findings = slices.DeleteFunc(findings, func(f finding) bool { return f.Kind == "bad_link" && f.names(s.victim) })
+	}
 	if len(findings) > 0 {
 		return errors.Join(err, fmt.Errorf("findings without a fault: %v", findings))
 	}

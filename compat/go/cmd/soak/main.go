@@ -43,6 +43,8 @@ type soak struct {
 	load    *load
 	start   time.Time
 	samples []sample
+	victim  *cluster.Member // of the last fault
+	healed  time.Time       // when the last fault ended
 }
 
 func main() {
@@ -192,6 +194,7 @@ func (s *soak) inject(fault cluster.Fault, atLeader bool) (what string, err erro
 	if err != nil {
 		return what, err
 	}
+	s.victim, s.healed = victim, time.Now()
 	if err := s.cluster.WaitHealthy(); err != nil {
 		return what, err
 	}
