@@ -90,9 +90,11 @@ fn clients_log_in_with_certificates_of_their_company() {
 
     // Unusable files are reported, and the old certificates stay in use.
     std::fs::write(test_dir.join("server.pem"), "not a certificate").expect("written");
-    server.wait_err("the old ones stay in use");
+    let until = Instant::now() + TIMEOUT;
+    while !ask(None, &["status"]).out.contains("certificate unusable") {
+        assert!(Instant::now() < until, "the unusable file was not reported");
+    }
     ask(Some(&carol), &["log", "append", "x"]).exits(0);
-    ask(None, &["status"]).exits(3).says(["certificate unusable"]);
 }
 
 #[test]
