@@ -98,7 +98,8 @@ impl LeaseChecker {
         now.0 + now.0 * self.skew / 1000 + self.jumps
     }
 
-    /// Returns by how many milliseconds `cluster_time` lags less than the cluster time once did.
+    /// Returns the largest earlier lag minus the lag of `cluster_time`, in milliseconds. A lease could
+    /// expire early by that much.
     const fn caught_up(&self, cluster_time: u64, now: Time) -> u64 {
         self.lag.saturating_sub(self.fastest_clock(now).saturating_sub(cluster_time))
     }

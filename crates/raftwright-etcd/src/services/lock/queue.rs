@@ -163,8 +163,8 @@ impl Queues<'_> {
         // unavailable at the moment, or if the user has lost the permission to delete it.
         let etcd = self.etcd.as_user(UserId::ROOT);
         while let Err(status) = etcd.write(Command::Txn(txn.clone())).await {
-            let may_pass = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
-            if !may_pass || etcd.phase() != Phase::Open || etcd.node.has_ended() {
+            let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
+            if !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended() {
                 let why = format!("{}; the key stays until its lease expires", status.text);
                 return etcd.refusals.log("the release of a lock after a failed call", &why);
             }
