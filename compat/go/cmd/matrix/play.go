@@ -172,8 +172,10 @@ func (p *player) requirePasswords(ctx context.Context) error {
 }
 
 // brokenConnection matches the errors that follow a failed TLS handshake. They are treated as
-// equal, because the error depends on whether the client reads or writes next.
-var brokenConnection = regexp.MustCompile(`.*(remote error: tls|broken pipe|connection reset|closed network connection).*`)
+// equal, because the error depends on what the client is doing when the server's alert arrives: in
+// TLS 1.3, the client completes its handshake before the server has checked its certificate.
+var brokenConnection = regexp.MustCompile(
+	`.*(remote error: tls|broken pipe|connection reset|closed network connection|http2: client conn ).*`)
 
 // receive reads a step's responses up to the first error, and masks the values that vary between
 // clusters.
