@@ -27,7 +27,7 @@ const NUMBER_DOMAIN: &[u8] = b"raft number of a user, version 1\0";
 /// The bit that is set in the ID of every user who authenticates with a certificate.
 const CERTIFICATE_BIT: u128 = 1 << 127;
 
-/// The bits of an ID that hold the stamp of a token, unless [`CERTIFICATE_BIT`] is set.
+/// The bits of an ID that hold the stamp of a token.
 const STAMP_BITS: u128 = (u32::MAX as u128) << STAMP_SHIFT;
 const STAMP_SHIFT: u32 = 80;
 
@@ -75,7 +75,7 @@ impl UserId {
     #[must_use]
     pub fn of_certificate(name: &str) -> Self {
         let half = short_hash(&[CERTIFICATE_DOMAIN, name.as_bytes()]);
-        Self(u128::from_be_bytes(half) | CERTIFICATE_BIT)
+        Self((u128::from_be_bytes(half) | CERTIFICATE_BIT) & !STAMP_BITS)
     }
 
     /// Returns the user's number. Returns `None` for a user who authenticates with a certificate,
@@ -89,22 +89,28 @@ impl UserId {
     ///
     /// A member verifies a token against its own copy of the users, which may be stale. The stamp
     /// travels with the user's writes, so that they are rejected wherever the password has changed.
-    /// An ID without a [number](Self::number) is returned unchanged.
+    /// [`Self::ROOT`], [`Self::ANONYMOUS`] and [`Self::PEER`] have no password, and get no stamp.
     #[must_use]
     pub fn with_stamp(self, stamp: u32) -> Self {
-        match self.number() {
-            Some(1..) => Self(self.0 | u128::from(stamp.max(1)) << STAMP_SHIFT),
-            _ => self,
+        if self.is_built_in() {
+            return self;
         }
+        Self(self.0 | u128::from(stamp.max(1)) << STAMP_SHIFT)
     }
 
     /// Returns the plain ID of the user, without any [stamp](Self::with_stamp).
     #[must_use]
     pub const fn without_stamp(self) -> Self {
-        if self.0 & CERTIFICATE_BIT != 0 || self.0 as u64 == 0 {
+        if self.is_built_in() {
             return self;
         }
         Self(self.0 & !STAMP_BITS)
+    }
+
+    /// Returns `true` for the range of IDs that holds [`Self::ROOT`], [`Self::ANONYMOUS`] and
+    /// [`Self::PEER`].
+    const fn is_built_in(self) -> bool {
+        self.0 as u64 == 0
     }
 
     /// Returns `true` for [`Self::ROOT`].
@@ -120,7 +126,7 @@ impl fmt::Display for UserId {
         match self.without_stamp().number() {
             Some(0) => f.write_str("root"),
             Some(number) => write!(f, "{number}"),
-            None => write!(f, "{:032x}", self.0),
+            None => write!(f, "{:032x}", self.without_stamp().0),
         }
     }
 }

@@ -531,16 +531,21 @@ mod tests {
 
     #[test]
     fn a_stamp_ends_with_the_password_or_with_authentication() {
+        check_stamps_of("a");
+        check_stamps_of("cert:a");
+    }
+
+    fn check_stamps_of(name: &str) {
         let mut users = Users::default();
         let set_password =
-            |hash: &str| AdminCommand::SetPassword { name: "a".into(), hash: hash.into() };
-        let add = AdminCommand::AddUser { name: "a".into(), hash: "first".into() };
+            |hash: &str| AdminCommand::SetPassword { name: name.into(), hash: hash.into() };
+        let add = AdminCommand::AddUser { name: name.into(), hash: "first".into() };
         for command in [add, AdminCommand::SetAuthEnabled(true)] {
             users.apply(Index(1), 0, UserId::ROOT, command).unwrap();
         }
-        let plain = users.view.users["a"].id("a");
+        let plain = users.view.users[name].id(name);
         let stamped = users.stamp(plain);
-        assert_eq!((stamped.without_stamp(), users.name(stamped)), (plain, "a"));
+        assert_eq!((stamped.without_stamp(), users.name(stamped)), (plain, name));
 
         let after = |commands: Vec<AdminCommand>| {
             let mut users = users.clone();
