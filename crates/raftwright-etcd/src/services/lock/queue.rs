@@ -164,9 +164,13 @@ impl Queues<'_> {
         let etcd = self.etcd.as_user(UserId::ROOT);
         while let Err(status) = etcd.write(Command::Txn(txn.clone())).await {
             let is_temporary = matches!(status.code, Code::Unavailable | Code::ResourceExhausted);
-            if !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended() {
-                let why = format!("{}; the key stays until its lease expires", status.text);
-                return etcd.refusals.log("the release of a lock after a failed call", &why);
+            let gives_up = !is_temporary || etcd.phase() != Phase::Open || etcd.node.has_ended();
+            let next =
+                if gives_up { "the key stays until its lease expires" } else { "trying again" };
+            let why = format!("{}; {next}", status.text);
+            etcd.refusals.log("the release of a lock after a failed call", &why);
+            if gives_up {
+                return;
             }
             sleep(RELEASE_PAUSE).await;
         }
