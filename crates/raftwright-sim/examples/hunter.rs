@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use raftwright_sim::{Plan, Reach};
 
-/// Time limit for one run. A run normally takes milliseconds, so a run that reaches this limit is
-/// considered hung.
+/// Limit on the CPU time of one run. A run normally takes milliseconds, so a run that reaches this
+/// limit is considered hung.
 const RUN_MAX: Duration = Duration::from_secs(120);
 
 fn main() {
@@ -31,7 +31,7 @@ fn main() {
     // Do not print panics. The simulator reports a panic as a violation, with its message.
     std::panic::set_hook(Box::new(|_| {}));
     let start = Instant::now();
-    let seconds = || processor_seconds().unwrap_or_else(|| start.elapsed().as_secs_f64());
+    let seconds = || seconds_used(start);
     let began = watch(start, &checker);
     for seed in 0..runs_max {
         let runs = seed + 1;
@@ -56,14 +56,17 @@ fn watch(start: Instant, checker: &str) -> Sender<u64> {
     let (began, run) = channel();
     let wanted = checker == "any" || checker == "end";
     thread::spawn(move || {
-        let mut seed = 0;
+        let (mut seed, mut began_at) = (0, 0.0);
         loop {
-            match run.recv_timeout(RUN_MAX) {
-                Ok(next) => seed = next,
+            match run.recv_timeout(RUN_MAX / 10) {
+                Ok(next) => (seed, began_at) = (next, seconds_used(start)),
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
+                    let seconds = seconds_used(start);
+                    if seconds - began_at < RUN_MAX.as_secs_f64() {
+                        continue;
+                    }
                     let (what, runs) = ("end: the run does not terminate", seed + 1);
-                    let seconds = start.elapsed().as_secs_f64();
                     if wanted {
                         println!("caught {seed} {runs} {seconds:.1} {what}");
                     } else {
@@ -77,8 +80,12 @@ fn watch(start: Instant, checker: &str) -> Sender<u64> {
     began
 }
 
-/// Returns the CPU time of this process in seconds, if the system reports it. Unlike wall-clock
-/// time, it does not depend on the load from other processes.
+/// Returns the CPU time of this process in seconds. Unlike wall-clock time, it does not depend on
+/// the load from other processes. Falls back to the time since `start`.
+fn seconds_used(start: Instant) -> f64 {
+    processor_seconds().unwrap_or_else(|| start.elapsed().as_secs_f64())
+}
+
 fn processor_seconds() -> Option<f64> {
     let text = fs::read_to_string("/proc/self/schedstat").ok()?;
     let nanoseconds: u64 = text.split(' ').next()?.parse().ok()?;
