@@ -47,6 +47,7 @@ fn every_schedule_causes_its_faults_and_enough_events() {
                 "connection breaks",
                 "kill",
                 "leaver leads",
+                "newcomer ahead",
                 "newcomer dies",
                 "retire",
                 "socket full",

@@ -127,6 +127,9 @@ pub(crate) enum FaultKind {
     UnknownPeer,
     /// A server fails permanently while it is being added to the cluster.
     NewcomerDies,
+    /// The leader admits a new member, but the other voters do not learn that its addition is
+    /// committed.
+    NewcomerAhead,
     /// A member that is being removed becomes the leader.
     LeaverLeads,
     /// A follower receives a snapshot whose last entry is already in its log.
@@ -238,6 +241,7 @@ impl FaultKind {
             Self::ClientEnds => "client ends",
             Self::UnknownPeer => "unknown peer",
             Self::NewcomerDies => "newcomer dies",
+            Self::NewcomerAhead => "newcomer ahead",
             Self::LeaverLeads => "leaver leads",
             Self::Overlap => "snapshot overlaps",
             Self::SnapshotUnread => "snapshot unread",

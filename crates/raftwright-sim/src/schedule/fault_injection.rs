@@ -139,6 +139,7 @@ impl Cluster {
             FaultKind::NewerSnapshot => return self.isolate_until_snapshot_needed(number, random),
             FaultKind::OldLeaderRead => FaultTrigger::Quiet,
             FaultKind::NewcomerDies => FaultTrigger::Promotion,
+            FaultKind::NewcomerAhead => FaultTrigger::Addition,
             FaultKind::LeaverLeads => FaultTrigger::Removal,
             FaultKind::Overlap => FaultTrigger::Following,
             disk => return self.cause_disk_fault(disk, victim, random),

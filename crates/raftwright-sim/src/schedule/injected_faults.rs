@@ -64,6 +64,8 @@ pub(super) struct TriggeredFault {
 pub(super) enum FaultTrigger {
     /// A server is being added and is not a voter yet.
     Promotion,
+    /// The entry that adds a server has reached a majority, but is not committed yet.
+    Addition,
     /// A voter other than the leader is being removed.
     Removal,
     /// After `Removal`: the voter that is being removed has become the leader, and is transferring
@@ -125,7 +127,8 @@ impl FaultTrigger {
     pub(super) const fn is_short(self) -> bool {
         matches!(
             self,
-            Self::HandOver
+            Self::Addition
+                | Self::HandOver
                 | Self::HandsOver(..)
                 | Self::Campaign(_)
                 | Self::Succeeded(_)

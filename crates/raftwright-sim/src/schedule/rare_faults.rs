@@ -9,8 +9,12 @@ use crate::schedule::{PartitionShape, Schedule};
 use crate::world::random::{pick, random_stream};
 
 /// The rare faults to choose from. `LeaverLeads` is listed twice, because it seldom has an effect.
-const RARE_FAULTS: [FaultKind; 3] =
-    [FaultKind::NewcomerDies, FaultKind::LeaverLeads, FaultKind::LeaverLeads];
+const RARE_FAULTS: [FaultKind; 4] = [
+    FaultKind::NewcomerDies,
+    FaultKind::NewcomerAhead,
+    FaultKind::LeaverLeads,
+    FaultKind::LeaverLeads,
+];
 
 /// In runs with rare faults, one fault in this many is a connection from a server outside the
 /// cluster.

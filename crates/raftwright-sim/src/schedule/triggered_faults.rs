@@ -62,6 +62,7 @@ impl Cluster {
         let last = |text| (text, None);
         let result = match fault.trigger {
             FaultTrigger::Promotion => self.stop_joining_server(random).map(last),
+            FaultTrigger::Addition => self.withhold_commit_of_addition(number).map(last),
             FaultTrigger::Removal => self
                 .let_leaving_member_lead(random)
                 .map(|text| (text, Some(FaultTrigger::HandOver))),
@@ -110,6 +111,35 @@ impl Cluster {
             self.stop_server(host, random.below(2) == 0);
         }
         Some(address(host))
+    }
+
+    /// Drops the leader's messages to the other voters just before it commits the addition of a
+    /// server. The next leader is then connected to a member whose addition it must still commit.
+    fn withhold_commit_of_addition(&mut self, number: u32) -> Option<String> {
+        let leader = self.current_leader()?;
+        let raft = self.hosts[leader].raft()?;
+        let membership = raft.membership();
+        let added_at = membership.members.keys().map(|id| membership.added_at(*id)).max()?;
+        if added_at <= raft.commit_index() {
+            return None;
+        }
+        let others: Vec<usize> =
+            self.voting_hosts(leader)?.filter(|host| *host != leader).collect();
+        let has_entry = |host: &&usize| {
+            self.hosts[**host].raft().is_some_and(|it| it.term_at(added_at) == Ok(raft.term()))
+        };
+        // Without the leader, the others must still be a majority.
+        if others.len() < 2 || 2 * others.iter().filter(has_entry).count() < others.len() {
+            return None;
+        }
+
+        for other in others {
+            let link = (Participant::Host(leader), Participant::Host(other));
+            self.world.network.link_faults.add_fault(number, link, LinkFault::DropMessages);
+        }
+        let time = 4 * self.world.settings.t;
+        self.world.clock.schedule_after(time, ScheduledEvent::EndFault(number));
+        Some(format!("no voter hears from {} that entry {added_at} is committed", address(leader)))
     }
 
     /// Pauses all servers except the voter that is being removed, so that this voter becomes the
