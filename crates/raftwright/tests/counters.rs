@@ -25,6 +25,10 @@ use support::{Echo, TIMEOUT};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
+/// The allocations of an idle cluster, divided by the number of probes that it sends in the same
+/// time. They come from all periodic work, not only from the probes.
+const IDLE_ALLOCATIONS: u64 = 110;
+
 /// Average counts per write. Each array holds the leader's count, followed by the higher of the two
 /// followers' counts.
 #[derive(Debug)]
@@ -101,13 +105,14 @@ impl Cluster {
         };
         let all_probes: u64 = members().map(|(after, before)| probes(after) - probes(before)).sum();
         let allocations = (allocated.allocations + allocated.reallocations) as u64;
+        let of_writes = allocations.saturating_sub(IDLE_ALLOCATIONS * all_probes);
         Costs {
             syncs: each(|stats| stats.syncs, 0),
             log_writes: each(|stats| stats.counters.log_writes, 0),
             socket_reads: each(|stats| stats.counters.socket_reads, 2),
             socket_writes: each(|stats| stats.counters.socket_writes, 2),
             wakeups: each(|stats| stats.counters.wakeups, 2),
-            allocations: allocations.saturating_sub(20 * all_probes) as f64 / writes as f64,
+            allocations: of_writes as f64 / writes as f64,
         }
     }
 }
@@ -143,7 +148,7 @@ fn the_costs_of_a_write_stay_below_the_limits() {
                 socket_reads: [3.3, 1.3],
                 socket_writes: [3.3, 1.3],
                 wakeups: [4.5, 2.6],
-                allocations: 95.0,
+                allocations: 93.0,
             },
         ),
         (
