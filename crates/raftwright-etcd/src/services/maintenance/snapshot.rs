@@ -10,18 +10,21 @@
 //! writes. A client that needs every write, such as a standby, prevents this by requiring a leader
 //! in its call.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftwright_protocol::{CANNOT_REPAIR_ADVICE, Consistency};
+use raftwright_store::standby::UNKNOWN_TTL_MS;
 use raftwright_store::watcher::compacted_revision;
-use raftwright_store::{Refusal, Store};
+use raftwright_store::{MapView, Refusal, Store};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use crate::database::export::Export;
 use crate::messages::{ResponseHeader, SnapshotResponse};
@@ -35,6 +38,10 @@ const BLOB_BYTES: usize = 64 * 1024;
 /// How often an empty response is sent during the layout pass. For a large store that pass takes
 /// minutes, and clients disconnect from a server that stays silent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a standby waits for the TTLs of its newest leases, and how often it looks for them.
+const TTLS_WAIT: Duration = Duration::from_secs(8);
+const TTLS_POLL: Duration = Duration::from_millis(200);
 
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread and pins
 /// an old state in memory.
@@ -60,6 +67,37 @@ impl MaintenanceService<'_> {
         if let Err(status) = sent {
             _ = responses.send(Err(status)).await;
         }
+    }
+
+    /// Returns the TTLs that `map` lacks, as far as they arrive in time. A standby learns of a lease
+    /// from its first key, and copies the TTL about a second later.
+    async fn await_ttls(&self, map: &MapView) -> Result<BTreeMap<u64, u64>, Status> {
+        let mut missing = BTreeSet::from_iter(map.leases().filter(|it| it.1 == 0).map(|it| it.0));
+        let mut found = BTreeMap::new();
+        let deadline = Instant::now() + TTLS_WAIT;
+        while !missing.is_empty() && Instant::now() < deadline {
+            sleep(TTLS_POLL).await;
+            let later = self.etcd.own.read(Consistency::Local, Store::map_view).await?;
+            // A lease that is no longer listed has ended, so its TTL will never arrive.
+            let mut still_missing = BTreeSet::new();
+            for (id, ttl_ms) in later.leases().filter(|(id, _)| missing.contains(id)) {
+                if ttl_ms == 0 {
+                    still_missing.insert(id);
+                } else {
+                    found.insert(id, ttl_ms);
+                }
+            }
+            missing = still_missing;
+        }
+        if !missing.is_empty() {
+            tracing::warn!(
+                target: "raft",
+                "this standby has not copied the TTLs of {} leases; the snapshot gives them {} s",
+                missing.len(),
+                UNKNOWN_TTL_MS / 1000
+            );
+        }
+        Ok(found)
     }
 
     async fn read_and_send(&self, needs_leader: bool, responses: Responses) -> Result<(), Status> {
@@ -89,8 +127,13 @@ impl MaintenanceService<'_> {
                 map.revision()
             );
         }
+        let late_ttls_ms = self.await_ttls(&map).await?;
         // If the client disconnects or stops reading, `send` stops with `BrokenPipe`.
-        let send = move || send(&Export::new(&map, compacted, &users), header, responses);
+        let send = move || {
+            let mut export = Export::new(&map, compacted, &users);
+            export.late_ttls_ms = late_ttls_ms;
+            send(&export, header, responses)
+        };
         let sent =
             spawn_blocking(send).await.map_err(|error| Status::refusal(Code::Internal, error))?;
         sent.map_err(|error| {
