@@ -77,6 +77,8 @@ pub struct Builder {
     #[cfg(feature = "backup")]
     pub(crate) if_backup_exists: crate::backup::IfBackupExists,
     #[cfg(feature = "backup")]
+    pub(crate) check_restored: crate::frontend::CheckRestored,
+    #[cfg(feature = "backup")]
     pub(crate) turns_backup_off: bool,
 }
 
@@ -113,6 +115,8 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         backup: None,
         #[cfg(feature = "backup")]
         if_backup_exists: crate::backup::IfBackupExists::Wait,
+        #[cfg(feature = "backup")]
+        check_restored: |_| Ok(()),
         #[cfg(feature = "backup")]
         turns_backup_off: false,
     }

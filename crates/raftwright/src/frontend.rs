@@ -279,6 +279,11 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     }
 }
 
+/// Decides whether a restored state may be used. The argument queries the state, like
+/// [`StateMachine::query`]. An error says why not, and what the operator can change.
+#[cfg(feature = "backup")]
+pub type CheckRestored = fn(&dyn Fn(&[u8]) -> Bytes) -> Result<(), String>;
+
 /// Additional [`Builder`] methods for front ends, and for applications that replace another system.
 pub trait FrontendBuilder: Sized {
     /// Sets the [budget](crate::budget) of memory and connections for clients. By default, the
@@ -290,6 +295,12 @@ pub trait FrontendBuilder: Sized {
     /// member connects to this node, both sides get an explanation of why the connection fails.
     #[must_use]
     fn foreign_peers(self, peers: &'static ForeignPeers) -> Self;
+
+    /// Limits the [automatic restore](Builder::if_backup_exists) to states that pass `check`. With
+    /// any other backup, the node waits and reports the error.
+    #[cfg(feature = "backup")]
+    #[must_use]
+    fn restore_only_if(self, check: CheckRestored) -> Self;
 
     /// Makes startup cancelable while it waits for the server that issued the [join
     /// token](Builder::join).
@@ -337,6 +348,12 @@ impl FrontendBuilder for Builder {
 
     fn foreign_peers(mut self, peers: &'static ForeignPeers) -> Self {
         self.security.foreign_peers = Some(peers);
+        self
+    }
+
+    #[cfg(feature = "backup")]
+    fn restore_only_if(mut self, check: CheckRestored) -> Self {
+        self.check_restored = check;
         self
     }
 

@@ -229,8 +229,13 @@ async fn follow_as_leader(node: &Node<Store>, connector: &Connector) {
     loop {
         match node.read_inline_for_any_user(Consistency::Linearizable, read).await {
             Ok((true, true)) => break,
-            // The cluster was a standby and has been promoted.
-            Ok((false, true)) => return,
+            Ok((false, true)) => {
+                tracing::warn!(
+                    target: "raft",
+                    "--source is ignored because this cluster was promoted; remove the setting"
+                );
+                return;
+            }
             Ok((false, false)) => {
                 tracing::warn!(
                     target: "raft",

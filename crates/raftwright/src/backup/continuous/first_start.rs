@@ -34,6 +34,7 @@ use super::objects::Objects;
 use crate::backup::NewCluster;
 use crate::backup::new_dir::NewDataDir;
 use crate::event::ReactorEvent;
+use crate::frontend::CheckRestored;
 use crate::threads::lock;
 use crate::{Builder, Failure, notice};
 
@@ -49,6 +50,7 @@ const DOWNLOAD_RETRY: Duration = Duration::from_secs(30);
 pub(crate) struct FirstStartSettings {
     target: BackupTarget,
     setting: IfBackupExists,
+    check: CheckRestored,
     initial_members: Vec<Address>,
     dir: PathBuf,
     /// The template for restored states. `None` if the state machine has a database.
@@ -121,7 +123,8 @@ impl Builder {
         let empty =
             (!has_database).then(|| self.offline_machine_of(state.fresh(), Membership::default()));
         let (initial_members, dir) = (self.cluster.clone(), self.canonical_dir());
-        Ok(Some(FirstStartSettings { target, setting, initial_members, dir, empty }))
+        let check = self.check_restored;
+        Ok(Some(FirstStartSettings { target, setting, check, initial_members, dir, empty }))
     }
 }
 
@@ -258,6 +261,12 @@ impl Examiner {
         }
 
         let (point, restored) = self.download.as_ref().expect("the backup was downloaded");
+        (self.settings.check)(&|query| restored.machine.query(query)).map_err(|why| {
+            format!(
+                "not restoring backup {id}, because {why}; to start without data, set \
+                 --if-backup-exists (RAFT_IF_BACKUP_EXISTS) on all members to start-empty:{id}"
+            )
+        })?;
         let recorded = record_point(&*self.disk, *point);
         recorded.map_err(|error| format!("cannot write to the data directory: {error}"))?;
         let (_, Membership { members, voters, .. }) = restored.machine.final_membership();
