@@ -9,7 +9,7 @@ use raftwright_log::{RealDisk, set_forced};
 use raftwright_testkit::e2e::as_etcd::{READY, command};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::peers::Peer;
-use raftwright_testkit::e2e::{Ended, Process, TestDir, run};
+use raftwright_testkit::e2e::{Ended, Process, TestDir, raft, run};
 
 const FORCE: &str = "--force-new-cluster";
 const RECOVERED: &str = "the old data is now in";
@@ -158,6 +158,33 @@ fn the_flag_is_used_up_by_a_start_on_an_empty_directory() {
     first.kill();
     let _first = servers.start(0, 1, FORCE);
     assert_eq!(servers.check(0, 2), 2);
+}
+
+#[test]
+fn a_leftover_flag_does_not_split_a_restored_cluster() {
+    let servers = Servers::new();
+    let all = servers.start_cluster();
+    let raft = |line: String| {
+        let mut command = raft(line.split_whitespace());
+        command.current_dir(servers.test_dir.path());
+        run(&servers.test_dir, command).exits(0);
+    };
+    raft(format!("backup export saved.db --endpoints http://127.0.0.1:{}", servers.peers[0].http));
+    all.iter().for_each(|server| _ = server.kill());
+    let addresses = [0, 1, 2].map(|at| servers.peers[at].address());
+    for (at, address) in addresses.iter().enumerate() {
+        fs::remove_dir_all(servers.test_dir.join(format!("m{at}"))).expect("removed");
+        raft(format!(
+            "backup restore saved.db --data-dir m{at} --listen {address} --cluster {} --token t",
+            addresses.join(",")
+        ));
+    }
+
+    let first = servers.spawn(0, 3, FORCE);
+    first.wait_err(IGNORED);
+    let _second = servers.start(1, 3, "");
+    first.wait_err(READY);
+    servers.check(0, 3);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The marker file `FORCED`, which records that the server was last started with
 //! `--force-new-cluster`. While the file exists, a restart with the same flag does not force a new
-//! cluster again.
+//! cluster again. A restore of several members also creates it.
 
 use std::io;
 

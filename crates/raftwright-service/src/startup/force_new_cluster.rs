@@ -51,8 +51,9 @@ pub(super) fn recover_once(
     if was_forced(&config.data_dir)? {
         warn!(
             target: "raft",
-            "--force-new-cluster is ignored because the previous run also had it; to force a new \
-             cluster again, first start the server once without the flag"
+            "--force-new-cluster is ignored because the previous run also had it, or the member \
+             was just restored; to force a new cluster, first start the server once without the \
+             flag"
         );
         return Ok(());
     }
