@@ -496,7 +496,9 @@ impl BackupState {
         }
     }
 
-    fn end_backup(&mut self, time_ms: u64) {
+    /// Ends the current backup at the cluster time `time_ms`. The leader then starts a new one that
+    /// replaces it.
+    pub fn end_backup(&mut self, time_ms: u64) {
         self.previous = self.current.take().map(|current| current.id).or(self.previous);
         self.tenures.clear();
         self.verified = None;

@@ -16,6 +16,7 @@ use raftwright::backup::{
 };
 use raftwright::{Builder, Failure, FailureClass, StateMachine};
 use raftwright_log::is_data_dir;
+use raftwright_store::Store;
 use serde_json::{Value, json};
 
 use crate::errors::Problem;
@@ -238,7 +239,23 @@ impl Selection {
     ) -> Result<(Restore, RestoreReport), Problem> {
         let source = Source::backup(&self.backup, self.until).token(token);
         let read = self.download(builder, source, offline_store, output);
-        read.map_err(|failure| self.explain(failure, true))
+        let (mut restore, report) = read.map_err(|failure| self.explain(failure, true))?;
+
+        // The replay stops at the first state that has reached the revision. If the revision has
+        // jumped there, the backup has no state with the requested one.
+        if let Until::Revision(wanted) = self.until
+            && restore.edit(|store: &mut Store| store.restorable_revisions().contains(&wanted))
+                == Some(false)
+        {
+            let (id, next) = (self.backup.id(), report.point.revision);
+            let what = format!("backup {id} has no revision {wanted}, because it jumps to {next}");
+            let hint = match &self.predecessor {
+                Some(older) => format!("an earlier backup may have it: --backup-id {older}"),
+                None => "choose another revision, or use --to-time".into(),
+            };
+            return Err(Problem::new(Exit::Refused, what).hint(hint));
+        }
+        Ok((restore, report))
     }
 
     /// Like [`Self::read`], but skips what is missing or corrupt.

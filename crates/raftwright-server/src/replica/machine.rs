@@ -713,12 +713,7 @@ impl Machine {
                     }
                     let entry =
                         state_machine::Entry { id: at, time_ms, date_ms, command: bytes, output };
-                    machine.apply.apply(entry).map(Ok).map_err(|why| match why {
-                        NotApplied::Unknown(error) => {
-                            Halt::for_unknown_entry(at, &format!("a command ({error})"))
-                        }
-                        NotApplied::Failed(error) => Halt::for_error(at, error),
-                    })
+                    machine.apply_command(entry).map(Ok)
                 };
                 let key = key.map(|key| (user, key));
                 match session {
@@ -788,6 +783,23 @@ impl Machine {
         self.digest = digest::extend(self.digest, entry);
         self.applied = entry.index;
         Ok(answer)
+    }
+
+    /// Passes a command to the state machine, and returns the encoded response.
+    fn apply_command(&mut self, entry: state_machine::Entry<'_, Bytes>) -> Result<Bytes, Halt> {
+        let at = entry.id;
+        let revision = self.backup.id().map(|_| self.apply.revision());
+        let response = self.apply.apply(entry).map_err(|why| match why {
+            NotApplied::Unknown(error) => {
+                Halt::for_unknown_entry(at, &format!("a command ({error})"))
+            }
+            NotApplied::Failed(error) => Halt::for_error(at, error),
+        })?;
+        // A restore looks for a revision, so no backup may have two states with the same one.
+        if revision.is_some_and(|before| self.apply.revision() < before) {
+            Arc::make_mut(&mut self.backup).end_backup(self.time);
+        }
+        Ok(response)
     }
 
     /// Applies the result of a state hash comparison. The replica acts on the returned result after

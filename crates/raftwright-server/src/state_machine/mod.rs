@@ -204,7 +204,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Returns the revision number by which clients identify the current state. A backup can be
     /// restored to a given revision. The default of 0 is for state machines without revisions. Must
-    /// be fast.
+    /// be fast. If a command lowers the revision, the cluster starts a new backup.
     fn revision(&self) -> u64 {
         0
     }
