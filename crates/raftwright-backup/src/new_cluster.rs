@@ -14,6 +14,7 @@
 //! A backup whose members cannot be read, for example because it has another key, may be an own
 //! backup. It is never restored, but counts as one of several.
 
+use std::cmp::Reverse;
 use std::str::FromStr;
 
 use crate::names::is_backup_id;
@@ -86,7 +87,9 @@ pub fn plan_first_start<'a>(
             backup.standing != Standing::Unfinished && successor(all, backup).is_none();
         is_current && !backup.is_too_old && (backup.members.is_empty() || is_own(backup))
     };
-    let candidates = Vec::from_iter(all.iter().filter(may_be_own));
+    let mut candidates = Vec::from_iter(all.iter().filter(may_be_own));
+    // The advice lists them in this order, so that following it literally restores the newest.
+    candidates.sort_by_key(|it| Reverse(it.ranges.last().map(|range| range.end().date_ms)));
 
     match (setting, &candidates[..]) {
         (IfBackupExists::StartEmpty(ids), _)
@@ -167,8 +170,9 @@ fn describe_choices(all: &[BackupSummary], candidates: &[&BackupSummary]) -> Str
             list(candidates)
         ),
         _ => format!(
-            "several backups that could be this cluster's: {}; set {SETTING} on all members to \
-             restore:{ids} with the backup to restore first, or {start_empty}",
+            "several backups that could be this cluster's, the most recently changed first: {}; \
+             compare them with raft backup ls, and set {SETTING} on all members to restore:{ids} \
+             with the backup to restore first, or {start_empty}",
             list(candidates)
         ),
     }
@@ -176,7 +180,10 @@ fn describe_choices(all: &[BackupSummary], candidates: &[&BackupSummary]) -> Str
 
 fn describe_backup(backup: &BackupSummary) -> String {
     let details = match backup.ranges.last() {
-        Some(_) => format!("members {}", backup.members.join(",").escape_debug()),
+        Some(range) => {
+            let members = backup.members.join(",");
+            format!("members {}, up to entry {}", members.escape_debug(), range.end().at.index)
+        }
         None if backup.has_other_key => "needs another key".into(),
         None if backup.is_too_old => "in an older format".into(),
         None => "no usable checkpoint".into(),
@@ -260,6 +267,14 @@ mod tests {
         assert_eq!(plan(&[backup('a', "x,y", [1, 5]), moved], "restore", ""), "wait");
         let still_in_use = backup('a', "x,y", [1, 11]);
         assert_eq!(plan(&[still_in_use, new], "restore", ""), "wait");
+    }
+
+    #[test]
+    fn the_advice_names_the_newest_backup_first() {
+        let all = [backup('a', "x", [1, 2]), backup('b', "x", [5, 6]), backup('c', "x", [3, 4])];
+        let plan = plan_first_start(&all, &IfBackupExists::Wait, |_| true);
+        let advice = format!("restore:{}", ['b', 'c', 'a'].map(id).join(","));
+        assert!(matches!(&plan, FirstStart::Wait(text) if text.contains(&advice)), "{plan:?}");
     }
 
     #[test]
