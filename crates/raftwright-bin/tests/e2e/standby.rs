@@ -603,6 +603,92 @@ fn a_new_import_can_lower_the_revision_and_ends_the_watches() {
 }
 
 #[test]
+fn a_backup_has_one_state_for_each_revision() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let target = pair.cluster.test_dir.join("target").display().to_string();
+    pair.cluster.servers[1].add_arguments(&["--backup", &target]);
+    pair.start_all();
+    let verify = |pair: &Pair, revision: u64| {
+        let line = format!("backup verify {target} --allow-empty --to-revision {revision}");
+        run(&pair.cluster.test_dir, raft(line.split_whitespace()))
+    };
+    let wait_keys = |pair: &Pair, revision: u64, keys: &str| {
+        wait_until(keys, || verify(pair, revision).out.contains(keys));
+    };
+    standby.wait_for(1);
+    wait_keys(&pair, 1, "0 keys");
+    let last = ["a", "b", "c"].map(|key| source.put(key))[2];
+    wait_keys(&pair, last, "3 keys");
+
+    // After a reimport, the same revision has other keys.
+    pair.cluster.servers[0].kill();
+    fs::remove_dir_all(pair.cluster.servers[0].dir()).expect("removed");
+    pair.start_all();
+    pair.wait_status("problem", "but this standby is a copy of");
+    pair.at_standby("standby reimport --yes").exits(0);
+    wait_until("the first backup is superseded", || {
+        verify(&pair, 1).err.contains("using the current backup")
+    });
+    assert_eq!(["new"; 3].map(|key| source.put(key))[2], last);
+    wait_keys(&pair, last, "1 key;");
+
+    // A forced promotion skips revisions.
+    pair.cluster.servers[0].kill();
+    pair.cutover("--source-lost").exits(0);
+    wait_keys(&pair, standby.put("later"), "2 keys");
+    verify(&pair, last + 1).exits(1).says(["has no revision 5", "--backup-id"]);
+}
+
+#[test]
+fn a_new_standby_restores_only_the_backup_of_a_standby() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    let target = pair.cluster.test_dir.join("target").display().to_string();
+    pair.cluster.servers[1].add_arguments(&["--backup", &target, "--if-backup-exists", "restore"]);
+    let lose_volume_after = |pair: &mut Pair, revision: u64| {
+        let line = format!("backup verify {target} --to-revision {revision}");
+        wait_until("the backup has the revision", || {
+            run(&pair.cluster.test_dir, raft(line.split_whitespace())).out.contains("restored")
+        });
+        pair.cluster.servers[1].kill();
+        fs::remove_dir_all(pair.cluster.servers[1].dir()).expect("removed");
+        pair.cluster.servers[1].start(&pair.cluster.test_dir);
+    };
+    let last = source.put("a");
+    pair.start_all();
+    lose_volume_after(&mut pair, last);
+    pair.cluster.servers[1].process().wait_err("restored backup");
+    standby.wait_for(source.put("b"));
+
+    pair.cluster.servers[0].kill();
+    pair.cutover("--source-lost").exits(0);
+    let promoted = standby.put("c");
+    lose_volume_after(&mut pair, promoted);
+    let advice = pair.cluster.servers[1].process().wait_err("instead of following --source");
+    assert!(advice.contains("start-empty:"), "{advice}");
+}
+
+#[test]
+fn a_snapshot_of_a_standby_has_the_ttls_of_new_leases() {
+    let mut pair = Pair::new(1, 1);
+    let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
+    pair.start_all();
+    standby.wait_for(1);
+    source.ask("lease/grant", &json!({ "ID": 7, "TTL": 86_400 }));
+    standby.wait_for(source.done("kv/put", &json!({ "key": "beer", "lease": 7 })));
+
+    let dir = &pair.cluster.test_dir;
+    let file = dir.join("saved.db");
+    let url = urls(&[standby.port]);
+    let line = format!("backup export {} --endpoints {url}", file.display());
+    run(dir, raft(line.split_whitespace())).exits(0);
+    // The lease as etcd stores it: field 1 is the ID, and field 2 is the TTL as a varint.
+    let lease = [0x08, 7, 0x10, 0x80, 0xa3, 0x05];
+    assert!(fs::read(file).expect("a snapshot").windows(lease.len()).any(|it| it == lease));
+}
+
+#[test]
 fn backups_of_a_standby_say_what_they_are() {
     let mut pair = Pair::new(1, 1);
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
