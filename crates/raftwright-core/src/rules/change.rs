@@ -54,6 +54,10 @@ impl Raft {
             }
             ChangeDecision::Waits { begun_by } => self.wait_for_change_outcome(request, begun_by),
             ChangeDecision::Begins(membership) => {
+                if let RoleState::Leader(leader) = &mut self.role {
+                    // This change may have canceled a promotion.
+                    leader.catch_up = None;
+                }
                 self.append_membership(membership);
                 self.wait_for_change_outcome(request, request);
             }
@@ -75,11 +79,19 @@ impl Raft {
 
         // Only one change runs at a time. A request for the running change shares its outcome.
         if let Some(pending) = &membership.pending_change {
-            return if pending.request == request || membership.is_adding(change) {
-                ChangeDecision::Waits { begun_by: pending.request }
-            } else {
-                refused(ChangeRefused::ChangeInProgress { request: pending.request })
-            };
+            if pending.request == request || membership.is_adding(change) {
+                return ChangeDecision::Waits { begun_by: pending.request };
+            }
+            // Catching up can take any time, so removing the learner cancels its promotion.
+            if let ChangeKind::Promote(id) | ChangeKind::Replace { new: id, .. } = pending.kind
+                && *change == Change::Remove(id)
+                && !membership.is_joint()
+                && self.change_may_advance(leader)
+            {
+                let undone = membership.with_promotion_undone(id, pending.request, false);
+                return self.accept_if_quorum_answers(undone.without_nonvoter(id, request));
+            }
+            return refused(ChangeRefused::ChangeInProgress { request: pending.request });
         }
         if self.history.current_index() > self.commit_index {
             // The last entry of the previous change is not committed yet.

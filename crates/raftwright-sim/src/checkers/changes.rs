@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raftwright_core::{Index, Member, Membership, NodeId, RequestId};
+use raftwright_core::{ChangeOutcome, Index, Member, Membership, NodeId, RequestId};
 use raftwright_protocol::{Answer, Changed, MemberChange, MemberName, Outcome};
 
 use super::{CheckResult, Checkers};
@@ -85,7 +85,15 @@ impl MembershipChangeChecker {
                 ));
             }
         }
-        if !difference.matches_request(change, old, new) {
+        // A removal can cancel an addition, whose learner no final configuration has contained.
+        let is_canceled = matches!(
+            (change, &new.outcomes[..]),
+            (
+                MemberChange::Remove(_),
+                [.., (_, ChangeOutcome::Undone { id, .. }), (_, ChangeOutcome::Removed { id: gone, .. })]
+            ) if id == gone && old.members == new.members && old.voters == new.voters
+        );
+        if !is_canceled && !difference.matches_request(change, old, new) {
             return Err(format!("the change from {old} to {new} does not match {change:?}"));
         }
         Ok(())
