@@ -248,7 +248,7 @@ impl Member {
         outgoing.last_activity = now;
         outgoing.sent = outgoing.sent.max(offset);
         if is_progress {
-            self.replica.handle_input(now, Input::SnapshotProgress { peer });
+            self.report_progress(now, peer);
         }
         self.send_snapshots(now);
         Ok(())
@@ -272,6 +272,15 @@ impl Member {
     pub(super) fn note_receiver_progress(&mut self, now: Time, peer: NodeId) {
         if let Some(outgoing) = self.transfers.to.get_mut(&peer) {
             outgoing.last_activity = now;
+            self.report_progress(now, peer);
+        }
+    }
+
+    /// Tells the core that a transfer advances, unless the peer is a learner that could not use its
+    /// last snapshot. If its disk is too small, every attempt advances for a while, and its promotion
+    /// would block all other membership changes forever.
+    fn report_progress(&mut self, now: Time, peer: NodeId) {
+        if self.members().is_voter(peer) || !self.transfers.paused.contains_key(&peer) {
             self.replica.handle_input(now, Input::SnapshotProgress { peer });
         }
     }
