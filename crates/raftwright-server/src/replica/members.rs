@@ -304,6 +304,9 @@ impl Replica {
         } else {
             Err(Reason::NotLeader { leader: None })
         };
+        if let Ok(Change::Replace { old, new }) = &core {
+            self.cancel_repair_of_lost_disk(now, *old, new);
+        }
         match core {
             Ok(core) => self.propose_change(now, requested, core),
             Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),

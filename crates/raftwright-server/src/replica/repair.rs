@@ -10,7 +10,7 @@
 //!
 //! This file also handles a milder case, in which a member has lost only its last write.
 
-use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
+use raftwright_core::{Change, Index, Input, Member, NodeId, RequestId, Time};
 use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
 
 use super::{Origin, Replica};
@@ -29,6 +29,20 @@ impl Replica {
         if self.membership().readmitted_as(old) == Some(new) {
             self.begin_call(now);
             self.propose_repair_step(now, Change::Remove(new));
+        }
+    }
+
+    /// Cancels an unfinished repair of `old` if `server`, which is to replace it, has another data
+    /// directory. The repair's learner would otherwise keep the address. The client is told to retry
+    /// the replacement.
+    pub(super) fn cancel_repair_of_lost_disk(&mut self, now: Time, old: NodeId, server: &Member) {
+        let membership = self.membership();
+        if let Some(learner) = membership.readmitted_as(old)
+            && let Some(member) = membership.members.get(&learner)
+            && member.address == server.address
+            && member.incarnation != server.incarnation
+        {
+            self.propose_repair_step(now, Change::Remove(learner));
         }
     }
 
