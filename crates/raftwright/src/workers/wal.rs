@@ -150,7 +150,7 @@ fn run(mut writer: LogWriter, shared: &SharedCommits, observed: &Observed) {
                 writer.attest()
             }
             Task::Wait(_) => continue,
-            Task::End => return,
+            Task::End => return observed.record_log_write_end(),
         };
         if let Err(error) = result {
             shared.record_result(|commits| commits.handle_failure(elapsed_since(clock), &error));
