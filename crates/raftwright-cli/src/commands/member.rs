@@ -173,6 +173,9 @@ impl MemberCommand {
         if let id @ MemberName::Id(_) = change.subject() {
             find_member(&members, &id)?;
         }
+        if let MemberChange::Remove(old) | MemberChange::Replace { old, .. } = &change {
+            warn_of_corruption(config, &members, old, output);
+        }
         if how.dry_run {
             return show_dry_run(config, &change, &members, output);
         }
@@ -182,6 +185,30 @@ impl MemberCommand {
         match client.change_members(change.clone()).wait() {
             Ok((changed, served)) => show_change(&changed, &served, config, output),
             Err(error) => Err(change_failed_problem(config, &change, &error, &members)),
+        }
+    }
+}
+
+/// Warns if a remaining member has corrupt data, because `leaving` may have the last intact copy. The
+/// change is still allowed, since that member may be lost for good.
+fn warn_of_corruption(
+    config: &ClientConfig,
+    members: &MembersView,
+    leaving: &MemberName,
+    output: &Printer,
+) {
+    // The change itself reports an unknown member, or a cluster that does not respond.
+    let Ok(leaving) = find_member(members, leaving) else { return };
+    let remaining = members.members.iter().filter(|row| row.connected && row.id != leaving.id);
+    let remaining = Vec::from_iter(remaining.filter_map(|row| row.address.parse().ok()));
+    let Ok(servers) = survey::ask_servers(config, &remaining, Sections::STATUS) else { return };
+    for status in servers.iter().filter_map(survey::SurveyedServer::status) {
+        if let Some(file) = &status.signals.corrupt_file {
+            output.write_note(&format!(
+                "warning: {} has a corrupt file ({file}). {} may have the last intact copy, so keep \
+                 its data directory; raft backup salvage can read it",
+                status.address, leaving.address
+            ));
         }
     }
 }
