@@ -612,7 +612,7 @@ pub enum Reason {
     /// The contacted server does not belong to a cluster yet.
     #[error(
         "this server does not belong to a cluster yet; it is waiting for a cluster to be created, \
-         or to be added to one"
+         to be added to one, or to be repaired"
     )]
     NotReady,
     /// The contacted server cannot create a cluster.

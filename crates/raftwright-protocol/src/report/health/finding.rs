@@ -187,7 +187,7 @@ const fn advice_for(kind: ProblemKind) -> &'static str {
             "if the member does not catch up, check its disk, its CPU load and its network"
         }
         Kind::Damaged | Kind::CorruptFile | Kind::LostEntries => {
-            "keep the other members running so that they can repair this one, and check its disk"
+            "keep the other members running, because a repair needs them, and check its disk"
         }
         Kind::FilesLost => crate::LOST_FILES_ADVICE,
         Kind::Diverged | Kind::StateDiffers => {
