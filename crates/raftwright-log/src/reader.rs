@@ -82,7 +82,10 @@ impl LogReader {
             };
             let Some((at, segment)) = found else { break };
             let body = match self.read_block(&at, &segment) {
-                Err(error) if self.is_current(&segment) => return Err(error),
+                Err(error) if self.is_current(&segment) => {
+                    *self.shared.suspect() = Some((segment.segment_seq, at.offset()));
+                    return Err(error);
+                }
                 // The segment was compacted during the read, and its file may have been recycled.
                 Err(_) => break,
                 Ok(body) => body,

@@ -42,6 +42,9 @@ impl LogScrub {
     /// # Errors
     /// Returns the fault that it has found. It prefers [`LogFault::Overwritten`].
     pub fn step(&mut self, bytes: u64) -> Result<(), LogFault> {
+        if let Some(suspect) = self.reader.shared.suspect().take() {
+            self.next = suspect;
+        }
         let segments = self.reader.shared.catalog().segments_with_last_blocks();
         let mut results = Vec::from_iter(segments.iter().map(|(it, _)| self.check_header(it)));
         let passed = self.continue_pass(&segments, bytes);

@@ -11,6 +11,7 @@ use raftwright_core::Index;
 use raftwright_log::{SnapshotInfo, Space, SpareSegmentError};
 use raftwright_protocol::Reply;
 use raftwright_protocol::wire::Frame;
+use raftwright_server::replica::LogRead;
 use raftwright_server::replica::{Chunk, MachineResult, Origin};
 use raftwright_server::server::DialId;
 use raftwright_server::server::binding::ConnectionId;
@@ -53,7 +54,7 @@ pub(crate) enum ReactorEvent {
     /// Entries that were read back from the log.
     LogRead { request: u64, chunk: Option<Chunk> },
     /// Entries could not be read back because the log is corrupt. The string gives the location.
-    LogDamaged(String),
+    LogDamaged(LogRead, String),
     /// Files of the data directory were deleted or replaced. The string describes the loss.
     FilesLost(String),
     /// The result of saving the state of a member that has lost files.

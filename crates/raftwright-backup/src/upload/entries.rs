@@ -200,7 +200,7 @@ impl<M: Member> Upload<'_, M> {
         self.report(|progress| {
             progress.gap = Some((first, last));
             let why = format!(
-                "entries {first} to {last} were no longer in the log when they were to be uploaded"
+                "entries {first} to {last} were compacted or corrupt when they were to be uploaded"
             );
             progress.awaits_checkpoint = Some(why);
         });

@@ -269,7 +269,7 @@ fn a_member_gives_up_if_damage_keeps_coming_and_is_replaced() {
 }
 
 #[test]
-fn a_leader_that_reads_damage_is_repaired_without_a_restart() {
+fn a_leader_that_reads_damage_sends_a_snapshot_and_keeps_serving() {
     let mut three = Three::after_a_write_to_two();
     // After a restart, the leader has to read the entries for the lagging member from disk.
     three.restart(BAD, "listening at");
@@ -279,6 +279,19 @@ fn a_leader_that_reads_damage_is_repaired_without_a_restart() {
     let old_id = three.member_id(leader);
     three.block(leader, "precious").flip();
     three.restart(BEHIND, "listening at");
+    assert!(three.has(BEHIND, "precious"));
+
+    // The corrupt member is needed for the quorum.
+    let other = GOOD + BAD - leader;
+    three.cluster.servers[other].kill();
+    three.put("last");
+    three.wait_for_answer(leader, "status", "corrupt file");
+    let remove = format!("member remove {} --dry-run", three.address(other));
+    three.wait_for_answer(leader, &remove, "may have the last intact copy");
+
+    three.restart(other, "listening at");
+    three.cluster.servers[leader].kill();
+    three.restart(leader, "listening at");
     three.wait_for_repair(leader, 1);
     wait_until("etcd clients see the new id", || three.member_id(leader) != old_id);
     assert!((0..3).all(|member| three.has(member, "precious")));

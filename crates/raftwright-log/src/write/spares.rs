@@ -299,18 +299,25 @@ pub(crate) struct SharedLogState {
     pool: Mutex<SparePool>,
     making: Mutex<()>,
     catalog: RwLock<Catalog>,
+    suspect: Mutex<Option<(u64, u64)>>,
 }
 
 impl SharedLogState {
     pub(crate) fn new(disk: Arc<dyn Disk>, pool: SparePool, catalog: Catalog) -> Self {
         let (pool, catalog) = (Mutex::new(pool), RwLock::new(catalog));
-        Self { disk, pool, making: Mutex::new(()), catalog }
+        Self { disk, pool, making: Mutex::new(()), catalog, suspect: Mutex::default() }
     }
 
     // Poisoned locks are ignored. Every update is a single step, so a panic leaves nothing half
     // done.
     pub(crate) fn pool(&self) -> MutexGuard<'_, SparePool> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The segment's sequence number and the offset of a block that a reader has failed to read. The
+    /// scrub checks that block next.
+    pub(crate) fn suspect(&self) -> MutexGuard<'_, Option<(u64, u64)>> {
+        self.suspect.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {

@@ -36,7 +36,7 @@ use raftwright_protocol::{Answer, Outcome, Reason, Refusal};
 use super::database_commits::RETRY_INTERVALS;
 use super::frozen_state::FrozenState;
 use super::machine::Machine;
-use super::{InstalledSnapshot, Origin, Replica};
+use super::{InstalledSnapshot, LogRead, Origin, Replica};
 use crate::state_machine::Persistence;
 
 /// Delay before retrying a failed snapshot, in milliseconds.
@@ -520,17 +520,42 @@ impl Replica {
     /// snapshot. Otherwise, writes could be rejected while the log holds entries that it can do
     /// without.
     pub(super) fn release_log_for_space(&mut self) {
-        // After a leader's snapshot was installed, its last entry may not be in the log on disk
-        // yet. A repair replays entries from the log.
-        let is_log_ready = self.snapshots.newest.index <= self.raft.durable_index()
-            && !self.snapshots.is_resetting_log()
-            && self.diverged_at.is_none()
-            && !self.file_repair.holds_checkpoints();
-        let is_short = is_log_ready && self.is_short_of_space();
+        let is_short = self.may_drop_covered_entries() && self.is_short_of_space();
         let was_short = std::mem::replace(&mut self.snapshots.was_short_of_space, is_short);
         if is_short && !was_short {
             self.compact_log();
         }
+    }
+
+    /// Returns `true` if the log can do without the entries that the newest snapshot covers.
+    fn may_drop_covered_entries(&self) -> bool {
+        // After a leader's snapshot was installed, its last entry may not be in the log on disk
+        // yet. A repair replays entries from the log.
+        self.snapshots.newest.index <= self.raft.durable_index()
+            && !self.snapshots.is_resetting_log()
+            && self.diverged_at.is_none()
+            && !self.file_repair.holds_checkpoints()
+    }
+
+    /// Handles a read that has met a corrupt block of the log. Returns `false` if this member cannot
+    /// continue without the entries.
+    ///
+    /// Entries that are applied are only read for a peer, and a snapshot serves that peer just as
+    /// well. The leader must not stop here, because the peer may be the member that the quorum lacks.
+    /// The core repeats the read at each heartbeat, until a snapshot covers the corrupt block.
+    pub fn bypass_corrupt_entries(&mut self, now: Time, read: LogRead) -> bool {
+        if read.first > self.machine.applied() {
+            return false;
+        }
+        self.handle_log_read(now, read.request, None);
+        let newest = self.snapshots.newest;
+        if newest.index < read.first {
+            self.snapshots.request_file();
+        } else if self.may_drop_covered_entries() {
+            // The block stays on disk until the next compaction, but the core no longer reads it.
+            self.handle_compacted(now, newest);
+        }
+        true
     }
 
     /// Returns the last entry, at most `through`, that can be deleted without affecting a peer, a

@@ -546,7 +546,7 @@ impl Process {
             }
             Err(error) => {
                 world.checkers.check_read_error(self.index, &error);
-                return self.queue_own_input(world, Incoming::LogDamaged(error.to_string()));
+                return self.queue_own_input(world, Incoming::LogDamaged(read, error.to_string()));
             }
         };
         self.queue_own_input(world, Incoming::LogRead(read.request, chunk));

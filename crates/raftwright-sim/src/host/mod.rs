@@ -37,7 +37,7 @@ use raftwright_protocol::credential::{Credential, has_key};
 use raftwright_protocol::format::{FORMAT_OLDEST, newest_format};
 use raftwright_protocol::{Address, Request};
 use raftwright_server::StateMachine;
-use raftwright_server::replica::{BackupNeeds, Chunk, MachineJob, Origin};
+use raftwright_server::replica::{BackupNeeds, Chunk, LogRead, MachineJob, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, LOCAL, Member, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
@@ -149,7 +149,7 @@ pub(crate) enum Incoming {
     /// contains the entries.
     LogRead(u64, Option<Chunk>),
     /// A read found corruption in the log. The string describes it.
-    LogDamaged(String),
+    LogDamaged(LogRead, String),
     /// All log writes up to and including this ID are durable.
     Persisted(WriteId),
     /// An attempt to preallocate a spare WAL segment finished.
@@ -501,7 +501,7 @@ impl Process {
                 self.server.stop(now);
             }
             Incoming::LogRead(..)
-            | Incoming::LogDamaged(_)
+            | Incoming::LogDamaged(..)
             | Incoming::Persisted(_)
             | Incoming::SegmentMade(_)
             | Incoming::DiskSeen(_)
@@ -529,7 +529,7 @@ impl Process {
             Incoming::SegmentMade(result) => {
                 member.handle_segment_made(now, result, workers.free_space())
             }
-            Incoming::LogDamaged(what) => member.handle_log_damaged(what),
+            Incoming::LogDamaged(read, what) => member.handle_log_damaged(now, read, what),
             Incoming::DiskSeen(free) => member.handle_free_space(now, free),
             Incoming::SnapshotCheckDue => member.check_snapshot(now),
             Incoming::NoSpace(what) => member.handle_no_space(what),

@@ -32,7 +32,7 @@ use raftwright_protocol::status::RESCUE_FILE;
 use raftwright_protocol::wire::Frame;
 use raftwright_protocol::{Answer, MembershipState, Reply};
 use raftwright_server::notice::Notice;
-use raftwright_server::replica::{FrozenState, MachineResult, Origin};
+use raftwright_server::replica::{FrozenState, LogRead, MachineResult, Origin};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::{Action, DialId, LogSpace, Member, Next, NoHooks, Server};
 use raftwright_server::storage::snapshots::{SnapshotDone, SnapshotJob};
@@ -437,7 +437,7 @@ impl<'a> Reactor<'a> {
             ReactorEvent::Rescued(result) => self.finish_rescue(result),
             // The job began before the loss, so its result says nothing about the files.
             ReactorEvent::Snapshot(_) if self.has_lost_files() => {}
-            ReactorEvent::LogDamaged(what) => self.handle_log_damage(what),
+            ReactorEvent::LogDamaged(read, what) => self.handle_log_damage(now, read, what),
             ReactorEvent::Disk { used, free, total } => self.handle_disk_space(used, free, total),
             ReactorEvent::Spare { result } => {
                 if let (Some(workers), Some(member)) = (&self.workers, self.server.member_mut()) {
@@ -484,10 +484,10 @@ impl<'a> Reactor<'a> {
         self.server.handle_dial_result(now, dial, added.map_err(|error| no_connection(&error)));
     }
 
-    fn handle_log_damage(&mut self, what: String) {
+    fn handle_log_damage(&mut self, now: Time, read: LogRead, what: String) {
         self.check_files();
         if let Some(member) = self.server.member_mut() {
-            member.handle_log_damaged(what);
+            member.handle_log_damaged(now, read, what);
         }
     }
 

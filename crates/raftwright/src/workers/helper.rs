@@ -67,7 +67,9 @@ impl Helper {
             Err(error @ ReadError::Io { .. }) => {
                 ReactorEvent::WorkFailed { failure: Failure::from_error(FailureClass::Disk, error) }
             }
-            Err(error @ ReadError::Corrupt { .. }) => ReactorEvent::LogDamaged(error.to_string()),
+            Err(error @ ReadError::Corrupt { .. }) => {
+                ReactorEvent::LogDamaged(*read, error.to_string())
+            }
         }
     }
 

@@ -43,8 +43,8 @@ use super::dials::Dials;
 use super::{End, Settings};
 use crate::notice::Notice;
 use crate::replica::{
-    BackupNeeds, Chunk, Divergence, Limits, Machine, MachineJob, MachineResult, Origin, Ready,
-    Replica, Unusable, outvoted_at, recovered,
+    BackupNeeds, Chunk, Divergence, Limits, LogRead, Machine, MachineJob, MachineResult, Origin,
+    Ready, Replica, Unusable, outvoted_at, recovered,
 };
 use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
@@ -408,9 +408,12 @@ impl Member {
         self.replica.handle_log_read(now, request, chunk);
     }
 
-    /// Handles corruption that was found while reading the log. The member stops with
-    /// [`End::Damaged`] so that it can be repaired.
-    pub fn handle_log_damaged(&mut self, what: String) {
+    /// Handles corruption that was found while reading the log. If the member needs the entries
+    /// itself, it stops with [`End::Damaged`] so that it can be repaired.
+    pub fn handle_log_damaged(&mut self, now: Time, read: LogRead, what: String) {
+        if self.replica.bypass_corrupt_entries(now, read) {
+            return;
+        }
         // A member whose log has diverged is not repaired, because a repair would discard the log
         // that records the divergence.
         if self.replica.status().diverged_at.is_none() {
