@@ -18,6 +18,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -45,6 +46,10 @@ use crate::{MEMBER_CLIENT_URLS, locked};
 /// Timeout for each part of a snapshot download. It is long because the server scans all its
 /// records before it sends the first part.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long to wait for a member's own URL before another member is asked about it as well. This
+/// must leave time within the 1.5 s that a client allows for its first attempt to connect.
+const DIRECT_WAIT: Duration = Duration::from_millis(1100);
 
 /// TLS and authentication settings, equivalent to those of `etcdctl`.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -230,31 +235,47 @@ impl AdminTunnel {
     }
 
     /// Connects to the member with the given member address. Falls back to an [`Indirect`]
-    /// connection if no known client URL reaches that member.
+    /// connection if no known client URL reaches that member in time.
     async fn open_member(&self, address: &Address) -> Result<Arc<dyn TunnelConnection>, DialError> {
+        let mut direct = pin!(self.open_direct(address));
+        let unreachable = match timeout(DIRECT_WAIT, &mut direct).await {
+            Ok(Ok(direct)) => return Ok(Arc::new(direct)),
+            Ok(Err(unreachable)) => unreachable,
+            // A member that cannot catch up delays its connections. The link may also just be slow.
+            Err(_) => tokio::select! {
+                Ok(indirect) = self.open_indirect(address) => return Ok(Arc::new(indirect)),
+                direct = direct => match direct {
+                    Ok(direct) => return Ok(Arc::new(direct)),
+                    Err(unreachable) => unreachable,
+                },
+            },
+        };
+        // If both ways fail, prefer to report why the direct connection failed.
+        let indirect = self.open_indirect(address).await;
+        Ok(Arc::new(indirect.map_err(|error| unreachable.unwrap_or(error))?))
+    }
+
+    /// Connects to one of the member's own URLs. The error is that of the last URL, if it had one.
+    async fn open_direct(&self, address: &Address) -> Result<Direct, Option<DialError>> {
         let mut unreachable = None;
         for url in self.urls_of(address) {
             match self.open(&url).await {
-                Ok(direct) if direct.server.address == address.to_string() => {
-                    return Ok(Arc::new(direct));
-                }
+                Ok(direct) if direct.server.address == address.to_string() => return Ok(direct),
                 // The connection failed or reached a different server. The latter can happen if the
                 // advertised URL belongs to a load balancer, or if a remote member advertises
                 // `localhost`.
                 other => unreachable = other.err(),
             }
         }
+        Err(unreachable)
+    }
 
-        let indirect = async {
-            let attempts = self.0.urls.iter().map(|url| Box::pin(self.open(url)));
-            let (member, _) = select_ok(attempts).await?;
-            let indirect =
-                Indirect { member, request: MemberStatusRequest { address: address.to_string() } };
-            indirect.status().await.map(|_| indirect)
-        };
-        // If both ways fail, prefer to report why the direct connection failed.
-        let indirect = indirect.await.map_err(|error| unreachable.unwrap_or(error))?;
-        Ok(Arc::new(indirect))
+    async fn open_indirect(&self, address: &Address) -> Result<Indirect, DialError> {
+        let attempts = self.0.urls.iter().map(|url| Box::pin(self.open(url)));
+        let (member, _) = select_ok(attempts).await?;
+        let indirect =
+            Indirect { member, request: MemberStatusRequest { address: address.to_string() } };
+        indirect.status().await.map(|_| indirect)
     }
 
     /// Records the client URLs of all members if `reply` is a status report.

@@ -14,7 +14,6 @@ use raftwright_protocol::health::NoAnswer;
 use raftwright_protocol::{Consistency, Index, UserId};
 use raftwright_store::{Keys, Store, StoreStatus};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::message::{Kind, Message};
 use crate::method::{Callers, Method, Service};
@@ -156,11 +155,7 @@ impl Etcd {
     ) -> Result<(UserId, bool), Status> {
         let knows_users = match call {
             // An operator uses these calls to find out why there is no leader.
-            Method::Send => Box::pin(self.has_stored_users()).await,
-            // If this member cannot catch up, the caller needs time to ask another member about it.
-            Method::Connect => {
-                timeout(USERS_TIMEOUT, Box::pin(self.has_stored_users())).await.unwrap_or(false)
-            }
+            Method::Connect | Method::Send => Box::pin(self.has_stored_users()).await,
             // After quorum loss, an operator uses `Authenticate` and `Snapshot` to rescue the data
             // from a surviving member. `Authenticate` tries the stored users first, because
             // `etcdctl` times out too soon to wait for a leader twice.
