@@ -133,6 +133,14 @@ impl<C: Cluster> Follower<'_, C> {
             error => error,
         };
 
+        // A source that was restored or replaced is no longer fenced, so it may have accepted writes
+        // that a promotion would lose.
+        if state.phase == Phase::Stopping
+            && matches!(error, Error::Gap(_) | Error::OtherSource { .. })
+        {
+            apply_step(self.cluster, Step::Abort { epoch: state.epoch }).await?;
+        }
+
         let is_repeated = self.start_backoff.is_repeated() || self.connect_backoff.is_repeated();
         let step = match &error {
             // The reimport was requested after this connection was opened, so this error must not

@@ -517,6 +517,29 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
 }
 
 #[test]
+fn a_cutover_is_aborted_if_the_source_comes_back_as_another_cluster() {
+    let mut pair = Pair::new(1, 1);
+    let source = Caller::at(pair.http[0]);
+    // This standby does not take over the source's address, so the source can return to it.
+    let [port, http] = free_ports();
+    let mut server = Server::new(&pair.cluster.test_dir, &address_list(&[port]), port);
+    server.add_arguments(&["--http", &address_list(&[http]), "--source", &urls(&[source.port])]);
+    (pair.cluster.servers[1], pair.http[1], pair.standby[0]) = (server, http, port);
+    pair.start_all();
+    pair.begin_cutover().kill();
+
+    pair.cluster.servers[0].kill();
+    fs::remove_dir_all(pair.cluster.servers[0].dir()).expect("removed");
+    pair.start_all();
+    pair.cluster.leader_among(&pair.source);
+    source.put("unfenced");
+    let status = pair.wait_status("problem", "but this standby is a copy of");
+    assert_eq!(status["phase"], "following");
+    pair.cluster.servers[0].kill();
+    pair.cutover("").exits(4);
+}
+
+#[test]
 fn a_source_that_has_lost_its_data_is_not_followed_and_the_standby_is_promoted_alone() {
     let mut pair = Pair::new(1, 1);
     let [source, standby] = [0, 1].map(|at| Caller::at(pair.http[at]));
