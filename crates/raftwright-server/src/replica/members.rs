@@ -69,6 +69,11 @@ enum ChangeStep {
     RequestIdentity(String),
 }
 
+/// Returns the ID of the request with which the leader accepts the server of an invited member.
+fn invitation_request(id: NodeId, incarnation: u128) -> RequestId {
+    RequestId(incarnation ^ (u128::from(id.0) << 64))
+}
+
 impl MemberRequests {
     pub(super) fn new(election_timeout: u64) -> Self {
         Self { transfer_pause: 2 * election_timeout, ..Self::default() }
@@ -161,7 +166,10 @@ impl Replica {
     /// Handles a client's request for a membership change.
     pub(super) fn change_members(&mut self, now: Time, requested: ChangeRequest) {
         match self.next_step(&requested) {
-            Ok(ChangeStep::Core(core)) => self.propose_change(now, requested, core),
+            Ok(ChangeStep::Core(core)) => {
+                self.cancel_obsolete_repair(now, &core);
+                self.propose_change(now, requested, core);
+            }
             Ok(ChangeStep::RequestIdentity(_))
                 if self.members.awaiting_identity.len() >= IDENTITY_REQUESTS_MAX =>
             {
@@ -241,8 +249,26 @@ impl Replica {
         } else {
             Change::Add(member)
         };
-        let request = RequestId(incarnation ^ (u128::from(id.0) << 64));
+        let request = invitation_request(id, incarnation);
         self.step_core(now, Input::ChangeMembership { request, change });
+    }
+
+    /// Returns `true` if the learner `id` was invited as a voter, and every attempt to promote it has
+    /// timed out. No client waits for that promotion, so the leader has to try again by itself.
+    pub(super) fn is_owed_a_vote(&self, id: NodeId, member: &Member) -> bool {
+        let first = invitation_request(id, member.incarnation);
+        let outcomes = &self.membership().outcomes;
+        let Some(position) = outcomes.iter().position(|(request, _)| *request == first) else {
+            return false;
+        };
+        let has_voted = outcomes[position..].iter().any(|(_, outcome)| {
+            matches!(
+                outcome,
+                ChangeOutcome::Added { id: voter, .. } | ChangeOutcome::Replaced { id: voter, .. }
+                    if *voter == id
+            )
+        });
+        matches!(outcomes[position].1, ChangeOutcome::Undone { .. }) && !has_voted
     }
 
     /// Returns the next step in replacing the member `old` with the server at the address `new`.
@@ -304,11 +330,11 @@ impl Replica {
         } else {
             Err(Reason::NotLeader { leader: None })
         };
-        if let Ok(Change::Replace { old, new }) = &core {
-            self.cancel_repair_of_lost_disk(now, *old, new);
-        }
         match core {
-            Ok(core) => self.propose_change(now, requested, core),
+            Ok(core) => {
+                self.cancel_obsolete_repair(now, &core);
+                self.propose_change(now, requested, core);
+            }
             Err(reason) => self.ready.refuse(origin, Outcome::NotApplied, reason),
         }
         self.note_refusals(now, Asked::Change);

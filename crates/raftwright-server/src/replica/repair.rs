@@ -10,7 +10,7 @@
 //!
 //! This file also handles a milder case, in which a member has lost only its last write.
 
-use raftwright_core::{Change, Index, Input, Member, NodeId, RequestId, Time};
+use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
 use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
 
 use super::{Origin, Replica};
@@ -32,22 +32,28 @@ impl Replica {
         }
     }
 
-    /// Cancels an unfinished repair of `old` if `server`, which is to replace it, has another data
-    /// directory. The repair's learner would otherwise keep the address. The client is told to retry
-    /// the replacement.
-    pub(super) fn cancel_repair_of_lost_disk(&mut self, now: Time, old: NodeId, server: &Member) {
+    /// Cancels the unfinished repair of a member that a client removes, or replaces with a new data
+    /// directory at the same address. The repair's learner would otherwise keep that address. The
+    /// client is then told to retry its change.
+    pub(super) fn cancel_obsolete_repair(&mut self, now: Time, change: &Change) {
+        let (Change::Remove(old) | Change::Replace { old, .. }) = change else { return };
         let membership = self.membership();
-        if let Some(learner) = membership.readmitted_as(old)
-            && let Some(member) = membership.members.get(&learner)
-            && member.address == server.address
-            && member.incarnation != server.incarnation
-        {
+        let Some(learner) = membership.readmitted_as(*old) else { return };
+        let is_obsolete = match (change, membership.members.get(&learner)) {
+            (Change::Replace { new, .. }, Some(member)) => {
+                member.address == new.address && member.incarnation != new.incarnation
+            }
+            _ => true,
+        };
+        if is_obsolete && !membership.is_voter(learner) {
             self.propose_repair_step(now, Change::Remove(learner));
         }
     }
 
     /// Finishes a repair once the new ID has caught up. If the old ID is a voter, the new ID
     /// replaces it. If the old ID is a learner, it is removed.
+    ///
+    /// Also promotes an invited voter that has caught up only after its promotion timed out.
     pub(super) fn continue_repair(&mut self, now: Time) {
         let membership = self.membership();
         let has_learners = membership.members.len() > membership.voters.len();
@@ -64,7 +70,14 @@ impl Replica {
                 Some(Change::Remove(old))
             }
         });
-        if let Some(change) = step {
+        let promotion = || {
+            let is_due = |(id, member): &(&NodeId, _)| {
+                self.is_owed_a_vote(**id, *member) && self.has_configuration(**id)
+            };
+            let (_, member) = membership.members.iter().find(is_due)?;
+            Some(Change::Add(member.clone()))
+        };
+        if let Some(change) = step.or_else(promotion) {
             self.propose_repair_step(now, change);
         }
     }

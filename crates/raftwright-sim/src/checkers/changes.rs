@@ -32,6 +32,9 @@ pub(super) struct MembershipChangeChecker {
     /// New addresses of the servers that moved, by incarnation (the ID of a data directory). The
     /// leader adds these addresses to the configuration without a client request.
     moved: BTreeMap<u128, String>,
+    /// Members that were invited as voters, and whose server has started but is still a learner. The
+    /// leader promotes them without a client request.
+    owed_votes: BTreeSet<NodeId>,
 }
 
 /// A client's request for a membership change, and its outcome once that is known.
@@ -57,6 +60,10 @@ impl MembershipChangeChecker {
     /// client's request, a member's new address, an accepted invitation, or a step of a repair.
     fn check_change(&mut self, at: Index, old: &Membership, new: &Membership) -> CheckResult {
         let difference = Difference::between(old, new);
+        let is_late_promotion = difference.is_promotion_of(&self.owed_votes);
+        self.owed_votes.extend(difference.started.iter().filter(|id| !old.stays_learner(**id)));
+        self.owed_votes.retain(|id| !new.voters.contains(id));
+
         let newest = new.outcomes.last().map(|(request, _)| *request);
         let Some(request) = newest.and_then(|newest| self.requests.get_mut(&newest)) else {
             let mut moves = old.members.iter().filter_map(|(id, member)| {
@@ -65,6 +72,7 @@ impl MembershipChangeChecker {
             });
             if moves.any(|change| difference.matches_request(&change, old, new))
                 || difference.is_acceptance(old)
+                || is_late_promotion
                 || difference.is_repair_step(old, new)
             {
                 return Ok(());
@@ -196,6 +204,13 @@ impl Difference {
         started.len() == 1
             && gained.iter().all(may_vote)
             && [removed, added, moved, lost].iter().all(|ids| ids.is_empty())
+    }
+
+    /// Returns `true` if the only change is that one of `learners` has become a voter.
+    fn is_promotion_of(&self, learners: &BTreeSet<NodeId>) -> bool {
+        let Self { removed, added, moved, started, gained, lost } = self;
+        matches!(gained[..], [id] if learners.contains(&id))
+            && [removed, added, moved, started, lost].iter().all(|ids| ids.is_empty())
     }
 
     /// Returns `true` if only member IDs have changed, as in a repair: the same servers are

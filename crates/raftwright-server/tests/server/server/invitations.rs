@@ -44,6 +44,23 @@ fn an_invited_server_joins_with_the_id_of_its_invitation() {
 }
 
 #[test]
+fn an_invited_voter_that_catches_up_late_is_promoted_once() {
+    let mut net = grown();
+    let id = invite(&mut net, false);
+    net.lost = Vec::from_iter([A, B, C].map(|from| (from.into(), D.into())));
+    start_existing(&mut net, 4);
+    net.run(30_000 + LONG);
+    assert!(members(&net).stays_learner(id), "the promotion has timed out");
+    net.lost.clear();
+    net.run(LONG);
+    assert!(members(&net).is_voter(id));
+
+    change(&mut net, B, MemberChange::Demote(MemberName::Id(id)));
+    net.run(LONG);
+    assert!(members(&net).stays_learner(id));
+}
+
+#[test]
 fn a_learner_has_no_vote_at_any_time_before_its_promotion() {
     let mut net = grown();
     let id = invite(&mut net, true);
