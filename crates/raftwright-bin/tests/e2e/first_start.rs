@@ -74,6 +74,8 @@ fn a_server_that_lost_its_volume_waits_until_it_is_told_what_to_do() {
     wait_until("the server is alive", || get(backed.http[0], "/livez").0 == 200);
     assert_eq!(get(backed.http[0], "/readyz").0, 503);
     assert!(backed.run("why").out.contains(&advice));
+    let at_url = backed.run(&format!("why --endpoints http://127.0.0.1:{}", backed.http[0]));
+    assert!(at_url.out.contains(&advice) && at_url.err.contains("continue by themselves"));
     backed.cluster.kill_all();
 
     backed.start(0, &advice);

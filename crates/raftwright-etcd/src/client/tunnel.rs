@@ -20,7 +20,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::select_ok;
@@ -50,6 +50,9 @@ const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a member's own URL before another member is asked about it as well. This
 /// must leave time within the 1.5 s that a client allows for its first attempt to connect.
 const DIRECT_WAIT: Duration = Duration::from_millis(1100);
+
+/// How much longer to wait for the full status of a member that has refused the connection.
+const DETAILS_WAIT: Duration = Duration::from_millis(250);
 
 /// TLS and authentication settings, equivalent to those of `etcdctl`.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -237,6 +240,7 @@ impl AdminTunnel {
     /// Connects to the member with the given member address. Falls back to an [`Indirect`]
     /// connection if no known client URL reaches that member in time.
     async fn open_member(&self, address: &Address) -> Result<Arc<dyn TunnelConnection>, DialError> {
+        let began = Instant::now();
         let mut direct = pin!(self.open_direct(address));
         let unreachable = match timeout(DIRECT_WAIT, &mut direct).await {
             Ok(Ok(direct)) => return Ok(Arc::new(direct)),
@@ -250,8 +254,17 @@ impl AdminTunnel {
                 },
             },
         };
+        let indirect = self.open_indirect(address);
+        let indirect = match &unreachable {
+            // The member has said what is wrong with it. Do not lose that to the client's timeout
+            // while waiting for details from a member that has no leader.
+            Some(DialError::Failed(why)) if NoAnswer::of_refusal(why).is_some() => {
+                let left = DIRECT_WAIT + DETAILS_WAIT - began.elapsed().min(DIRECT_WAIT);
+                timeout(left, indirect).await.unwrap_or(Err(DialError::Failed(why.clone())))
+            }
+            _ => indirect.await,
+        };
         // If both ways fail, prefer to report why the direct connection failed.
-        let indirect = self.open_indirect(address).await;
         Ok(Arc::new(indirect.map_err(|error| unreachable.unwrap_or(error))?))
     }
 

@@ -208,7 +208,14 @@ impl StatusReport {
         let mut problem = Problem::failed_check(Exit::NotFound, what);
         let is_running =
             servers.iter().any(|it| matches!(it.absence(), Some(Absence::OutOfService(_))));
-        problem.hint = if is_running {
+        let awaits_backup = |server: &&Server| match &server.answer {
+            Ok(status) => status.awaits_backup.is_some(),
+            Err(error) => error.absence == Absence::OutOfService(ProblemKind::NoCluster),
+        };
+        let awaited = servers.iter().find(awaits_backup).and_then(|it| it.findings.first());
+        problem.hint = if let Some(finding) = awaited {
+            Some(self.word_remedy(&finding.remedy))
+        } else if is_running {
             Some(OUT_OF_SERVICE.into())
         } else if self.route.uses_client_urls() && !self.is_answered() && !is_full {
             Some(NO_ANSWER_AT_URLS.into())
@@ -234,6 +241,8 @@ impl StatusReport {
             Remedy::Add { .. } | Remedy::InitOrJoin { .. } => 5,
             Remedy::Replace { .. } | Remedy::Join { .. } => 6,
             Remedy::Advice { .. } if CAUSES.contains(&finding.kind) => 7,
+            // A replacement that does not finish has a cause, such as a full disk.
+            Remedy::Advice { .. } if finding.kind == ProblemKind::BeingReplaced => 9,
             Remedy::Advice { .. } => 8,
         };
         match &self.diagnosis.findings().min_by_key(urgency)?.remedy {

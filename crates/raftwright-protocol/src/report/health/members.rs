@@ -60,6 +60,7 @@ impl Diagnosis {
             Absence::Silent => {
                 silent.with_remedy(Remedy::Start { servers: vec![server.address.clone()] })
             }
+            Absence::OutOfService(ProblemKind::NoCluster) => waiting_for_backup(&error.what),
             Absence::OutOfService(kind) => {
                 let summary = if kind == ProblemKind::Damaged { "corrupt" } else { "diverged" };
                 Finding::new(kind, summary, error.what.clone())
@@ -167,10 +168,7 @@ impl Diagnosis {
         }
 
         if let Some(why) = &status.awaits_backup {
-            let text = "the servers continue by themselves once the cause is gone; a change of \
-                        --if-backup-exists needs a restart";
-            return Finding::new(ProblemKind::NoCluster, "waiting for the backup", why)
-                .with_remedy(Remedy::Advice { text });
+            return waiting_for_backup(why);
         }
 
         // If an existing cluster claims one of the servers, do not suggest creating a second one.
@@ -223,6 +221,13 @@ impl Diagnosis {
         );
         Some(Finding::new(ProblemKind::StaleLeader, "stale leader", cause))
     }
+}
+
+fn waiting_for_backup(why: &str) -> Finding {
+    let text = "the servers continue by themselves once the cause is gone; a change of \
+                --if-backup-exists needs a restart";
+    Finding::new(ProblemKind::NoCluster, "waiting for the backup", why)
+        .with_remedy(Remedy::Advice { text })
 }
 
 /// Returns the remedy for a corrupt file if waiting for the other members is not going to help.

@@ -102,9 +102,10 @@ impl Observation {
 }
 
 /// The words with which a server that is out of service introduces each kind of reason.
-const REFUSALS: [(ProblemKind, &str); 2] = [
+const REFUSALS: [(ProblemKind, &str); 3] = [
     (ProblemKind::Damaged, "the server is out of service until it is repaired: "),
     (ProblemKind::Diverged, "the server is out of service because it has diverged: "),
+    (ProblemKind::NoCluster, "the server is waiting for its backup: "),
 ];
 
 impl NoAnswer {
@@ -112,8 +113,10 @@ impl NoAnswer {
     /// and cannot authenticate anyone. The text reveals no more than the readiness check does.
     #[must_use]
     pub fn refusal_for(status: &NodeStatus) -> Option<String> {
-        let text = |(kind, words)| Some(format!("{words}{}", status.stats.problem(kind)?));
-        REFUSALS.into_iter().find_map(text)
+        REFUSALS.into_iter().find_map(|(kind, words)| match kind {
+            ProblemKind::NoCluster => Some(format!("{words}{}", status.awaits_backup.as_ref()?)),
+            _ => Some(format!("{words}{}", status.stats.problem(kind)?)),
+        })
     }
 
     /// Extracts the reason from an error message that contains a [refusal](Self::refusal_for).
