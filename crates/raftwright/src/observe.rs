@@ -283,7 +283,8 @@ impl Observed {
     /// Records the corrupt block that the log has now, if any. Logs it unless it is known already.
     pub(crate) fn set_log_corruption(&self, what: Option<String>) {
         let advice = "this member cannot restart from its log until the block is compacted; if the \
-                      other members are healthy, restart it so that the leader repairs it";
+                      other voters are healthy and are a majority without it, which takes a \
+                      cluster of three, restart it so that the leader repairs it";
         let new = what.map(|what| format!("{what}; {advice}"));
         let old = std::mem::replace(&mut *lock(&self.log_corruption), new.clone());
         if let (None, Some(text)) = (old, new) {
