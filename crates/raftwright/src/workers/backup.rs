@@ -25,6 +25,7 @@ use tokio::time::sleep;
 
 use crate::backup::continuous::objects::{Counts, Objects};
 use crate::backup::{BackupKey, BackupTarget};
+use crate::budget::available_memory;
 use crate::event::ReactorEvent;
 use crate::notice;
 use crate::observe::{Observed, count};
@@ -32,6 +33,12 @@ use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 
 /// How long a stopping member waits for its last entries to be uploaded.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A chunk is at most this fraction of the available memory. Several chunks are in flight, each is
+/// copied to be compressed and encrypted, and the allocator keeps freed buffers. A checkpoint was
+/// measured to add up to 60 chunks to the resident memory.
+const MEMORY_PER_CHUNK: u64 = 512;
+const CHUNK_BYTES_MIN: u64 = 256 << 10;
 
 /// Messages in the backup status are truncated to this many bytes, because the whole status
 /// must fit into one report.
@@ -70,6 +77,8 @@ struct LocalMember {
     is_check_failing: AtomicBool,
     /// The index up to which this member has seen the log in the backup.
     uploaded: AtomicU64,
+    /// The largest chunk that suits this member's memory, in bytes.
+    chunk_bytes_max: u64,
     log: LogReader,
     snapshots: Snapshots,
     reactor: UnboundedSender<ReactorEvent>,
@@ -107,6 +116,7 @@ impl NodeBackup {
             opened: Mutex::default(),
             is_check_failing: AtomicBool::new(false),
             uploaded: AtomicU64::new(0),
+            chunk_bytes_max: (available_memory() / MEMORY_PER_CHUNK).max(CHUNK_BYTES_MIN),
             log: log.clone(),
             snapshots: snapshots.clone(),
             reactor: reactor.clone(),
@@ -273,7 +283,8 @@ impl Member for LocalMember {
     }
 
     fn settings(&self, config: &BackupConfig) -> Settings {
-        Settings::new(config)
+        let usual = Settings::new(config);
+        Settings { chunk_bytes: usual.chunk_bytes.min(self.chunk_bytes_max), ..usual }
     }
 
     fn state(&self) -> Option<Arc<BackupState>> {
