@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"os"
 	"slices"
+	"syscall"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -111,4 +113,19 @@ func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Du
 		fmt.Fprintln(out, "ok: memory, disk and descriptors stayed within their bounds")
 	}
 	return err
+}
+
+// announceMemoryLimit makes the servers size their buffers for a container with this many bytes of
+// memory. It covers the cgroup files in this program's own mount namespace, so nothing enforces the
+// limit, and the samples show by how much a server would have exceeded it.
+func announceMemoryLimit(bytes int64) error {
+	const root = "/sys/fs/cgroup"
+	if err := syscall.Mount("tmpfs", root, "tmpfs", 0, ""); err != nil {
+		return err
+	}
+	limit := fmt.Appendln(nil, bytes)
+	return errors.Join(
+		os.WriteFile(root+"/memory.max", limit, 0o644),
+		os.Mkdir(root+"/memory", 0o755),
+		os.WriteFile(root+"/memory/memory.limit_in_bytes", limit, 0o644))
 }

@@ -82,8 +82,10 @@ func run() error {
 		"RAFT_BACKUP=" + s.backup, "RAFT_BACKUP_KEY=" + s.backupKey(), "RAFT_BACKUP_RETENTION=20m",
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
-		// Use the cache size that a server would choose if it had only the allowed memory.
-		options.Variables = append(options.Variables, fmt.Sprint("RAFT_CACHE=", s.data/dataPerMemory/memoryPerCache), fmt.Sprint("RAFT_QUOTA=", 4*s.data))
+		if err := announceMemoryLimit(s.data / dataPerMemory); err != nil {
+			return fmt.Errorf("cannot announce a memory limit: %w", err)
+		}
+		options.Variables = append(options.Variables, fmt.Sprint("RAFT_QUOTA=", 4*s.data))
 	}
 	fmt.Printf("samples.csv and soak.svg in %s are renewed after each fault\n", s.results)
 	if err := cluster.With(options, s.check); err != nil {
