@@ -35,10 +35,10 @@ use crate::threads::{DetachedRuntime, JoinOnDrop, lock};
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A chunk is at most this fraction of the available memory. Several chunks are in flight, each is
-/// copied to be compressed and encrypted, and the allocator keeps freed buffers. A checkpoint was
-/// measured to add up to 60 chunks to the resident memory.
-const MEMORY_PER_CHUNK: u64 = 512;
-const CHUNK_BYTES_MIN: u64 = 256 << 10;
+/// copied to be compressed and encrypted, and the allocator keeps the freed buffers.
+const MEMORY_PER_CHUNK: u64 = 256;
+/// Smaller chunks were measured to save no more memory.
+const CHUNK_BYTES_MIN: u64 = 1 << 20;
 
 /// Messages in the backup status are truncated to this many bytes, because the whole status
 /// must fit into one report.
