@@ -10,7 +10,7 @@
 //!
 //! This file also handles a milder case, in which a member has lost only its last write.
 
-use raftwright_core::{Change, Index, Input, NodeId, RequestId, Time};
+use raftwright_core::{Change, Index, Input, Member, NodeId, RequestId, Time};
 use raftwright_protocol::{Answer, LostEntries, Outcome, Reason, fill};
 
 use super::{Origin, Replica};
@@ -71,8 +71,8 @@ impl Replica {
             }
         });
         let promotion = || {
-            let is_due = |(id, member): &(&NodeId, _)| {
-                self.is_owed_a_vote(**id, *member) && self.has_configuration(**id)
+            let is_due = |(id, member): &(&NodeId, &Member)| {
+                self.is_owed_a_vote(**id, member) && self.has_configuration(**id)
             };
             let (_, member) = membership.members.iter().find(is_due)?;
             Some(Change::Add(member.clone()))
