@@ -216,7 +216,9 @@ impl Replica {
                 }
                 Core(Change::Invite(Member::invited(self.checked_address(address)?, *is_learner)))
             }
-            MemberChange::Remove(name) => Core(Change::Remove(self.member_named(name)?.0)),
+            MemberChange::Remove(name) => {
+                Core(Change::Remove(self.check_not_being_repaired(self.member_named(name)?.0)?))
+            }
             MemberChange::Demote(name) => Core(Change::Demote(self.member_named(name)?.0)),
             MemberChange::Replace { old, new } => self.step_to_replace(old, new)?,
             MemberChange::Update { member, address } => {

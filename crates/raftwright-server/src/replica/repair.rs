@@ -32,21 +32,32 @@ impl Replica {
         }
     }
 
-    /// Cancels the unfinished repair of a member that a client removes, or replaces with a new data
-    /// directory at the same address. The repair's learner would otherwise keep that address. The
-    /// client is then told to retry its change.
+    /// Cancels the unfinished repair of a member that a client removes, or replaces with another
+    /// data directory. The repair's learner would otherwise stay in the cluster. The client is then
+    /// told to retry its change.
     pub(super) fn cancel_obsolete_repair(&mut self, now: Time, change: &Change) {
         let (Change::Remove(old) | Change::Replace { old, .. }) = change else { return };
         let membership = self.membership();
         let Some(learner) = membership.readmitted_as(*old) else { return };
         let is_obsolete = match (change, membership.members.get(&learner)) {
-            (Change::Replace { new, .. }, Some(member)) => {
-                member.address == new.address && member.incarnation != new.incarnation
-            }
+            (Change::Replace { new, .. }, Some(member)) => member.incarnation != new.incarnation,
             _ => true,
         };
         if is_obsolete && !membership.is_voter(learner) {
             self.propose_repair_step(now, Change::Remove(learner));
+        }
+    }
+
+    /// Rejects the removal of the learner `id` if it is the new ID of a member that is being repaired.
+    /// Its server would stop for good, and the old ID would remain a member.
+    pub(super) fn check_not_being_repaired(&self, id: NodeId) -> Result<NodeId, Reason> {
+        let membership = self.membership();
+        match membership.members.keys().find(|old| membership.readmitted_as(**old) == Some(id)) {
+            Some(old) => Err(Reason::Invalid(format!(
+                "{id} is the new ID of member {old}, which is being repaired; to remove that \
+                 server, remove {old}"
+            ))),
+            None => Ok(id),
         }
     }
 
