@@ -413,8 +413,8 @@ async fn copy_fenced(
     Ok((revision, addresses))
 }
 
-/// Aborts a cutover that failed with `error`. In [`Phase::Stopping`], aborts only if the fence was
-/// lifted or the users changed. Returns `true` if the cutover is aborted.
+/// Aborts a cutover that failed with `error`. In [`Phase::Stopping`], aborts only if the source
+/// has changed. Returns `true` if the cutover is aborted.
 async fn abort_after_failure<S: Source>(
     cluster: &impl Cluster,
     connect: impl AsyncFn() -> Result<S, Error>,
@@ -422,12 +422,11 @@ async fn abort_after_failure<S: Source>(
     error: &Error,
 ) -> Result<bool, Error> {
     let state = read_state(cluster).await?;
-    let source_has_changed = matches!(error, Error::FenceLifted | Error::UsersChanged);
     match state.phase {
         Phase::Fencing if state.epoch == epoch => {
             abort_before_stop(cluster, connect, epoch).await?;
         }
-        Phase::Stopping if source_has_changed && state.epoch == epoch => {
+        Phase::Stopping if error.is_change_of_source() && state.epoch == epoch => {
             abort_epoch(cluster, connect, epoch).await?;
         }
         // The attempt is already aborted, but this command may have set its fence after that abort.
@@ -491,8 +490,8 @@ async fn stop_and_promote(
         let limit_ms = if last_stop.is_some() { POLL_MS } else { STALL_TIMEOUT_MS };
         if open.len() == state.addresses.len()
             && let Some(source) = source
-            && let Some(Err(error @ (Error::FenceLifted | Error::UsersChanged))) =
-                within(cluster, limit_ms, check_intact(source, &state)).await
+            && let Some(Err(error)) = within(cluster, limit_ms, check_intact(source, &state)).await
+            && error.is_change_of_source()
         {
             return Err(error);
         }

@@ -480,26 +480,34 @@ async fn record_liveness_with_retries(
     }
 }
 
-/// Checks that the cutover's fence is still set and that the source's users have not changed. The
-/// fence blocks writes to keys and leases, but not to users.
+/// Checks that the cutover's fence is still set and that the source's users and members have not
+/// changed. The fence blocks writes to keys and leases, but not to users or members.
 pub(crate) async fn check_intact(source: &impl Source, state: &Standby) -> Result<(), Error> {
     if state.source_has_passed_fence() || !source.fences().await?.contains(&state.epoch) {
         return Err(Error::FenceLifted);
     }
     match source.users_version().await? {
-        Some(version) if state.users != Some(version) => Err(Error::UsersChanged),
-        _ => Ok(()),
+        Some(version) if state.users != Some(version) => return Err(Error::UsersChanged),
+        _ => {}
     }
+    // The promotion waits only for the recorded addresses, so a new member would keep serving.
+    if state.phase == Phase::Stopping {
+        let is_recorded = |peer: &String| state.addresses.iter().any(|old| old.address == *peer);
+        if !source.peer_addresses().await?.iter().all(is_recorded) {
+            return Err(Error::MembersChanged);
+        }
+    }
+    Ok(())
 }
 
-/// Aborts the cutover if [`check_intact`] finds that the fence was lifted or the users changed.
+/// Aborts the cutover if [`check_intact`] finds that the source has changed.
 async fn abort_unless_intact(
     cluster: &impl Cluster,
     source: &impl Source,
     state: &Standby,
 ) -> Result<(), Error> {
     match check_intact(source, state).await {
-        Err(Error::FenceLifted | Error::UsersChanged) => {
+        Err(error) if error.is_change_of_source() => {
             apply_step(cluster, Step::Abort { epoch: state.epoch }).await?;
             Ok(())
         }

@@ -120,6 +120,9 @@ pub trait Source {
 
     /// Returns the client and peer addresses of all members, as `HOST:PORT`.
     async fn addresses(&self) -> Result<Vec<String>, Error>;
+
+    /// Returns only the peer addresses of [`Self::addresses`]. They are the same for every caller.
+    async fn peer_addresses(&self) -> Result<Vec<String>, Error>;
 }
 
 /// A stream of records from the source, in revision order.
@@ -186,6 +189,8 @@ pub enum Error {
     FenceLifted,
     #[error("the source's users or roles changed during the cutover")]
     UsersChanged,
+    #[error("the source got a member at a new address during the cutover")]
+    MembersChanged,
     #[error("cannot connect to the source's address {0}: {1}")]
     Unreachable(String, String),
     #[error("the command to stop the source failed: {0}")]
@@ -206,6 +211,13 @@ pub enum Error {
     Lagging { lag_ms: u64, allowed_ms: u64 },
     #[error("the standby did not catch up with the source within the maximum pause of {0} ms")]
     PauseTooLong(u64),
+}
+
+impl Error {
+    /// Returns `true` if the source has changed in a way that makes the current cutover unsafe.
+    const fn is_change_of_source(&self) -> bool {
+        matches!(self, Self::FenceLifted | Self::UsersChanged | Self::MembersChanged)
+    }
 }
 
 /// Decodes a response from the standby's store, and turns a rejection into an error.

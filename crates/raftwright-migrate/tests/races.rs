@@ -181,6 +181,10 @@ impl Source for &Pair {
         Ok(())
     }
 
+    async fn peer_addresses(&self) -> Result<Vec<String>, Error> {
+        self.addresses().await
+    }
+
     async fn addresses(&self) -> Result<Vec<String>, Error> {
         Ok(vec!["a:1".into()])
     }

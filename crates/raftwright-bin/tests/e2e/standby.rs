@@ -517,6 +517,17 @@ fn an_interrupted_cutover_is_aborted_or_goes_on_and_waits_for_each_old_address()
 }
 
 #[test]
+fn a_cutover_is_aborted_if_the_source_gets_a_new_member() {
+    let mut pair = Pair::new(1, 1);
+    pair.start_all();
+    pair.begin_cutover().kill();
+    let learner = json!({ "peerURLs": [urls(&free_ports::<1>())], "isLearner": true });
+    let added = Caller::at(pair.http[0]).ask("cluster/member/add", &learner);
+    assert_eq!(added["error"], Value::Null);
+    pair.wait_status("phase", "following");
+}
+
+#[test]
 fn a_cutover_is_aborted_if_the_source_comes_back_as_another_cluster() {
     let mut pair = Pair::new(1, 1);
     let source = Caller::at(pair.http[0]);

@@ -224,4 +224,9 @@ impl Source for Connection {
         }
         Ok(addresses.into_iter().collect())
     }
+
+    async fn peer_addresses(&self) -> Result<Vec<String>, Error> {
+        let members = self.members().await?;
+        Ok(members.iter().flat_map(|member| &member.peers).map(ClientUrl::authority).collect())
+    }
 }

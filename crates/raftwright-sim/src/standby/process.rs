@@ -260,6 +260,10 @@ impl Source for Process<'_> {
     async fn addresses(&self) -> Result<Vec<String>, Error> {
         self.ask(|_| ["0", "1", "2"].map(String::from).into()).await
     }
+
+    async fn peer_addresses(&self) -> Result<Vec<String>, Error> {
+        self.addresses().await
+    }
 }
 
 impl Records for Download<'_> {

@@ -432,9 +432,10 @@ pub(super) fn problem(error: Error) -> Problem {
             "find out whether corruption or another standby raised the alarm; etcdctl alarm disarm \
              clears it",
         ),
-        Error::FenceLifted | Error::UsersChanged => (
+        Error::FenceLifted | Error::UsersChanged | Error::MembersChanged => (
             Exit::Refused,
-            "make sure that nobody disarms alarms or changes users, then run the command again",
+            "make sure that nobody disarms alarms or changes users or members, then run the command \
+             again",
         ),
         Error::Unreachable(..) => (
             Exit::Refused,
