@@ -280,7 +280,7 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
 }
 
 /// Decides whether a restored state may be used. The argument queries the state, like
-/// [`StateMachine::query`]. An error says why not, and what the operator can change.
+/// [`Restore::query`]. An error says why not, and what the operator can change.
 #[cfg(feature = "backup")]
 pub type CheckRestored = fn(&dyn Fn(&[u8]) -> Bytes) -> Result<(), String>;
 
