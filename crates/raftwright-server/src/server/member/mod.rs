@@ -408,8 +408,8 @@ impl Member {
         self.replica.handle_log_read(now, request, chunk);
     }
 
-    /// Handles corruption that was found while reading the log. If the member needs the entries
-    /// itself, it stops with [`End::Damaged`] so that it can be repaired.
+    /// Handles corruption that was found while reading the log. If the member has not applied the
+    /// entries yet, it stops with [`End::Damaged`] and waits for a repair.
     pub fn handle_log_damaged(&mut self, now: Time, read: LogRead, what: String) {
         if self.replica.bypass_corrupt_entries(now, read) {
             return;
