@@ -254,11 +254,17 @@ impl Objects {
         self.runtime.spawn(watched).await?
     }
 
-    /// Runs CPU-heavy work or local I/O without blocking the calls in progress.
+    /// Runs CPU-heavy work or local I/O. A restore spreads it over many threads, to finish sooner.
+    ///
+    /// A server runs it on its backup thread, which takes milliseconds per chunk. The backup then
+    /// uses at most one core, and less memory, because the allocator caches buffers per thread.
     async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        if self.writer.is_some() {
+            return work(self);
+        }
         let objects = self.clone();
         let done = self.runtime.spawn_blocking(move || work(&objects)).await;
         done.unwrap_or_else(|error| Err(Error::Local(error.to_string())))
