@@ -8,6 +8,7 @@ mod init;
 mod invitations;
 mod member_data;
 mod net;
+mod repair;
 mod restore;
 mod turns;
 mod verification;
