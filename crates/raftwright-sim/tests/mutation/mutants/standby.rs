@@ -117,11 +117,18 @@ pub(super) const ALL: &[Mutant] = &[
         what: "a standby reimports without being asked after the source compacts past its revision",
         escaped: "our bug",
         caught_by: "standby protected",
-        edits: &[Edit {
-            file: FOLLOW,
-            find: "let imports = state.phase",
-            replace: "let imports = MUTATED && source.compacted_above(state.revision).await?.is_some() || state.phase",
-        }],
+        edits: &[
+            Edit {
+                file: FOLLOW,
+                find: "let imports = state.phase",
+                replace: "let imports = MUTATED && source.compacted_above(state.revision).await?.is_some() || state.phase",
+            },
+            Edit {
+                file: STATE,
+                find: "continues(after) && self.phase == Phase::Importing",
+                replace: "continues(after) && (MUTATED || self.phase == Phase::Importing)",
+            },
+        ],
     },
     Mutant {
         name: "older-users-copied",
