@@ -18,7 +18,7 @@ import (
 // Ballast is extra data (see --data) that makes the store larger than a member's memory.
 const (
 	dataPerMemory   = 4
-	memoryPerCache  = 5
+	openFilesMax    = 4096     // of each server; low enough that the store cannot keep all its files open
 	ballastBytes    = 10 << 10 // of each value
 	ballastBatch    = 16       // keys per transaction
 	ballastInterval = 100 * time.Millisecond
@@ -95,9 +95,9 @@ func noise(version uint64, n int) string {
 func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Duration) (err error) {
 	history := float64(historyAge/ballastInterval) * ballastBatch * ballastBytes
 	memory, files := float64(data)/dataPerMemory/mebibyte, 2*(float64(data)+history)/mebibyte
-	// The WAL has four preallocated segments and a few active ones. The store keeps all its files
-	// open, and each file is about the size of a memtable, which is an eighth of the cache.
-	bounds := [len(resources)]float64{memory, 10 * 64, files, 100 + files/(memory/memoryPerCache/8)}
+	// The WAL has four preallocated segments and a few active ones. A server reserves an eighth of
+	// its descriptors for its own files, and the rest of that bound is for connections.
+	bounds := [len(resources)]float64{memory, 10 * 64, files, openFilesMax/8 + 100}
 	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
 	for kind, r := range resources {
 		most := 0.0
@@ -113,6 +113,11 @@ func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Du
 		fmt.Fprintln(out, "ok: memory, disk and descriptors stayed within their bounds")
 	}
 	return err
+}
+
+// limitOpenFiles sets the limit that the servers inherit.
+func limitOpenFiles() error {
+	return syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: openFilesMax, Max: openFilesMax})
 }
 
 // announceMemoryLimit makes the servers size their buffers for a container with this many bytes of

@@ -82,8 +82,8 @@ func run() error {
 		"RAFT_BACKUP=" + s.backup, "RAFT_BACKUP_KEY=" + s.backupKey(), "RAFT_BACKUP_RETENTION=20m",
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
-		if err := announceMemoryLimit(s.data / dataPerMemory); err != nil {
-			return fmt.Errorf("cannot announce a memory limit: %w", err)
+		if err := errors.Join(announceMemoryLimit(s.data/dataPerMemory), limitOpenFiles()); err != nil {
+			return fmt.Errorf("cannot set the limits of the servers: %w", err)
 		}
 		options.Variables = append(options.Variables, fmt.Sprint("RAFT_QUOTA=", 4*s.data))
 	}
