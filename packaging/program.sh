@@ -21,7 +21,9 @@ fail() {
 # build_static PROCESSOR: builds the static binary for x86_64 or aarch64, and prints its path.
 build_static() {
     local target=$1-unknown-linux-musl
-    CARGO_TARGET_DIR=$TARGET "$ROOT/packaging/cross" "$target" build --release -p raftwright-bin >&2 || exit
+    # Cargo would rebuild the C libraries, and all crates above them, whenever a commit changes the date.
+    env -u SOURCE_DATE_EPOCH CARGO_TARGET_DIR="$TARGET" \
+        "$ROOT/packaging/cross" "$target" build --release -p raftwright-bin >&2 || exit
     echo "$TARGET/$target/release/raft"
 }
 
