@@ -135,6 +135,7 @@ impl Cluster {
             let Some(next) = times.into_iter().flatten().min().filter(|next| *next <= end) else {
                 // Nothing else is due before `end`, so only the clock moves.
                 self.world.clock.advance_to(end);
+                self.world.checkers.observer.now = self.world.time();
                 return;
             };
             // If a server's pause ended early, its deadlines may be in the past.
