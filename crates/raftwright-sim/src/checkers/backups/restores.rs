@@ -270,15 +270,22 @@ impl Checkers {
         date_ms: u64,
         date_of: fn(u64) -> u64,
     ) -> bool {
-        let ranges = listed.summary.ranges.iter();
-        let indexes = ranges.flat_map(|it| it.start().at.index.0..=it.end().at.index.0);
-        let mut dates =
-            indexes.filter_map(|index| Some((index, date_of(self.time_of_entry(index)?.date_ms))));
+        let ranges = &listed.summary.ranges;
+        // A range starts with a checkpoint, so the backup may not show the date of its first entry.
+        // If the clock has jumped since that entry, a restore cannot know.
+        let is_hidden = |index| {
+            !self.backups.has_right_clocks && ranges.iter().any(|it| it.start().at.index.0 == index)
+        };
+        let date_at = |index| {
+            self.time_of_entry(index).filter(|_| !is_hidden(index)).map(|it| date_of(it.date_ms))
+        };
+        let indexes = ranges.iter().flat_map(|it| it.start().at.index.0..=it.end().at.index.0);
+        let mut dates = indexes.filter_map(|index| Some((index, date_at(index)?)));
         dates.all(|(index, date)| match index.cmp(&(last.0 + 1)) {
             std::cmp::Ordering::Less => date <= date_ms + SKEW_MS,
             std::cmp::Ordering::Equal => date > date_ms,
             std::cmp::Ordering::Greater => date + SKEW_MS > date_ms,
-        }) && self.time_of_entry(last.0).is_none_or(|time| date_of(time.date_ms) <= date_ms)
+        }) && date_at(last.0).is_none_or(|date| date <= date_ms)
     }
 
     /// Checks that a restore failed for a valid reason, and that the last good point suggested by
