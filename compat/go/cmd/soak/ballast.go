@@ -18,6 +18,7 @@ import (
 // Ballast is extra data (see --data) that makes the store larger than a member's memory.
 const (
 	dataPerMemory   = 4
+	diskPerData     = 55       // for three members, the backup, and the space that the backup leaves free
 	openFilesMax    = 4096     // of each server; low enough that the store cannot keep all its files open
 	ballastBytes    = 10 << 10 // of each value
 	ballastBatch    = 16       // keys per transaction
@@ -113,6 +114,19 @@ func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Du
 		fmt.Fprintln(out, "ok: memory, disk and descriptors stayed within their bounds")
 	}
 	return err
+}
+
+// checkFreeSpace fails if the volume of dir would fill up during a run with this much ballast.
+func checkFreeSpace(dir string, data int64) error {
+	var volume syscall.Statfs_t
+	if err := syscall.Statfs(dir, &volume); err != nil {
+		return err
+	}
+	if free, needed := int64(volume.Bavail)*volume.Bsize, diskPerData*data; free < needed {
+		return fmt.Errorf("%s has %d MiB free, but the run needs %d MiB; free some space, or reduce --data",
+			dir, free/mebibyte, needed/mebibyte)
+	}
+	return nil
 }
 
 // limitOpenFiles sets the limit that the servers inherit.

@@ -82,6 +82,9 @@ func run() error {
 		"RAFT_BACKUP=" + s.backup, "RAFT_BACKUP_KEY=" + s.backupKey(), "RAFT_BACKUP_RETENTION=20m",
 	}
 	if s.data = *dataMiB * mebibyte; s.data > 0 {
+		if err := checkFreeSpace(options.Dir, s.data); err != nil {
+			return err
+		}
 		if err := errors.Join(announceMemoryLimit(s.data/dataPerMemory), limitOpenFiles()); err != nil {
 			return fmt.Errorf("cannot set the limits of the servers: %w", err)
 		}
