@@ -19,6 +19,7 @@ import (
 const (
 	dataPerMemory   = 4
 	diskPerData     = 55       // for three members, the backup, and the space that the backup leaves free
+	backupMiB       = 64       // that the backup may add to the leader's memory; see docs/reference/limits.md
 	openFilesMax    = 4096     // of each server; low enough that the store cannot keep all its files open
 	ballastBytes    = 10 << 10 // of each value
 	ballastBatch    = 16       // keys per transaction
@@ -98,7 +99,7 @@ func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Du
 	memory, files := float64(data)/dataPerMemory/mebibyte, 2*(float64(data)+history)/mebibyte
 	// The WAL has four preallocated segments and a few active ones. A server reserves an eighth of
 	// its descriptors for its own files, and the rest of that bound is for connections.
-	bounds := [len(resources)]float64{memory, 10 * 64, files, openFilesMax/8 + 100}
+	bounds := [len(resources)]float64{memory + backupMiB, 10 * 64, files, openFilesMax/8 + 100}
 	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
 	for kind, r := range resources {
 		most := 0.0

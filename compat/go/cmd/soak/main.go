@@ -59,7 +59,7 @@ func run() error {
 	flags := flag.NewFlagSet("soak", flag.ExitOnError)
 	flags.DurationVar(&s.duration, "duration", 2*time.Hour, "time under load; runs shorter than 1h skip the leak check")
 	flags.DurationVar(&s.interval, "interval", time.Minute, "time between two faults; the history is compacted every five intervals")
-	dataMiB := flags.Int64("data", 0, "MiB of extra data to read and overwrite at random; a member's memory must stay below a quarter of this size")
+	dataMiB := flags.Int64("data", 0, "MiB of extra data to read and overwrite at random; a member's memory must stay below a quarter of this size, plus 64 MiB for the backup")
 	options, err := cluster.ParseArgumentsWithoutEtcd(flags, usage)
 	if err != nil {
 		return err
