@@ -19,7 +19,7 @@ import (
 const (
 	dataPerMemory   = 4
 	diskPerData     = 55       // for three members, the backup, and the space that the backup leaves free
-	backupMiB       = 64       // that the backup may add to the leader's memory; see docs/reference/limits.md
+	backupMiB       = 64       // of memory that the backup may use on top of the cgroup limit
 	openFilesMax    = 4096     // of each server; low enough that the store cannot keep all its files open
 	ballastBytes    = 10 << 10 // of each value
 	ballastBatch    = 16       // keys per transaction
@@ -98,7 +98,7 @@ func judgeBounds(out io.Writer, samples []sample, data int64, historyAge time.Du
 	history := float64(historyAge/ballastInterval) * ballastBatch * ballastBytes
 	memory, files := float64(data)/dataPerMemory/mebibyte, 2*(float64(data)+history)/mebibyte
 	// The WAL has four preallocated segments and a few active ones. A server reserves an eighth of
-	// its descriptors for its own files, and the rest of that bound is for connections.
+	// its descriptors for its own files. The load's connections get another 100.
 	bounds := [len(resources)]float64{memory + backupMiB, 10 * 64, files, openFilesMax/8 + 100}
 	fmt.Fprintf(out, "%-22s %8s %8s\n", "of any member", "most", "bound")
 	for kind, r := range resources {
@@ -123,8 +123,10 @@ func checkFreeSpace(dir string, data int64) error {
 	if err := syscall.Statfs(dir, &volume); err != nil {
 		return err
 	}
-	if free, needed := int64(volume.Bavail)*volume.Bsize, diskPerData*data; free < needed {
-		return fmt.Errorf("%s has %d MiB free, but the run needs %d MiB; free some space, or reduce --data",
+	// Less ballast does not shrink the backup in proportion, because the write rate stays the same.
+	needed := diskPerData * max(data, 1024*mebibyte)
+	if free := int64(volume.Bavail) * volume.Bsize; free < needed {
+		return fmt.Errorf("%s has %d MiB free, but the run needs %d MiB; free some space",
 			dir, free/mebibyte, needed/mebibyte)
 	}
 	return nil
