@@ -256,8 +256,8 @@ impl Objects {
 
     /// Runs CPU-heavy work or local I/O. A restore spreads it over many threads, to finish sooner.
     ///
-    /// A server runs it on its backup thread, which takes milliseconds per chunk. The backup then
-    /// uses at most one core, and less memory, because the allocator caches buffers per thread.
+    /// A server runs it on its backup thread, which takes milliseconds per chunk. That saves memory,
+    /// because the allocator keeps freed buffers for each thread that has used them.
     async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
