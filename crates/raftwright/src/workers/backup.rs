@@ -7,6 +7,7 @@
 //! The thread also runs on followers, where it checks that the member could take over the upload.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -124,7 +125,15 @@ impl NodeBackup {
             stop: Notify::new(),
         });
         let own = Arc::clone(&member);
-        let run = move || runtime.get().block_on(own.upload_until_stop());
+        let run = move || {
+            let upload = || runtime.get().block_on(own.upload_until_stop());
+            // Unlike a panic in other threads, this one does not stop the server, because clients
+            // do not depend on the backup. The failed check makes another voter take over.
+            if catch_unwind(AssertUnwindSafe(upload)).is_err() {
+                own.report(None);
+                own.report_check(Err("its backup thread panicked; restart the member".into()));
+            }
+        };
         let thread = notice::spawn("raft-backup", run)?;
         Ok(BackupThread { member, _thread: JoinOnDrop(Some(thread)) })
     }
