@@ -45,7 +45,6 @@ README_ROWS = {
     ("go-list", "per_second"): "lists (requests/s)",
     ("go-mix", "per_second"): "Kubernetes-like mix (requests/s)",
     ("steady-idle", "server_us"): "CPU time per request at 500 requests/s (µs)",
-    ("long-mix", "p99_us"): None,
     ("resume", "total_us"): None,
     ("first-minute", "total_bytes"): None,
     ("directory", "directory_bytes"): None,
