@@ -127,11 +127,9 @@ impl NodeBackup {
         let own = Arc::clone(&member);
         let run = move || {
             let upload = || runtime.get().block_on(own.upload_until_stop());
-            // Unlike a panic in other threads, this one does not stop the server, because clients
-            // do not depend on the backup. The failed check makes another voter take over.
+            // A panic does not stop the server, because clients do not depend on the backup.
             if catch_unwind(AssertUnwindSafe(upload)).is_err() {
-                own.report(None);
-                own.report_check(Err("its backup thread panicked; restart the member".into()));
+                runtime.get().block_on(own.report_panic_until_stop());
             }
         };
         let thread = notice::spawn("raft-backup", run)?;
@@ -267,6 +265,16 @@ impl LocalMember {
                  leader uploads them",
                 view.last_change
             )));
+        }
+    }
+
+    /// Reports a failed takeover check, so that another voter takes over the upload. The report is
+    /// repeated, because the server forgets it when the cluster's target or key changes.
+    async fn report_panic_until_stop(&self) {
+        self.report(None);
+        while !self.has_stopped() {
+            self.report_check(Err("its backup thread panicked; restart the member".into()));
+            self.sleep(1000).await;
         }
     }
 }
