@@ -21,7 +21,7 @@ jobs:
         command: >-
           ${{ fromJSON(github.event_name != 'schedule' && '[".ci/run"]' ||
           '[".ci/run --long", ".ci/search --complete --only short",
-          ".ci/search --complete --only mutants,models,standby,backup,seeds",
+          ".ci/search --complete --only mutants,models,backup,seeds",
           ".ci/search --complete --only fuzz,tests,clusters"]') }}
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.
     container:

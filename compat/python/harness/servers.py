@@ -144,6 +144,7 @@ class Cluster:
         self.kind = kind
         self.ports = [port + 2 * member for member in range(size)]
         self.urls = [f"http://127.0.0.1:{port}" for port in self.ports]
+        self.peer_urls = [f"http://127.0.0.1:{port + 1}" for port in self.ports]
         self.data = tempfile.TemporaryDirectory()
         log.parent.mkdir(parents=True, exist_ok=True)
         self.log = log.open("w")
@@ -168,9 +169,6 @@ class Cluster:
             ["launch", json.dumps(self.server(member))], stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log
         )
 
-    def peer_urls(self):
-        return [f"http://127.0.0.1:{port + 1}" for port in self.ports]
-
     def server(self, member):
         """Returns a member's settings, as the `Server` type in compat/go/internal/cluster defines them.
 
@@ -182,8 +180,8 @@ class Cluster:
             "Name": f"pifpaf{member}",
             "DataDir": f"{self.data.name}/{member}",
             "ClientURL": self.urls[member],
-            "PeerURL": self.peer_urls()[member],
-            "InitialCluster": [f"pifpaf{other}={url}" for other, url in enumerate(self.peer_urls())],
+            "PeerURL": self.peer_urls[member],
+            "InitialCluster": [f"pifpaf{other}={url}" for other, url in enumerate(self.peer_urls)],
         }
 
     def kill(self, member):

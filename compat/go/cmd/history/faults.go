@@ -43,40 +43,27 @@ var opening = []fault{
 	{kind: cluster.Pause, victims: leader, length: 3 * time.Second},
 }
 
-// side is a cluster into which faults can be injected. A cutover round has two: etcd and the
-// standby.
-type side struct {
-	servers interface {
-		Leader() (*cluster.Member, error)
-		WaitHealthy() error
-	}
-	members []*cluster.Member
-	label   string
-}
-
-// injectFaults injects the faults in `first` into each side, and then injects random faults until
-// the clock reaches `end`. The cluster must recover from each fault.
-func (r *round) injectFaults(first []fault, end time.Duration, sides ...side) error {
-	for _, s := range sides {
-		for _, f := range first {
-			if err := r.inject(f, s); err != nil {
-				return err
-			}
+// injectFaults injects the opening faults, and then random faults until the clock reaches `end`.
+// The cluster must recover from each fault.
+func (r *round) injectFaults(end time.Duration) error {
+	for _, f := range opening {
+		if err := r.inject(f); err != nil {
+			return err
 		}
 	}
 	for clock := r.workload.clock; clock.now() < end; {
 		next := randomFault(r.random)
 		next.length = min(next.length, max(end-clock.now(), time.Second))
-		if err := r.inject(next, sides[r.random.IntN(len(sides))]); err != nil {
+		if err := r.inject(next); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (r *round) inject(f fault, s side) error {
+func (r *round) inject(f fault) error {
 	time.Sleep(between(r.random, time.Second, 3*time.Second))
-	record, err := f.run(s, r.workload.clock)
+	record, err := f.run(r.cluster, r.workload.clock)
 	r.faults = append(r.faults, record)
 	return err
 }
@@ -96,12 +83,12 @@ func randomFault(random *rand.Rand) fault {
 }
 
 // run injects the fault, heals it, and waits until all members serve clients.
-func (f fault) run(s side, clock clock) (record history.Fault, err error) {
-	current, err := s.servers.Leader()
+func (f fault) run(c *cluster.Cluster, clock clock) (record history.Fault, err error) {
+	current, err := c.Leader()
 	if err != nil {
 		return record, err
 	}
-	byRole := append([]*cluster.Member{current}, cluster.Without(s.members, current)...)
+	byRole := append([]*cluster.Member{current}, cluster.Without(c.Members, current)...)
 	forVictims := func(do func(*cluster.Member, []*cluster.Member) error) (err error) {
 		for _, role := range f.victims {
 			err = errors.Join(err, do(byRole[role], cluster.Without(byRole, byRole[role])))
@@ -110,25 +97,21 @@ func (f fault) run(s side, clock clock) (record history.Fault, err error) {
 	}
 	// Inject the fault during a burst, while requests are in flight.
 	time.Sleep(clock.untilBurst() + rand.N(5*time.Millisecond))
-	record = history.Fault{Start: clock.now(), What: s.label + f.describe(byRole)}
-	announce(record)
+	record = history.Fault{Start: clock.now(), What: f.describe(byRole)}
+	fmt.Printf("  %5.1f s  %s\n", record.Start.Seconds(), record.What)
 	if err = forVictims(f.kind.Inject); err == nil {
 		time.Sleep(f.length)
 	}
 	if f.endsInKill {
 		err = errors.Join(err, forVictims(cluster.Kill.Inject))
 	}
-	for _, m := range s.members {
+	for _, m := range c.Members {
 		err = errors.Join(err, m.Heal())
 	}
 	if record.End = clock.now(); err != nil {
 		return record, err
 	}
-	return record, s.servers.WaitHealthy()
-}
-
-func announce(record history.Fault) {
-	fmt.Printf("  %5.1f s  %s\n", record.Start.Seconds(), record.What)
+	return record, c.WaitHealthy()
 }
 
 func (f fault) describe(byRole []*cluster.Member) string {

@@ -1,4 +1,4 @@
-// This file runs the lease workload of a cutover round, and records what happens to each lease.
+// This file runs the lease workload of --leases, and records what happens to each lease.
 
 package main
 
@@ -112,7 +112,7 @@ func (h *holders) awaitEnd(l *lease) {
 		_, err := h.ask(l, func(ctx context.Context) error {
 			response, err := h.route.TimeToLive(ctx, clientv3.LeaseID(l.ID))
 			// Check the granted TTL. The remaining TTL is also -1 for an expired lease that etcd
-			// cannot remove, because the cutover has fenced etcd against writes.
+			// has not removed yet.
 			if err == nil && response.GrantedTTL == 0 {
 				return rpctypes.ErrLeaseNotFound
 			}
@@ -171,42 +171,9 @@ func (h *holders) noteKey(event *clientv3.Event) {
 	h.reached[leaseWatch] = event.Kv.ModRevision
 }
 
-// checkInherited lists the leases of the promoted cluster, and fails if none of them came from
-// etcd, which was stopped at the given time. Recording the listed leases lets the checker detect
-// any that reappeared after they had expired or were revoked.
-func (h *holders) checkInherited(c *cluster.Cluster, stopped time.Duration) error {
-	var list *clientv3.LeaseLeasesResponse
-	start := h.clock.now()
-	err := c.WaitFor("the list of leases", func(ctx context.Context) (err error) {
-		list, err = c.Members[0].Probe().Leases(ctx)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	withKey, without := 0, 0
-	h.update(func() {
-		for _, listed := range list.Leases {
-			if l := h.leases[listed.ID]; l != nil && l.granted < stopped {
-				if l.Found = max(l.Found, start); l.KeyPut != 0 {
-					withKey++
-				} else {
-					without++
-				}
-			}
-		}
-	})
-	fmt.Printf("           taken over: %d leases with a key, and %d without\n", withKey, without)
-	if withKey+without == 0 {
-		return errors.New("no lease was taken over")
-	}
-	return nil
-}
-
 // finish waits until all leases are gone and the watch has seen the deletions of their keys. Then
-// it adds the leases to the history. It omits leases that were already gone when etcd was stopped,
-// because those only test etcd, unless they reappeared later.
-func (h *holders) finish(stopped time.Duration) error {
+// it adds the leases to the history.
+func (h *holders) finish() error {
 	h.endGrants()
 	// Stop waiting after a timeout. The checker then reports any lease that never expired.
 	limit := time.AfterFunc(cluster.Timeout, h.endCalls)
@@ -227,11 +194,12 @@ func (h *holders) finish(stopped time.Duration) error {
 	h.update(func() {
 		delete(h.reached, leaseWatch)
 		for _, l := range h.leases {
-			if l.End() == 0 || max(l.End(), l.Found) > stopped {
-				h.history.Leases = append(h.history.Leases, l.Lease)
-			}
+			h.history.Leases = append(h.history.Leases, l.Lease)
 		}
 	})
+	if len(h.leases) == 0 {
+		return errors.New("the round has no leases, because every grant failed")
+	}
 	return nil
 }
 

@@ -30,7 +30,7 @@ type settings struct {
 	servers  cluster.Options
 	duration time.Duration
 	seed     uint64
-	cutover  bool
+	leases   bool
 }
 
 func main() {
@@ -49,15 +49,13 @@ func parse() (s settings, err error) {
 	flags := flag.NewFlagSet("history", flag.ExitOnError)
 	flags.DurationVar(&s.duration, "duration", time.Minute, "time under load, such as 90s or 1h; each round always completes its fixed initial faults")
 	flags.Uint64Var(&s.seed, "seed", 0, "seed of the first round's faults and requests (default random)")
-	flags.BoolVar(&s.cutover, "cutover", false, "start each round on the reference etcd, and cut over to a standby")
+	flags.BoolVar(&s.leases, "leases", false, "also grant, renew and revoke leases, and check when they expire")
 	s.servers, err = cluster.ParseArguments(flags, usage)
 	switch {
 	case err != nil:
 		return s, err
 	case s.duration <= 0:
 		return s, errors.New("--duration must be positive, such as 90s or 1h")
-	case s.cutover && s.servers.IsEtcd:
-		return s, errors.New("etcd cannot take over; give --cutover or --etcd")
 	case s.seed == 0:
 		s.seed = 1 + rand.Uint64N(1e9)
 	}
@@ -67,8 +65,8 @@ func parse() (s settings, err error) {
 // roundOptions returns the command-line options that repeat a round.
 func (s settings) roundOptions(seed uint64, length time.Duration) string {
 	options := fmt.Sprintf("--seed %d --duration %v", seed, length)
-	if s.cutover {
-		options += " --cutover"
+	if s.leases {
+		options += " --leases"
 	}
 	return options
 }

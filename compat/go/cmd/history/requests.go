@@ -59,9 +59,6 @@ func outcome(err error, reason string) history.Outcome {
 		return history.Done
 	case errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTooManyRequests), errors.Is(err, rpctypes.ErrNoSpace):
 		return history.NotApplied
-	case errors.Is(err, rpctypes.ErrCorrupt):
-		// A cluster that a cutover has fenced rejects writes with this error.
-		return history.NotApplied
 	case strings.HasPrefix(reason, "not applied:"), strings.HasPrefix(reason, "nothing was sent:"):
 		return history.NotApplied
 	}

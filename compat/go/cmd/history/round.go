@@ -31,13 +31,7 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	options, play := s.servers, playFaults
-	if s.cutover {
-		options.IsEtcd, play = true, cutoverBy(s.servers.Program)
-		if options.Program, err = cluster.Reference(); err != nil {
-			return 0, err
-		}
-	}
+	options := s.servers
 	// Take snapshots frequently, so that a member that was down has to catch up from a snapshot.
 	options.Flags = []string{"--snapshot-count", "300", "--snapshot-catchup-entries", "100"}
 	options.Variables = []string{"RAFT_SNAPSHOT_ENTRIES=300"}
@@ -48,7 +42,7 @@ func runRound(s settings, seed uint64, length time.Duration) (int, error) {
 	}
 	options.Variables = append(options.Variables, cache)
 	options.Dir = dir
-	h, err := record(options, play, seed, length)
+	h, err := record(options, s.leases, seed, length)
 	// Check the history even if the round was aborted, because it may reveal the cause.
 	result := history.Check(h)
 	printSummary(h, result)
@@ -70,20 +64,28 @@ type round struct {
 	cluster  *cluster.Cluster
 	workload *workload
 	random   *rand.Rand
-	length   time.Duration
 	faults   []history.Fault
 }
 
-// playFaults runs a round without a cutover.
-func playFaults(r *round) error {
-	if err := r.injectFaults(opening, r.length, side{r.cluster, r.cluster.Members, ""}); err != nil {
+// play injects faults for the given time, and then lets the clients finish.
+func (r *round) play(length time.Duration, withLeases bool) error {
+	var leases *holders
+	if withLeases {
+		leases = startHolders(r.workload, r.random.Uint64())
+	}
+	if err := r.injectFaults(length); err != nil {
 		return err
+	}
+	if withLeases {
+		if err := leases.finish(); err != nil {
+			return err
+		}
 	}
 	return errors.Join(r.workload.finish(), r.cluster.CheckAlive())
 }
 
 // record runs a cluster under load and faults. After an error, it returns the history so far.
-func record(options cluster.Options, play func(*round) error, seed uint64, length time.Duration) (*history.History, error) {
+func record(options cluster.Options, withLeases bool, seed uint64, length time.Duration) (*history.History, error) {
 	c, err := cluster.Start(options)
 	if err != nil {
 		return &history.History{}, err
@@ -92,8 +94,8 @@ func record(options cluster.Options, play func(*round) error, seed uint64, lengt
 	if err != nil {
 		return &history.History{}, errors.Join(err, c.Close())
 	}
-	r := round{cluster: c, workload: w, random: rand.New(rand.NewPCG(seed, 0)), length: length}
-	err = play(&r)
+	r := round{cluster: c, workload: w, random: rand.New(rand.NewPCG(seed, 0))}
+	err = r.play(length, withLeases)
 	h := w.close()
 	h.Faults = r.faults
 	return h, errors.Join(err, c.Close())

@@ -39,7 +39,6 @@ func TestOnlyARefusalPromisesThatAWriteWasNotApplied(t *testing.T) {
 		{rpctypes.ErrNoLeader, "", history.NotApplied},
 		{rpctypes.ErrTooManyRequests, "", history.NotApplied},
 		{rpctypes.ErrNoSpace, "", history.NotApplied},
-		{rpctypes.ErrCorrupt, "", history.NotApplied},
 		{rpctypes.ErrTimeout, "not applied: no leader", history.NotApplied},
 		{rpctypes.ErrTimeout, "nothing was sent: the node has stopped", history.NotApplied},
 		{rpctypes.ErrTimeout, "outcome unknown: no answer", history.Unknown},

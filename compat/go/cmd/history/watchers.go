@@ -46,26 +46,13 @@ func (w *workload) startWatchers(route *clientv3.Client, member string, random *
 // watchBriefly runs one short watch. The watch starts up to 100 revisions in the past, or at a
 // revision that a lagging member may not have yet.
 func (w *workload) watchBriefly(route *clientv3.Client, member string, random *rand.Rand) {
-	w.brief.RLock()
-	defer w.brief.RUnlock()
 	w.mutex.Lock()
-	from := max(w.oldest, w.history.Last-random.Int64N(2)*random.Int64N(100)) + 1
+	from := max(w.history.First, w.history.Last-random.Int64N(2)*random.Int64N(100)) + 1
 	w.mutex.Unlock()
 	ctx, cancel := context.WithTimeout(w.calling, between(random, time.Second, 6*time.Second))
 	defer cancel()
 	w.watch(clientv3.WithRequireLeader(ctx), route, newWatch(member, random.IntN(history.Keys+1)-1, from))
 	<-ctx.Done()
-}
-
-// releaseHistory returns a recent revision that is safe to compact. It waits for the current short
-// watches to finish, and makes all later ones start after that revision.
-func (w *workload) releaseHistory() int64 {
-	w.brief.Lock()
-	defer w.brief.Unlock()
-	w.mutex.Lock()
-	defer w.mutex.Unlock()
-	w.oldest = w.history.Last
-	return w.oldest
 }
 
 func newWatch(member string, key int, from int64) history.Watch {

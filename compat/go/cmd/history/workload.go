@@ -57,11 +57,6 @@ type workload struct {
 	endCalls, endAll  context.CancelFunc
 	callers, watchers sync.WaitGroup
 
-	// Each short watch holds a read lock on brief. The lock guards oldest, the revision after which
-	// short watches must start.
-	brief  sync.RWMutex
-	oldest int64
-
 	mutex   sync.Mutex
 	history history.History
 	newest  map[int]history.Record // the newest record of each key that any watch has seen
@@ -105,7 +100,7 @@ func (w *workload) connect(c *cluster.Cluster) error {
 	ctx, cancel := context.WithTimeout(w.watching, cluster.Timeout)
 	defer cancel()
 	response, err := send(ctx, w.routes[0], history.Request{Kind: history.Get, Key: history.AllKeys})
-	w.history.First, w.history.Last, w.oldest = response.Revision, response.Revision, response.Revision
+	w.history.First, w.history.Last = response.Revision, response.Revision
 	return err
 }
 

@@ -71,7 +71,6 @@ type Cluster struct {
 	Members []*Member
 	options Options
 	tls     *tls.Config
-	source  *Cluster // for a [Standby], the etcd cluster whose machines it shares
 }
 
 // Start creates a cluster, and waits until all members serve clients.
@@ -243,13 +242,6 @@ func (c *Cluster) startMembers() error {
 	if err := c.createUser(); err != nil {
 		return err
 	}
-	if err := c.connectProbes(); err != nil {
-		return err
-	}
-	return c.WaitHealthy()
-}
-
-func (c *Cluster) connectProbes() error {
 	for _, m := range c.Members {
 		// A new client with a password authenticates immediately, which fails while there is no
 		// leader.
@@ -261,7 +253,7 @@ func (c *Cluster) connectProbes() error {
 			return err
 		}
 	}
-	return nil
+	return c.WaitHealthy()
 }
 
 // createUser grants the root role to the client certificate's user. This is only needed with native
@@ -319,7 +311,7 @@ func (c *Cluster) command(m *Member) []string {
 	}
 	server := Server{
 		Program: program, IsEtcd: c.options.IsEtcd, Name: m.Name, DataDir: m.DataDir(),
-		ClientURL: c.host().Members[m.index].URL(), PeerURL: c.scheme() + m.peerAddress(),
+		ClientURL: m.URL(), PeerURL: c.scheme() + m.peerAddress(),
 		Flags: slices.Concat(c.options.Flags, c.tlsFlags(m)), Variables: c.options.Variables,
 	}
 	for _, other := range c.Members {
@@ -327,9 +319,6 @@ func (c *Cluster) command(m *Member) []string {
 	}
 	if m.joins {
 		server.Flags = append(server.Flags, "--initial-cluster-state", "existing")
-	}
-	if c.source != nil {
-		server.Variables = append(c.standbyVariables(), "RAFT_HTTP="+m.ClientAddress())
 	}
 	return server.Command()
 }
@@ -353,20 +342,13 @@ func (c *Cluster) tlsFlags(m *Member) []string {
 	if c.options.Access == Plain {
 		return nil
 	}
-	host := c.host()
-	cert, key, ca := host.path(m.Name+".pem"), host.path(m.Name+".key"), host.path("ca.pem")
+	cert, key, ca := c.path(m.Name+".pem"), c.path(m.Name+".key"), c.path("ca.pem")
 	arguments := []string{"--cert-file", cert, "--key-file", key,
 		"--peer-cert-file", cert, "--peer-key-file", key, "--peer-trusted-ca-file", ca, "--peer-client-cert-auth"}
 	if c.options.Access == Password {
 		return arguments
 	}
 	return append(arguments, "--trusted-ca-file", ca, "--client-cert-auth")
-}
-
-// host returns the cluster that created the network namespaces and certificates. That is the source
-// for a standby, and otherwise c itself.
-func (c *Cluster) host() *Cluster {
-	return cmp.Or(c.source, c)
 }
 
 func (c *Cluster) scheme() string {

@@ -34,7 +34,7 @@ func (m *Member) URL() string {
 
 // ClientAddress returns the host and the port of [Member.URL].
 func (m *Member) ClientAddress() string {
-	return m.address(2379)
+	return m.IP() + ":2379"
 }
 
 // Start starts the server, unless it is already running. Its output is appended to NAME.log.

@@ -66,20 +66,11 @@ func createRouter() error {
 // IP returns the address of the member's machine.
 func (m *Member) IP() string { return fmt.Sprintf("198.18.1.%d", m.index+1) }
 
-func (m *Member) peerAddress() string { return m.address(9990) }
-
-// address returns this member's address for a port. A standby shares its source's IP addresses, so
-// its ports are offset by 100.
-func (m *Member) address(port int) string {
-	if m.cluster.source != nil {
-		port += 100
-	}
-	return fmt.Sprint(m.IP(), ":", port)
-}
+func (m *Member) peerAddress() string { return m.IP() + ":9990" }
 
 // namespace returns the file that holds the member's network namespace.
 func (m *Member) namespace() string {
-	return m.cluster.host().path(m.Name + ".net")
+	return m.cluster.path(m.Name + ".net")
 }
 
 // inNetwork wraps a command so that it runs in the member's network namespace.

@@ -1,4 +1,4 @@
-// This file reads a member's state: its ID, revision, metrics, resource usage and log.
+// This file reads a member's state: its ID, metrics, resource usage and log.
 
 package cluster
 
@@ -32,15 +32,6 @@ func (m *Member) ID(ctx context.Context) (uint64, error) {
 		return 0, fmt.Errorf("asking %s for its id: %w", m.Name, err)
 	}
 	return response.Header.MemberId, nil
-}
-
-// Revision returns this member's local revision, which may be behind that of other members.
-func (m *Member) Revision(ctx context.Context) (int64, error) {
-	response, err := m.probe.Get(ctx, "revision", clientv3.WithSerializable())
-	if err != nil {
-		return 0, fmt.Errorf("asking %s for its revision: %w", m.Name, err)
-	}
-	return response.Header.Revision, nil
 }
 
 // Get fetches a path such as /readyz on a new connection, as a health probe does. Any status other

@@ -24,9 +24,9 @@ type Lease struct {
 // leaseResolution is the resolution of the clock with which a server measures TTLs.
 const leaseResolution = time.Millisecond
 
-// End returns the earliest time at which a client knew that the lease had expired or been revoked,
+// end returns the earliest time at which a client knew that the lease had expired or been revoked,
 // or 0 if no client did.
-func (l Lease) End() time.Duration {
+func (l Lease) end() time.Duration {
 	if l.Gone == 0 || l.KeyDeleted == 0 {
 		return max(l.Gone, l.KeyDeleted)
 	}
@@ -44,7 +44,7 @@ func checkLeases(leases []Lease) error {
 }
 
 func (l Lease) check() error {
-	end := l.End()
+	end := l.end()
 	wasRevoked := l.Revoked != 0 && l.Revoked < end
 	switch {
 	case end != 0 && l.Found > end:

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -27,10 +28,10 @@ type controlPlane struct {
 	apiServer   *process
 	controllers []*process
 	pods        int // the number of replicas in the deployment
-	// With leader election enabled, the controllers exit if they cannot write for ten seconds.
-	hasLeaderElection bool
 }
 
+// Leader election is disabled, because it makes the controllers exit if they cannot write for ten
+// seconds.
 const initConfig = `apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
 localAPIEndpoint: {advertiseAddress: %[2]s}
@@ -40,8 +41,8 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: %[3]s
 controlPlaneEndpoint: %[2]s:6443
-controllerManager: {extraArgs: [{name: leader-elect, value: "%[4]t"}]}
-scheduler: {extraArgs: [{name: leader-elect, value: "%[4]t"}]}
+controllerManager: {extraArgs: [{name: leader-elect, value: "false"}]}
+scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}
 `
 
 const joinConfig = `apiVersion: kubeadm.k8s.io/v1beta4
@@ -64,13 +65,25 @@ func (c *controlPlane) reference(name string) string {
 	return filepath.Join(c.Dir, "../bin", name)
 }
 
-// etcdctl returns an etcdctl command for the node's local member, using kubeadm's health check
-// certificate.
+// localMember has the flags with which a client reaches the node's local member, using kubeadm's
+// health check certificate.
+var localMember = []string{
+	"--endpoints", "https://127.0.0.1:2379",
+	"--cacert", pki + "ca.crt", "--cert", pki + "healthcheck-client.crt", "--key", pki + "healthcheck-client.key",
+}
+
+// etcdctl returns an etcdctl command for the node's local member.
 func (c *controlPlane) etcdctl(words ...string) []string {
-	return append([]string{
-		c.reference("etcdctl"), "--endpoints", "https://127.0.0.1:2379", "--dial-timeout", cluster.Timeout.String(),
-		"--cacert", pki + "ca.crt", "--cert", pki + "healthcheck-client.crt", "--key", pki + "healthcheck-client.key",
-	}, words...)
+	return slices.Concat([]string{c.reference("etcdctl"), "--dial-timeout", cluster.Timeout.String()}, localMember, words)
+}
+
+// ask runs a command on the first node, and decodes its output.
+func (c *controlPlane) ask(result any, command ...string) error {
+	output, err := c.nodes[0].command(command...).Output()
+	if failure, ok := err.(*exec.ExitError); ok {
+		return fmt.Errorf("%s: %w\n%s", command, err, failure.Stderr)
+	}
+	return errors.Join(err, json.Unmarshal(output, result))
 }
 
 // kubernetes returns the path of a Kubernetes binary.
@@ -81,7 +94,7 @@ func (c *controlPlane) kubernetes(name string) string {
 func (c *controlPlane) processes() []*process {
 	all := append(slices.Clone(c.controllers), c.apiServer)
 	for _, n := range c.nodes {
-		all = append(all, n.etcd, n.standby)
+		all = append(all, n.etcd)
 	}
 	return all
 }
@@ -131,7 +144,7 @@ func (c *controlPlane) create(etcd string) error {
 	if err != nil {
 		return fmt.Errorf("asking kubeadm for its version: %w", err)
 	}
-	if err := n.configure(fmt.Sprintf(initConfig, n.Name, n.IP, bytes.TrimSpace(version), c.hasLeaderElection)); err != nil {
+	if err := n.configure(fmt.Sprintf(initConfig, n.Name, n.IP, bytes.TrimSpace(version))); err != nil {
 		return err
 	}
 	phases := func(phases ...string) error {
@@ -210,10 +223,6 @@ func (c *controlPlane) startMember(n *node, program string) (err error) {
 	if n.etcd, err = n.startPod("etcd", program); err != nil {
 		return err
 	}
-	return c.waitForProbes(n)
-}
-
-func (c *controlPlane) waitForProbes(n *node) error {
 	return c.waitFor("the probes of "+n.Name, func() error {
 		return n.run("curl", "-sS", "--fail-early", "--fail-with-body", "--max-time", "15",
 			"http://127.0.0.1:2381/readyz", "http://127.0.0.1:2381/livez")

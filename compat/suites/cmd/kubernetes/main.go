@@ -32,14 +32,14 @@ func main() {
 
 func run() error {
 	flags := flag.NewFlagSet("kubernetes", flag.ExitOnError)
-	only := flags.String("only", "", "run only this scenario: grow, move, cutover or undo")
+	only := flags.String("only", "", "run only this scenario: grow, move or undo")
 	options, err := cluster.ParseArguments(flags, usage)
 	if err != nil {
 		return err
 	}
 	checks := []check{{"grow", growSteps}, {"move", moveSteps}}
 	if !options.IsEtcd {
-		checks = append(checks, check{"cutover", cutoverSteps}, check{"undo", undoSteps})
+		checks = append(checks, check{"undo", undoSteps})
 	}
 	checks = slices.DeleteFunc(checks, func(c check) bool { return *only != "" && *only != c.name })
 	if len(checks) == 0 {
@@ -100,9 +100,30 @@ func growSteps(c *controlPlane) []step {
 	for _, n := range c.nodes {
 		steps = append(steps, step{"pods are scheduled after a restart of " + n.Name, func() error { return c.restartMember(n) }})
 	}
-	return append(steps,
+	steps = append(steps,
+		step{"each watch cache goes on", c.waitForCaches},
 		step{"one watch has got each acknowledged write once", func() error { return writer.finish() }},
 		step{"no watch cache was rebuilt", func() error { return c.api.checkCachesBuilt(cachesBuilt) }})
+	if !c.IsEtcd {
+		steps = append(steps, step{"raft top names the API server, and agrees with etcdctl on the keys", c.checkTop})
+	}
+	return steps
+}
+
+// waitForCaches waits until every watch cache has advanced past the current revision, including the
+// caches of idle resources. A cache only discovers that it must be rebuilt when its watch resumes.
+func (c *controlPlane) waitForCaches() error {
+	var now struct{ Header struct{ Revision int } }
+	if err := c.ask(&now, c.etcdctl("get", "revision", "-w", "json")...); err != nil {
+		return err
+	}
+	return c.waitFor("news for each cache", func() error {
+		name, revision, err := c.api.oldestCache()
+		if err == nil && revision <= now.Header.Revision {
+			err = fmt.Errorf("the cache %s is at revision %d", name, revision)
+		}
+		return err
+	})
 }
 
 func (c *controlPlane) killLeader() error {

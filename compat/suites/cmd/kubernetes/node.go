@@ -20,9 +20,8 @@ const pki = "/etc/kubernetes/pki/etcd/"
 // subdirectories "kubernetes" and "etcd" of dir.
 type node struct {
 	cluster.Machine
-	dir     string
-	etcd    *process
-	standby *process // runs next to etcd, and replaces it at the cutover
+	dir  string
+	etcd *process
 }
 
 // createMountPoints creates the directories that kubeadm uses under /etc and /var/lib. They are in

@@ -15,7 +15,7 @@ type topRow struct {
 }
 
 // checkTop compares the output of `raft top` with the known clients and keys of this control plane.
-func (t *cutover) checkTop() error {
+func (c *controlPlane) checkTop() error {
 	var top struct {
 		Members                     []string
 		Clients, Prefixes, Watchers []topRow
@@ -24,31 +24,39 @@ func (t *cutover) checkTop() error {
 			Prefixes []topRow
 		}
 	}
-	command := t.raft("top", "--last", "60", "--timeout", "30s", "--endpoints", t.list("%[1]s:2390"))
-	if err := t.ask(&top, append(command, "-o", "json")...); err != nil {
+	has := func(rows []topRow, prefix string) bool {
+		return slices.ContainsFunc(rows, func(row topRow) bool { return row.Prefix == prefix })
+	}
+	command := slices.Concat([]string{c.Program, "top", "--last", "60", "--timeout", "30s"}, localMember)
+	// A restart resets a member's statistics, and the API server renews its Lease only every 10 s.
+	err := c.waitFor("a renewal in raft top", func() error {
+		err := c.ask(&top, append(command, "-o", "json")...)
+		if err == nil && !has(top.Prefixes, "/registry/leases/") {
+			err = fmt.Errorf("leases are not written in %v", top.Prefixes)
+		}
+		return err
+	})
+	if err != nil {
 		return err
 	}
-	text, err := t.nodes[0].command(append(command, "--rows", "4")...).Output()
+	text, err := c.nodes[0].command(append(command, "--rows", "4")...).Output()
 	if err != nil {
 		return err
 	}
 	fmt.Printf("%s", text)
-	has := func(rows []topRow, prefix string) bool {
-		return slices.ContainsFunc(rows, func(row topRow) bool { return row.Prefix == prefix })
-	}
 	isAPIServer := func(row topRow) bool { return row.User == "kube-apiserver-etcd-client" && row.Calls > 0 }
 	switch {
-	case len(top.Members) != len(t.nodes):
+	case len(top.Members) != len(c.nodes):
 		return fmt.Errorf("only %v have reported", top.Members)
 	case !slices.ContainsFunc(top.Clients, isAPIServer):
 		return fmt.Errorf("the API server is not among the clients %v", top.Clients)
-	case !has(top.Prefixes, "/registry/leases/") || !has(top.Watchers, "/registry/pods/"):
-		return fmt.Errorf("leases are not written in %v, or pods not watched in %v", top.Prefixes, top.Watchers)
+	case !has(top.Watchers, "/registry/pods/"):
+		return fmt.Errorf("pods are not watched in %v", top.Watchers)
 	case !has(top.Sizes.Prefixes, "/registry/pods/"):
 		return fmt.Errorf("pods take no room in %v", top.Sizes.Prefixes)
 	}
 	var all pb.RangeResponse
-	if err := t.readKeys(&all, fmt.Sprint("--rev=", top.Sizes.Revision)); err != nil {
+	if err := c.ask(&all, c.etcdctl("get", "", "--prefix", "-w", "json", fmt.Sprint("--rev=", top.Sizes.Revision))...); err != nil {
 		return err
 	}
 	for _, row := range top.Sizes.Prefixes {

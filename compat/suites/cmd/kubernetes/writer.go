@@ -14,16 +14,13 @@ const configMaps = "/api/v1/namespaces/default/configmaps"
 // writer continuously creates config maps while faults occur. It also runs one watch, which must
 // survive the faults and see each acknowledged write exactly once.
 type writer struct {
-	api     *api
-	watch   io.ReadCloser
-	stop    chan struct{}
-	stopped chan struct{}
-	seen    map[string]int
-	watched chan error
-	// These fields may only be read after finish has returned.
-	acknowledged map[string]string // the resourceVersion of each name
-	failed       int
-	longestPause time.Duration
+	api          *api
+	watch        io.ReadCloser
+	stop         chan struct{}
+	stopped      chan struct{}
+	seen         map[string]int
+	watched      chan error
+	acknowledged []string // the names of the config maps that were created
 }
 
 func startWriter(a *api) (*writer, error) {
@@ -32,33 +29,25 @@ func startWriter(a *api) (*writer, error) {
 		return nil, err
 	}
 	w := &writer{api: a, watch: watch, stop: make(chan struct{}), stopped: make(chan struct{}),
-		seen: map[string]int{}, watched: make(chan error, 1), acknowledged: map[string]string{}}
+		seen: map[string]int{}, watched: make(chan error, 1)}
 	go w.write()
 	go func() { w.watched <- w.readUntil("last") }()
 	return w, nil
 }
 
 func (w *writer) create(name string) error {
-	var created struct {
-		Metadata struct{ ResourceVersion string }
-	}
-	err := w.api.call("POST", configMaps, fmt.Sprintf(`{"metadata": {"name": %q}}`, name), &created)
+	err := w.api.call("POST", configMaps, fmt.Sprintf(`{"metadata": {"name": %q}}`, name), nil)
 	if err == nil {
-		w.acknowledged[name] = created.Metadata.ResourceVersion
+		w.acknowledged = append(w.acknowledged, name)
 	}
 	return err
 }
 
 func (w *writer) write() {
 	defer close(w.stopped)
-	last := time.Now()
 	for number := 0; ; number++ {
 		// A write may fail while the member that the API server uses is down.
-		if w.create(fmt.Sprint("map-", number)) == nil {
-			w.longestPause, last = max(w.longestPause, time.Since(last)), time.Now()
-		} else {
-			w.failed++
-		}
+		w.create(fmt.Sprint("map-", number))
 		select {
 		case <-w.stop:
 			return
@@ -98,7 +87,7 @@ func (w *writer) finish() error {
 	if err := <-w.watched; err != nil {
 		return err
 	}
-	for name := range w.acknowledged {
+	for _, name := range w.acknowledged {
 		if w.seen[name] != 1 {
 			return fmt.Errorf("the watch has got %s %d times", name, w.seen[name])
 		}

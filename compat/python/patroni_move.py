@@ -1,16 +1,14 @@
 #!/usr/bin/python3
-"""Cuts over from etcd to Raftwright while Patroni manages two PostgreSQL servers, and checks that neither is affected.
+"""Moves from etcd to Raftwright and back while Patroni manages two PostgreSQL servers, which must not be affected.
 
-After each cutover, the data is moved back to a new etcd cluster for the next one. Needs root. Ten cutovers take about
-two minutes.
+Each round imports etcd's data directories. A snapshot then moves the data back to a new etcd cluster for the next
+round. Needs root.
 """
 
 import base64
 import json
-import os
 import random
 import shutil
-import subprocess
 import sys
 import time
 
@@ -22,50 +20,6 @@ PREFIX, PASSWORD = "/service/demo/", "pw"
 # Debian's Patroni cannot authenticate to etcd 3.7, so install a newer one. Debian's package still provides its
 # dependencies.
 PATRONI = "patroni==4.1.5"
-
-
-class Standby(Cluster):
-    """A Raftwright cluster that replicates etcd. It has etcd's flags and client URLs, but different peer URLs."""
-
-    def peer_urls(self):
-        return [f"http://127.0.0.1:{port + 101}" for port in self.ports]
-
-    def command(self, *words):
-        return [RAFT, *words, "--endpoints", ",".join(url.removeprefix("http://") for url in self.peer_urls())]
-
-    def is_following(self):
-        # The command fails until there is a leader. Exit code 3 only means that it has findings, such as warnings.
-        status = subprocess.run(self.command("status", "-o", "json"), capture_output=True, check=False)
-        return status.returncode in (0, 3) and json.loads(status.stdout).get("standby", {}).get("phase") == "following"
-
-
-class RestoredEtcd(Cluster):
-    """An etcd cluster that is restored from a snapshot."""
-
-    def __init__(self, log, snapshot):
-        self.snapshot = snapshot
-        super().__init__("etcd", log)
-
-    def start(self, member):
-        server = self.server(member)
-        # Use a new token to get a new cluster ID. Patroni rejects a cluster with a known ID if its term has decreased.
-        run(
-            "etcdutl",
-            "snapshot",
-            "restore",
-            self.snapshot,
-            "--name",
-            server["Name"],
-            "--data-dir",
-            server["DataDir"],
-            "--initial-cluster",
-            ",".join(server["InitialCluster"]),
-            "--initial-advertise-peer-urls",
-            server["PeerURL"],
-            "--initial-cluster-token",
-            self.snapshot.name,
-        )
-        return super().start(member)
 
 
 def install_patroni():
@@ -99,19 +53,6 @@ def require_passwords():
         "auth enable",
     ]:
         run("etcdctl", f"--command-timeout={TIMEOUT}s", *command.split())
-
-
-def set_variables(etcd, directory):
-    """Sets the environment variables for the standby's servers and for the client commands."""
-    (directory / "password").touch(0o600)
-    (directory / "password").write_text(PASSWORD)
-    os.environ.update(
-        RAFT_SOURCE=",".join(etcd.urls),
-        RAFT_SOURCE_USER="root",
-        RAFT_SOURCE_PASSWORD_FILE=str(directory / "password"),
-        RAFT_SECRET_FILE=str(directory / "secret"),
-    )
-    run(RAFT, "auth", "secret")
 
 
 class Observer:
@@ -155,56 +96,71 @@ class Observer:
         wait_for("a write of each Patroni", have_written)
 
 
-def cutover(etcd, log):
-    """Runs a cutover. Returns the new cluster, and the seconds from fencing etcd to promoting the standby."""
-    raft = Standby("raft", log)
-    wait_for("the import", raft.is_following)
-    # Wait a random time, so that the cutovers happen at different points in Patroni's loop.
-    time.sleep(random.uniform(0, LOOP_WAIT))
+def restart_as(kind, cluster, while_stopped=lambda member: None):
+    """Restarts all members as "etcd" or "raft", and returns the seconds until they are healthy."""
+    begun, members = time.monotonic(), range(len(cluster.ports))
     # Use SIGKILL, because after SIGTERM etcd can take longer than Patroni's retry_timeout to exit.
-    stop = "kill -KILL " + " ".join(str(process.pid) for process in etcd.processes)
-    result = json.loads(run(*raft.command("standby", "cutover", "--stop", stop, "-o", "json"), timeout=TIMEOUT))
-    etcd.close()
-    return raft, result["fenced_ms"] / 1000
+    for member in members:
+        cluster.kill(member)
+    for member in members:
+        while_stopped(member)
+    cluster.kind = kind
+    cluster.start_missing()
+    return time.monotonic() - begun
 
 
-def go_back(raft, log, snapshot):
-    run(*raft.command("standby", "fence"))
+def restore(snapshot, server):
+    """Replaces a member's data directory with one for etcd."""
+    shutil.rmtree(server["DataDir"])
+    # Use a new token to get a new cluster ID. Patroni rejects a cluster with a known ID if its term has decreased.
+    run(
+        "etcdutl",
+        "snapshot",
+        "restore",
+        snapshot,
+        f"--name={server['Name']}",
+        f"--data-dir={server['DataDir']}",
+        f"--initial-cluster={','.join(server['InitialCluster'])}",
+        f"--initial-advertise-peer-urls={server['PeerURL']}",
+        f"--initial-cluster-token={snapshot.name}",
+    )
+
+
+def go_back(cluster, snapshot):
+    run(RAFT, "member", "fence", "--endpoints", cluster.urls[0], "--user", f"root:{PASSWORD}")
     etcdctl("snapshot", "save", snapshot)
-    raft.close()
-    etcd = RestoredEtcd(log, snapshot)
-    etcd.start_missing()
-    return etcd
+    restart_as("etcd", cluster, lambda member: restore(snapshot, cluster.server(member)))
 
 
 def main():
     parser = Parser(__doc__)
-    parser.add_argument("--rounds", type=int, default=10, metavar="N", help="number of cutovers (default 10)")
+    parser.add_argument("--rounds", type=int, default=10, metavar="N", help="number of imports (default 10)")
     count = parser.parse_args().rounds
     isolate(install_patroni)
     directory = create_directory()
     shutil.copytree(WORK / "patroni", directory / "packages")
-    etcd = Cluster("etcd", directory / "etcd-1.log")
-    etcd.start_missing()
+    cluster = Cluster("etcd", directory / "servers.log")
+    cluster.start_missing()
     require_passwords()
-    set_variables(etcd, directory)
-    access = {"hosts": [f"127.0.0.1:{port}" for port in etcd.ports], "username": "patroni", "password": PASSWORD}
+    access = {"hosts": [f"127.0.0.1:{port}" for port in cluster.ports], "username": "patroni", "password": PASSWORD}
     primary, standby = Database("first", 5410, directory, access), Database("second", 5420, directory, access)
     start_both(primary, standby)
     observer = Observer(primary, standby)
     for number in range(1, count + 1):
         observer.wait_for_both()
-        raft, seconds = cutover(etcd, directory / f"raft-{number}.log")
+        # Wait a random time, so that the imports happen at different points in Patroni's loop.
+        time.sleep(random.uniform(0, LOOP_WAIT))
+        seconds = restart_as("raft", cluster)
         observer.wait_for_both()
-        print(f"{number:3} taken over {seconds:.1f} s after the fence", flush=True)
+        print(f"{number:3} imported in {seconds:.1f} s", flush=True)
         if number < count:
-            etcd = go_back(raft, directory / f"etcd-{number + 1}.log", directory / f"{number + 1}.db")
+            go_back(cluster, directory / f"{number + 1}.db")
     # Check that a failover still works. The checks above would also pass if the leader key's lease never expired.
     primary.kill()
     wait_for("a failover after the primary was killed", lambda: standby.writes)
     standby.kill()
-    raft.close()
-    print(f"\n{count} cutovers without a failover or a restart; a killed primary was then replaced")
+    cluster.close()
+    print(f"\n{count} imports without a failover or a restart; a killed primary was then replaced")
     shutil.rmtree(directory, ignore_errors=True)
 
 
