@@ -15,12 +15,13 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 360
     # The weekly searches are split into several jobs, because together they exceed the time limit of one job.
+    # The chart and kubeadm checks do not run here: they need cgroups version 1, which GitHub's runners lack.
     strategy:
       fail-fast: false
       matrix:
         command: >-
           ${{ fromJSON(github.event_name != 'schedule' && '[".ci/run"]' ||
-          '[".ci/run --long", ".ci/search --complete --only short",
+          '[".ci/run --long --skip chart,kubeadm", ".ci/search --complete --only short",
           ".ci/search --complete --only mutants,models,backup,seeds",
           ".ci/search --complete --only fuzz,tests,clusters"]') }}
     # The system tests need Debian 12's packages, and root for loop devices and namespaces.

@@ -181,14 +181,17 @@ class Parser(servers.Parser):
 def cluster(name, options, install=lambda: None, control_planes=1, version=VERSION):
     """Yields a running `Cluster` with its files in WORK/name, and removes the nodes afterwards.
 
-    This re-executes the script as `isolate` does, after calling `install`. It exits with status 0 if the machine cannot
+    This re-executes the script as `isolate` does, after calling `install`. It exits with an error if the machine cannot
     run a cluster. `version` is the version of the control plane.
     """
     folder = WORK / name
     if not os.environ.get("RAFT_COMPAT_ISOLATED"):
         if obstacle := find_obstacle():
-            print(f"skipped: this check runs kubelets, which need {obstacle}")
-            sys.exit(0)
+            sys.exit(
+                f"error: the {name} check cannot run here, because its kubelets need {obstacle}\n"
+                'hint: run it on a machine as described under "The cluster" in compat/README.md, '
+                "or leave it out with: .ci/run --long --skip chart,kubeadm"
+            )
         if options.attach:
             os.environ["RAFT_COMPAT_ISOLATED"] = "1"
             os.execv(folder / "enter", ["enter", sys.executable, *sys.argv])
@@ -458,7 +461,7 @@ def find_obstacle():
         return "root"
     cgroups = own_cgroups()
     if not {"cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"} <= set(",".join(cgroups).split(",")):
-        return "cgroups version 1 here"
+        return "cgroups version 1"
     if not all(os.access(cgroup, os.W_OK) for cgroup in cgroups.values()):
         return "permission to create cgroups"
     if not os.access("/dev/kmsg", os.R_OK):
