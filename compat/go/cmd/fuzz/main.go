@@ -108,8 +108,8 @@ func check(c *cluster.Cluster, calls func() error) error {
 	return nil
 }
 
-// clientMemory returns the bytes that each member uses for clients, by member name. It omits
-// members that do not have this metric.
+// clientMemory returns the bytes that each member uses for clients, by member name. It is empty for
+// etcd, which does not have this metric.
 func clientMemory(c *cluster.Cluster) (map[string]float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), cluster.Timeout)
 	defer cancel()
@@ -126,7 +126,7 @@ func clientMemory(c *cluster.Cluster) (map[string]float64, error) {
 
 func waitForMemory(c *cluster.Cluster, idle map[string]float64) error {
 	if len(idle) == 0 {
-		fmt.Println("not checked: the servers have no metric", cluster.ClientMemory)
+		fmt.Println("not checked: etcd has no metric", cluster.ClientMemory)
 	}
 	return c.WaitFor("the memory of the clients to be released", func(context.Context) error {
 		now, err := clientMemory(c)

@@ -54,10 +54,14 @@ func (m *Member) Get(ctx context.Context, path string) (string, error) {
 	return string(body), err
 }
 
-// Metric returns the value of a metric without labels, and whether the server has it.
+// Metric returns the value of a metric without labels, and whether the server has it. Only etcd may
+// lack it, because a check would otherwise pass without having measured anything.
 func (m *Member) Metric(ctx context.Context, name string) (value float64, found bool, err error) {
 	text, err := m.Get(ctx, "/metrics")
 	match := regexp.MustCompile(`(?m)^` + name + ` (\S+)$`).FindStringSubmatch(text)
+	if err == nil && match == nil && !m.cluster.options.IsEtcd {
+		err = fmt.Errorf("%s has no metric %s, which the check needs; if it was renamed, update the check", m.Name, name)
+	}
 	if err != nil || match == nil {
 		return 0, false, err
 	}
