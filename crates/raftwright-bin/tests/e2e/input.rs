@@ -3,7 +3,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::net::{TcpListener, UdpSocket};
+use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 
 use raftwright_testkit::e2e::{
@@ -152,38 +152,10 @@ fn addresses_are_accepted_in_all_forms() {
         format!("localhost:{first}"),
         format!("127.0.0.1:{first}"),
         format!("{first}, {second}"),
-        format!("[::1]:{first}"),
     ];
-    // The machine may not support IPv6.
-    let with_ipv6 = TcpListener::bind(("::1", 0)).is_ok();
-    let all = &all[..if with_ipv6 { all.len() } else { all.len() - 1 }];
-    for asked in all {
+    for asked in &all {
         run(&cluster.test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", asked])).exits(0);
     }
-}
-
-#[test]
-fn other_machines_reach_a_server_only_with_a_secret() {
-    let test_dir = TestDir::new();
-    // Connecting a UDP socket finds this machine's address without sending anything. A machine
-    // without a network has no such address, so there is nothing to test.
-    let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-    let Ok(here) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else { return };
-    let [port] = free_ports();
-    let address = format!("{}:{port}", here.ip());
-    let data = test_dir.join("data");
-    let server = |more: &[&str]| {
-        let mut command = raft(["-c", &address, "-p", &port.to_string()].iter().chain(more));
-        command.arg("--data-dir").arg(&data);
-        command
-    };
-    run(&test_dir, server(&[])).exits(2).shows_nothing().says(["raft auth secret", &address]);
-    let mut server = server(&[]);
-    server.env("RAFT_SECRET", "a secret that others know");
-    let _server = Process::spawn(server, "the server", &test_dir.record("server"));
-    // A local client needs no secret, even if it connects to the external address.
-    run(&test_dir, raft(["member", "init", "--endpoints", &address])).exits(0);
-    run(&test_dir, raft(["-C", "clientcommand", "-m", "beer", "-S", &address])).exits(0);
 }
 
 #[test]

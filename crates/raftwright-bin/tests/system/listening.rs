@@ -24,6 +24,11 @@ struct Isolated(Process);
 
 impl Isolated {
     fn start(test_dir: &TestDir, command: &Command) -> Self {
+        Self(Process::spawn(Self::wrap(command), "the server", &test_dir.record("server")))
+    }
+
+    /// Returns a command that runs a `raft` command in a new namespace.
+    fn wrap(command: &Command) -> Command {
         require(&["ip", "unshare", "nsenter"]);
         let network = format!(
             "ip link set lo up && ip address add {NOBODYS}/32 dev lo && exec \"$RAFT\" \"$@\""
@@ -31,7 +36,13 @@ impl Isolated {
         let unshare = "exec unshare --map-root-user --net sh -c \"$0\" sh \"$@\"";
         let mut started = shell(unshare);
         started.arg(network).args(command.get_args());
-        Self(Process::spawn(started, "the server", &test_dir.record("server")))
+        started.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        started
+    }
+
+    /// Returns a `raft` command that runs on the server's machine.
+    fn client(&self, line: &str) -> Command {
+        shell(&format!("exec nsenter --target {} --user --net \"$RAFT\" {line}", self.0.pid()))
     }
 
     /// Sends an HTTP request to [`NOBODYS`]. Returns the status code and the response.
@@ -51,6 +62,31 @@ impl Isolated {
         let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
         (code.unwrap_or_else(|| panic!("no status code: {answer}")), answer)
     }
+}
+
+#[test]
+fn other_machines_reach_a_server_only_with_a_secret() {
+    let test_dir = TestDir::new();
+    let address = format!("{NOBODYS}:9990");
+    let mut command = server(&test_dir, &address, "9990", &[]);
+    run(&test_dir, Isolated::wrap(&command))
+        .exits(2)
+        .shows_nothing()
+        .says(["raft auth secret", &address]);
+    command.env("RAFT_SECRET", "a secret that others know");
+    let server = Isolated::start(&test_dir, &command);
+    server.0.wait_err("listening at ");
+    // A local client needs no secret, even if it connects to the external address.
+    run(&test_dir, server.client(&format!("member init --endpoints {address}"))).exits(0);
+    run(&test_dir, server.client(&format!("-C clientcommand -m beer -S {address}"))).exits(0);
+}
+
+#[test]
+fn a_client_reaches_a_local_server_over_ipv6() {
+    let test_dir = TestDir::new();
+    let server = Isolated::start(&test_dir, &server(&test_dir, ":9990", "9990", &[]));
+    server.0.wait_err("listening at ");
+    run(&test_dir, server.client("-C clientcommand -m beer -S '[::1]:9990'")).exits(0);
 }
 
 #[test]

@@ -508,6 +508,10 @@ const CONCURRENT_ROWS: usize = 8;
 fn every_surface_names_the_faulty_member() {
     require(&["iptables", "openssl", "prlimit", "promtool", "python3", "strace"]);
     let filter = env::var("FAULT").unwrap_or_default();
+    assert!(
+        FAULTS.iter().any(|fault| fault.name.contains(&filter)),
+        "FAULT={filter} matches no fault; unset it, or use part of a name in FAULTS"
+    );
     let rows = Mutex::new(FAULTS.iter().filter(|fault| fault.name.contains(&filter)));
     let failed = Mutex::new(Vec::new());
     let next = || rows.lock().expect("no panic").next();
