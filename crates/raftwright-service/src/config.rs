@@ -75,10 +75,6 @@ pub struct Config {
     /// How long a member waits without hearing from a leader before it starts an election
     /// (`--election-timeout`). The default is 1 s and the minimum is 50 ms.
     pub election_timeout: Duration,
-    /// This member's priority for leadership (`--leader-priority`). If some voters have a higher
-    /// priority than the leader, the leader transfers leadership to the one with the highest
-    /// priority. `None` counts as 0.
-    pub leader_priority: Option<u32>,
 
     // Clients.
     /// The addresses that serve etcd's API, the console, metrics and health checks (`--http`).
@@ -257,7 +253,6 @@ impl Config {
             force_new_cluster: false,
             stops_when_removed: false,
             election_timeout: Duration::from_secs(1),
-            leader_priority: None,
             http: vec![Address::local(CLIENT_PORT).into()],
             http_allow_plaintext: false,
             client_urls: Vec::new(),

@@ -301,9 +301,6 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     }
 
     // The data that this server publishes to the other members.
-    if let Some(priority) = config.leader_priority {
-        builder = builder.leader_priority(priority);
-    }
     if let Some(name) = &config.name {
         builder = builder.member_data(MEMBER_NAME, name);
     }

@@ -18,7 +18,7 @@ use raftwright_protocol::wire::FRAME_BYTES_MAX;
 use raftwright_protocol::{Address, MemberData};
 use raftwright_server::notice::Notice;
 use raftwright_server::replica::{ClientLimits, Limits, Revisions, SnapshotLimits, Unusable};
-use raftwright_server::server::{ClusterState, LEADER_PRIORITY, Settings};
+use raftwright_server::server::{ClusterState, Settings};
 use raftwright_server::storage::database::{self, LoadError};
 use raftwright_server::{
     DiskStateMachine, DynStateMachine, Hosted, Persistence, StateMachine, StateView,
@@ -319,17 +319,6 @@ impl Builder {
     pub fn member_data(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.member_data.insert(name.into(), value.into());
         self
-    }
-
-    /// Sets this member's leadership priority. The default is zero.
-    ///
-    /// If any voters have a higher priority than the leader, the leader transfers leadership to the
-    /// voter with the highest priority, after that voter has kept up with the log for five election
-    /// timeouts. Elections ignore priorities, so priorities never delay a failover. The priority is
-    /// published as [member data](Self::member_data).
-    #[must_use]
-    pub fn leader_priority(self, priority: u32) -> Self {
-        self.member_data(LEADER_PRIORITY, priority.to_string())
     }
 
     /// Sets the callback that receives the lines that the state machine writes to its

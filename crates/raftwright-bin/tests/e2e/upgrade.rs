@@ -56,6 +56,27 @@ fn a_member_can_go_back_until_the_upgrade_is_finished() {
     refused(&cluster.test_dir, &mut cluster.servers[0]).exits(11).says(["format version"]);
 }
 
+/// Version 0.5.0 recorded a `leader-priority` in the member data.
+#[test]
+fn a_directory_with_unknown_member_data_opens() {
+    let (test_dir, [port]) = (TestDir::new(), free_ports());
+    let mut server = Server::new(&test_dir, &format!(":{port}"), port);
+    server.start(&test_dir);
+    append(&test_dir, "before", port);
+    server.terminate();
+
+    let builder = raftwright::node(server.dir()).listen(Address::local(port));
+    let builder = builder.commands_version(COMMANDS_VERSION).member_data("leader-priority", "9");
+    let node = builder.start(Store::default).expect("a node");
+    run(&test_dir, raft(["put", "beer", "cold", "--endpoints", &server.address()])).exits(0);
+    block_on(node.shutdown()).expect("a clean stop");
+
+    server.start(&test_dir);
+    append(&test_dir, "after", port);
+    let get = raft(["get", "beer", "--endpoints", &server.address()]);
+    assert_eq!(run(&test_dir, get).exits(0).out, "cold\n");
+}
+
 /// Copies a file written by version 0.4.0 to this path.
 fn place_old_file(fixture: &str, path: &Path) {
     fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");

@@ -58,7 +58,7 @@ fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
         let builder = raftwright::node(test_dir.join(member.to_string()));
         let builder = builder.listen(addresses[member].clone()).cluster(addresses.clone());
         let builder = target.cloned().into_iter().fold(builder, raftwright::Builder::backup);
-        builder.leader_priority(member as u32).start(move || Number(number)).expect("a node")
+        builder.start(move || Number(number)).expect("a node")
     };
     let restored = || {
         let backup = target.backups().ok()?.pop()?;
@@ -70,6 +70,8 @@ fn the_state_of_an_outvoted_leader_is_replaced_in_the_backup() {
         [start(0, 7, None), start(1, 7, None), start(2, 8, Some(&target))];
     // The backup starts once a majority has its settings. By then, the wrong member must lead.
     wait_until("the wrong member leads", || {
+        // A transfer fails until there is a leader, and is then repeated.
+        drop(block_on(wrong.transfer(Some(&addresses[2]))));
         matches!(block_on(wrong.leadership().next()), Some(Leadership::Leader { .. }))
     });
     block_on(second.shutdown()).expect("stopped");

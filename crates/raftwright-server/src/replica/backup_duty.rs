@@ -180,15 +180,6 @@ impl Replica {
         Some((peer, BackupReport { local: duty.own.local.clone(), check }))
     }
 
-    /// Returns `true` if the backup would stop if `peer` replaced this member as the leader.
-    pub(crate) fn would_stop_backup(&self, peer: NodeId) -> bool {
-        let duty = &self.backup_duty;
-        let Some(config) = &duty.config else { return false };
-        let passes = |candidate: &Candidate| candidate.passed_at(config).is_some();
-        !duty.peers.get(&peer).is_some_and(passes)
-            && (passes(&duty.own) || duty.peers.values().any(passes))
-    }
-
     /// Returns `true` if all voters were explicitly told not to encrypt.
     pub(super) fn is_plain_text_wanted(&self) -> bool {
         self.membership().voters.iter().all(|id| {

@@ -42,7 +42,7 @@ pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
 pub use backup_gate::{BackupJob, BackupResult, Downloaded};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
-pub use member::{LEADER_PRIORITY, LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
+pub use member::{LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
 
 /// Backpressure limit: the server stops reading from a connection while this many bytes of replies
 /// are waiting to be written to it.

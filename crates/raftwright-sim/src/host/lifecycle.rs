@@ -29,9 +29,7 @@ use raftwright_server::notice::Notice;
 use raftwright_server::replica::{
     Halt, Limits, LogRead, Machine, initial_membership, read_shown_mark,
 };
-use raftwright_server::server::{
-    End, Joining, LEADER_PRIORITY, LogSpace, Member, Next, Server, Settings, Start,
-};
+use raftwright_server::server::{End, Joining, LogSpace, Member, Next, Server, Settings, Start};
 use raftwright_server::storage::database::load_state;
 use raftwright_server::storage::repair::{Damage, NoRepair, continue_after_state};
 use raftwright_server::storage::snapshots::{SnapshotJob, SnapshotWorker};
@@ -305,12 +303,10 @@ impl Process {
         mut dir: DataDir,
     ) -> Result<Self, OpenError> {
         dir.set_has_database(world.settings.commit_interval.is_some());
-        // In this schedule, members get different leader priorities. The automatic leadership
-        // transfers then race with requested transfers and with membership changes.
-        let has_priority = world.settings.schedule == Schedule::ChurnWhileTransferring;
-        let priority = has_priority.then(|| (LEADER_PRIORITY.into(), (host.index % 3).to_string()));
-        // The members also get names, so that leaders record member data during those changes.
-        let name = has_priority.then(|| (MEMBER_NAME.into(), host.address.clone()));
+        // In this schedule, members get names, so that leaders record member data during leadership
+        // transfers and membership changes.
+        let has_name = world.settings.schedule == Schedule::ChurnWhileTransferring;
+        let name = has_name.then(|| (MEMBER_NAME.into(), host.address.clone()));
         let settings = Settings {
             address: host.address.parse().expect("an address"),
             bind: host.is_reachable.then(|| "0.0.0.0:1".parse().expect("an address")),
@@ -319,7 +315,7 @@ impl Process {
             election_timeout: world.settings.t,
             newest_format: host.newest_format,
             is_address_unconfirmed: false,
-            member_data: priority.into_iter().chain(name).collect(),
+            member_data: name.into_iter().collect(),
             state_machine: ObservedStore::NAME,
             backup: world.start_with_backup(host.index),
         };

@@ -75,10 +75,6 @@ fn thread_count(text: &str) -> Result<NonZero<usize>, String> {
     count.ok_or_else(|| "expected a number from 1 to 256".into())
 }
 
-fn priority(text: &str) -> Result<u32, String> {
-    text.parse().map_err(|_| "expected a non-negative integer".into())
-}
-
 fn entry_count(text: &str) -> Result<u64, String> {
     text.parse().map(NonZero::<u64>::get).map_err(|_| "expected a number above zero".into())
 }
@@ -114,10 +110,6 @@ pub(crate) struct ServerOptions {
     /// How long a server waits to hear from a leader before it starts an election [default: 1s]
     #[arg(long, env = "RAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = election_timeout)]
     pub(crate) election_timeout: Option<Duration>,
-    /// Priority of this server for leadership. The leader transfers leadership to the voter with
-    /// the highest priority, if that is higher than its own [default: 0]
-    #[arg(long, env = "RAFT_LEADER_PRIORITY", value_name = "N", value_parser = priority)]
-    pub(crate) leader_priority: Option<u32>,
     /// Addresses on which to serve the etcd API, the web console, metrics and health checks; use
     /// unix:PATH for a Unix socket
     #[arg(long, env = "RAFT_HTTP", value_name = "ADDRESSES", value_parser = http_addresses)]

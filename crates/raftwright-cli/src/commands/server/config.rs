@@ -50,7 +50,6 @@ impl ServerArgs {
             bind: options.bind,
             cluster_state: options.peers.cluster_state,
             election_timeout: options.election_timeout.unwrap_or(defaults.election_timeout),
-            leader_priority: options.leader_priority,
             http: options.http.unwrap_or_default(),
             http_allow_plaintext: options.http_allow_plaintext,
             advertised_client_urls: options.client_url,

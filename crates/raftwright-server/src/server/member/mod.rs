@@ -9,8 +9,7 @@
 //! - `bind` and `dial_back` establish connections between members.
 //! - `admission`, `removal` and `moves` handle servers that join, leave or change their address.
 //! - `snapshot_transfers` sends and receives snapshots.
-//! - `published` tracks the data that members publish, and `priority` uses that data to choose a
-//!   preferred leader.
+//! - `published` tracks the data that members publish.
 //! - `space` monitors the disk space for the log.
 
 mod admission;
@@ -21,7 +20,6 @@ mod events;
 mod fair_queue;
 mod frames;
 mod moves;
-mod priority;
 mod published;
 mod ready;
 mod removal;
@@ -50,8 +48,6 @@ use crate::server::binding::ConnectionBindings;
 use connections::{ConnectionKind, Connections};
 use events::ElectionEvents;
 use moves::Moves;
-pub use priority::LEADER_PRIORITY;
-use priority::Succession;
 use published::Published;
 use removal::{RemovalEvidence, RemovedPeers};
 use snapshot_transfers::SnapshotTransfers;
@@ -105,8 +101,6 @@ pub struct Member {
     moves: Moves,
     /// The data that each member has published about itself.
     published: Published,
-    /// Tracks the voter with a higher priority to which this leader may transfer leadership.
-    succession: Succession,
     /// Reports from peers that this member was removed.
     removal: RemovalEvidence,
     /// Client requests that the fair queue has released. The next step passes them to the replica.
@@ -211,7 +205,6 @@ impl Member {
             claims: Claims::new(own.clone(), settings.election_timeout),
             dials: Dials::new(own, latest, formats, settings.election_timeout, random.next_u64()),
             moves: Moves::default(),
-            succession: Succession::default(),
             published: Published::new(me.id, settings.member_data.clone()),
             elections: ElectionEvents::new(me.id),
             settings,
@@ -312,7 +305,6 @@ impl Member {
         self.space.handle_timer(now, &mut self.actions);
         self.claims.expire(now);
         self.continue_snapshot_transfers(now);
-        self.follow_priorities(now);
         // Timeouts of bindings and dials may produce input for the replica, so they must be handled
         // before `finish_step`.
         if self.binding.next_deadline().is_some_and(|deadline| deadline <= now) {

@@ -28,10 +28,6 @@ impl Published {
     pub(super) fn new(me: NodeId, own: MemberData) -> Self {
         Self { data: [(me, own)].into(), taken: None }
     }
-
-    pub(super) fn get(&self, member: NodeId, name: &str) -> Option<&str> {
-        self.data.get(&member)?.get(name).map(String::as_str)
-    }
 }
 
 impl Member {

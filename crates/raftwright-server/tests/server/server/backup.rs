@@ -11,9 +11,9 @@ use raftwright_protocol::backup::{
 };
 use raftwright_protocol::report::backup::BackupStatus;
 use raftwright_protocol::verification::Verdict;
-use raftwright_protocol::{Answer, MemberData, Request};
+use raftwright_protocol::{Answer, Request};
 use raftwright_server::replica::{BackupNeeds, BackupView, Limits};
-use raftwright_server::server::{LEADER_PRIORITY, Member, Settings};
+use raftwright_server::server::{Member, Settings};
 use raftwright_server::{Entry, Extensions, Hosted, Maintenance, Snapshot, StateMachine};
 use tempfile::TempDir;
 
@@ -67,14 +67,12 @@ fn local(text: &str) -> LocalBackup {
 struct Cluster {
     net: Net,
     directories: [TempDir; 3],
-    /// The data that the next restarted member publishes.
-    member_data: MemberData,
 }
 
 impl Cluster {
     fn start(locals: [&str; 3]) -> Self {
         let directories = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
-        let mut cluster = Self { net: Net::default(), directories, member_data: MemberData::new() };
+        let mut cluster = Self { net: Net::default(), directories };
         cluster.restart_all(locals);
         cluster
     }
@@ -101,8 +99,7 @@ impl Cluster {
             address: address.into(),
             ..identity(&LIST)
         };
-        let (backup, member_data) = (local(text), std::mem::take(&mut self.member_data));
-        let settings = Settings { backup, member_data, ..settings(address, &LIST) };
+        let settings = Settings { backup: local(text), ..settings(address, &LIST) };
         let machine = Box::new(Hosted::new(|| Leases));
         self.net.start_from(
             open(&self.directories[at], me),
@@ -325,20 +322,6 @@ fn an_outage_for_all_members_causes_no_transfers() {
         cluster.net.run(3 * T);
     }
     assert_eq!(cluster.view().map(|view| view.term), Some(term));
-}
-
-#[test]
-fn a_preferred_leader_must_be_able_to_upload() {
-    let mut cluster = Cluster::with_backup();
-    let term = cluster.view().expect("a view").term;
-    cluster.member_data = [(LEADER_PRIORITY.into(), "9".into())].into();
-    cluster.restart(2, "a/k");
-    cluster.check(2, false);
-    cluster.net.run(30 * T);
-    assert_eq!(cluster.view().map(|view| view.term), Some(term));
-    cluster.check(2, true);
-    cluster.net.run(10 * T);
-    assert_eq!(cluster.leader(), 2);
 }
 
 #[test]

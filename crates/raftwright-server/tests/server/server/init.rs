@@ -8,7 +8,7 @@ use raftwright_protocol::{
 };
 use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::replica::Origin;
-use raftwright_server::server::{ClusterState, LEADER_PRIORITY, LOCAL, Settings};
+use raftwright_server::server::{ClusterState, LOCAL, Settings};
 
 use super::net::{Net, T, settings, step};
 
@@ -280,24 +280,5 @@ fn with_the_state_existing_servers_create_no_cluster() {
         net.run(LONG);
         assert!(net.stored.is_empty(), "{list:?}");
         assert_eq!(ask(&mut net, list[0], Request::Init), refused(InitObstacle::Joining));
-    }
-}
-
-#[test]
-fn the_voter_with_the_highest_priority_comes_to_lead() {
-    for preferred in [A, B, C] {
-        let mut net = Net::default();
-        for (address, incarnation) in [A, B, C].into_iter().zip(1..) {
-            let priority = if address == preferred { "2" } else { "1" };
-            let member_data = [(LEADER_PRIORITY.into(), priority.into())].into();
-            net.start(Settings { member_data, ..settings(address, &[A, B, C]) }, incarnation);
-        }
-        net.run(3 * LONG);
-        let takes_office =
-            |(_, notice): &&(String, Notice)| matches!(notice, Notice::Leads { own: true, .. });
-        let leaders = Vec::from_iter(
-            net.notices.iter().filter(takes_office).map(|(address, _)| address.as_str()),
-        );
-        assert!(leaders.ends_with(&[preferred]) && leaders.len() <= 2, "{leaders:?}");
     }
 }
