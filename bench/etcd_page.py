@@ -91,11 +91,11 @@ class Line:
             self.verdict += f" (errors in the other system: {theirs:,})"
 
 
-def main_lines(results, *clients):
+def main_lines(results, client):
     return [
         Line(name, result, key)
         for name, result in results.items()
-        if ROWS[name].client in clients
+        if ROWS[name].client == client
         for key in ROWS[name].figures
     ]
 
@@ -116,7 +116,7 @@ def sections(results):
         "etcd's Go client": main_lines(results, "go"),
         "Latency of the probe client": lines("light_p99_us", lambda row: "light" in row.flags),
         "The store on disk": main_lines(results, "store"),
-        "Lightweight load generator": main_lines(results, "lean", "own"),
+        "Lightweight load generator": main_lines(results, "lean"),
         "Latency at equal load": equal_lines(results),
         "Bytes written": lines("disk_bytes", lambda row: row.writes()),
     }
@@ -284,8 +284,6 @@ request is in flight.
   connection has only 3 lists in flight.
 - **TLS** means mutual TLS 1.3 between client and server. Both systems then serve HTTP and gRPC on
   separate ports, because etcd's gRPC server is faster when it has its own port.
-- The **native protocol** is used only by the `raft` command and the Rust library. These rows run `raft bench` against
-  `raft server`. See [Performance](../internals/performance.md) for more results.
 - After **`kill -9` of the leader**, Raftwright's followers notice immediately that its connections have closed, and
   start an election. If the leader's whole machine were lost, they would wait for the election timeout instead. etcd's
   followers wait for the timeout in both cases."""

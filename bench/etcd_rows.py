@@ -25,8 +25,7 @@ class Row:
     title: str
     # Rows in the same group share a cluster, because starting one takes as long as running a workload.
     group: str
-    # The load generator: "go" (etcd's Go client), "lean" (bench/load), "own" (`raft bench`), or "store"
-    # (etcd_store.py).
+    # The load generator: "go" (etcd's Go client), "lean" (bench/load), or "store" (etcd_store.py).
     client: str
     work: str
     flags: dict = field(default_factory=dict)
@@ -116,8 +115,6 @@ def lean_rows():
     for group, how, flags in (("tls", "TLS", {}), ("10k", "10 KiB values", LARGE), ("follower", "via a follower", {})):
         for work, what in WORKS.items():
             yield f"{work}-{group}", Row(f"{what}, {how}", group, "lean", work, flags, 1, figures)
-    for work in ("get", "put"):
-        yield f"own-{work}", Row(f"{WORKS[work]}, native protocol", "own", "own", work, {}, 1, figures)
 
 
 # Rows run in this order. Reads come first, because writes leave background work that would disturb later rows.

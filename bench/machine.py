@@ -14,7 +14,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from pathlib import Path
 
@@ -163,11 +162,6 @@ def _seconds(task):
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
-def worked(processes):
-    """Returns the total user and kernel CPU time of these processes, in seconds."""
-    return sum(_seconds(Path(f"/proc/{process.pid}")) for process in processes)
-
-
 def written(processes):
     """Returns the total number of bytes that these processes have written to disk."""
     counters = [Path(f"/proc/{process.pid}/io").read_text() for process in processes]
@@ -191,26 +185,6 @@ def memory(process):
         return int(re.search(rf"^{name}:\s+(\d+) kB", status, re.M).group(1)) / 1024
 
     return {"rss_mib": mib("VmRSS"), "anonymous_mib": mib("RssAnon"), "peak_mib": mib("VmHWM")}
-
-
-class Processor(threading.Thread):
-    """Measures the cores that processes use and the bytes/s that they write, for `seconds` after `after` seconds."""
-
-    def __init__(self, processes, after, seconds):
-        super().__init__(daemon=True)
-        self.processes, self.after, self.seconds, self.cores = processes, after, seconds, None
-        self.start()
-
-    def run(self):
-        try:
-            time.sleep(self.after)
-            before, bytes_before, begun = worked(self.processes), written(self.processes), time.monotonic()
-            time.sleep(self.seconds)
-            self.bytes_per_second = (written(self.processes) - bytes_before) / (time.monotonic() - begun)
-            self.cores = (worked(self.processes) - before) / (time.monotonic() - begun)
-        except FileNotFoundError:
-            # A server has exited. `cores` stays None, and the caller reports the failure.
-            pass
 
 
 @contextlib.contextmanager

@@ -54,26 +54,3 @@ class Cluster:
     def __exit__(self, *_):
         machine.stop(self.servers)
         machine.remove(self.home)
-
-    def bench(self, shape, warm_up, seconds):
-        """Runs the workload `shape`, and returns its results, including the servers' CPU time as read from /proc."""
-        command = self.load(shape["work"], warm_up, seconds)
-        for name, value in shape.items():
-            if name != "work":
-                command += [f"--{name}", value]
-        watch = machine.Processor(self.servers, warm_up + 0.1 * seconds, 0.8 * seconds)
-        found = machine.run_json(command)
-        watch.join()
-        if watch.cores is None:
-            raise machine.Failed(f"a server of {self.name} is gone")
-        failed = sum(found.get(name, 0) for name in ("refused", "not_sent", "unknown"))
-        if failed:
-            raise machine.Failed(f"{self.name}: {failed} requests failed: {found['first_failure']}")
-        return {
-            "per_second": found["per_second"],
-            "p50_us": found["latency_us"]["p50"],
-            "p99_us": found["latency_us"]["p99"],
-            "server_us": watch.cores * 1e6 / found["per_second"],
-            "disk_bytes": watch.bytes_per_second / found["per_second"],
-            "load_us": found["load_processor_us"] / found["operations"],
-        }

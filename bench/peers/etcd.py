@@ -12,7 +12,6 @@ import urllib.request
 
 import machine
 from peers.cluster import Cluster
-from peers.ours import Ours
 
 USER = "load"
 # The time limit for filling a store, and for a restart, in seconds.
@@ -145,11 +144,36 @@ class Api(Cluster):
         raise machine.Failed("nothing was written for 20 s")
 
 
-class Raft(Api, Ours):
+class Raft(Api):
     """A cluster of `raft server` processes with etcd's API enabled."""
 
+    name = "raft"
+
     def command(self, at):
-        return [*super().command(at), "--http", self.addresses[at]]
+        return [
+            self.programs.raft,
+            "server",
+            "--cluster",
+            ",".join(self.endpoints),
+            "--listen",
+            self.endpoints[at],
+            "--data-dir",
+            self.home / str(at),
+            "--http",
+            self.addresses[at],
+        ]
+
+    def leader(self):
+        try:
+            found = machine.run_json(
+                [self.programs.raft, "member", "list", "-o", "json", "--endpoints", ",".join(self.endpoints)]
+            )
+        except (machine.Failed, ValueError):
+            return None
+        for row in found.get("members", []):
+            if found.get("leader") and row["id"] == found["leader"]:
+                return self.endpoints.index(row["address"])
+        return None
 
 
 class Etcd(Api):

@@ -36,7 +36,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// The options of every client command: the servers to contact, the timeout and the credentials.
 #[derive(Clone, Debug, PartialEq, Args)]
-pub struct ClientArgs {
+pub(crate) struct ClientArgs {
     #[command(flatten)]
     pub(crate) servers: EndpointArgs,
     #[command(flatten)]
@@ -61,9 +61,9 @@ pub(crate) struct EndpointArgs {
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// The addresses of the servers. The list is never empty.
-    pub endpoints: Vec<Address>,
+    pub(crate) endpoints: Vec<Address>,
     /// The request timeout, or `None` for the default of 5 seconds.
-    pub timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     pub(crate) credentials: Credentials,
     pub(crate) route: Route,
 }
@@ -79,7 +79,7 @@ impl ClientArgs {
     /// - `--endpoints` is not given, and `ETCDCTL_ENDPOINTS` is set.
     /// - No endpoints are configured, and the only server found on this machine is at
     ///   `127.0.0.1:2379`.
-    pub fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
+    pub(crate) fn load(self, context: &Context) -> Result<ClientConfig, Problem> {
         let named = self.servers.endpoints.clone();
         let mut config = self.servers.load(context)?;
         // The credential flags only work with client URLs. If we used the member port anyway, the
@@ -136,13 +136,13 @@ impl ClientConfig {
 
     /// Returns a copy of this configuration that contacts other servers of the same cluster.
     #[must_use]
-    pub fn with_endpoints(&self, endpoints: Vec<Address>) -> Self {
+    pub(crate) fn with_endpoints(&self, endpoints: Vec<Address>) -> Self {
         Self { endpoints, ..self.clone() }
     }
 
     /// Returns a copy of this configuration with a different timeout.
     #[must_use]
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self.clone() }
     }
 
@@ -195,14 +195,14 @@ impl ClientConfig {
         self.wait(self.client(output)?.members(), READ)
     }
 
-    /// Waits for the response to a request. See [`Self::problem`] for the meaning of `action`.
+    /// Waits for the response to a request. See `Self::problem` for the meaning of `action`.
     pub fn wait<T>(&self, request: Pending<T>, action: &str) -> Result<T, Problem> {
         request.wait().map_err(|error| self.problem(&error, action))
     }
 
     /// Converts a failed request into an error message. `action` is a past participle that
     /// describes the request's effect, such as `"appended"`, or [`READ`] for a read.
-    pub fn problem(&self, error: &ClientError, action: &str) -> Problem {
+    pub(crate) fn problem(&self, error: &ClientError, action: &str) -> Problem {
         Problem::of_request(error, action, &join_addresses(&self.endpoints), &self.route)
     }
 

@@ -178,7 +178,7 @@ pub(crate) fn named<T>(
 }
 
 /// Returns the parser for a read consistency level: `linearizable` or `local`.
-pub fn consistency_parser() -> impl TypedValueParser<Value = Consistency> {
+pub(crate) fn consistency_parser() -> impl TypedValueParser<Value = Consistency> {
     PossibleValuesParser::new(["linearizable", "local"]).map(|name| match name.as_str() {
         "local" => Consistency::Local,
         _ => Consistency::Linearizable,

@@ -8,7 +8,6 @@
 //! One thread manages the cluster and handles events one at a time: output and exits of servers,
 //! key presses, signals, and requests from other terminals.
 
-mod background;
 mod children;
 mod cluster;
 mod cluster_dir;
@@ -49,8 +48,6 @@ use cluster::DevCluster;
 use cluster_dir::ClusterDir;
 use control::ControlSocket;
 use event::DevEvent;
-
-pub(crate) use background::BackgroundCluster;
 
 /// Difference between the first server's port and the first port that is tried for the console.
 const PAGE_ABOVE: u16 = 10_000;

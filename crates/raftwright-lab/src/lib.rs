@@ -1,7 +1,6 @@
-//! The `raft` subcommands for trying out, benchmarking, testing and learning Raft: `dev`, `bench`,
-//! `sim` and `learn`. None of them is needed to run or operate a cluster.
+//! The `raft` subcommands for trying out, testing and learning Raft: `dev`, `sim` and `learn`.
+//! None of them is needed to run or operate a cluster.
 
-mod bench;
 mod dev;
 mod learn;
 mod sim;
@@ -21,8 +20,6 @@ pub enum LabCommands {
     Dev(dev::DevArgs),
     /// Learn Raft in a browser: replay simulated runs, with an explanation of each event
     Learn(learn::LearnArgs),
-    /// Measure the throughput and latency of a cluster
-    Bench(bench::BenchArgs),
     /// Test simulated clusters with random faults; exits with code 1 if a run fails
     Sim(sim::args::SimArgs),
 }
@@ -32,7 +29,6 @@ impl MoreCommands for LabCommands {
         match self {
             Self::Dev(args) => args.run(context),
             Self::Learn(args) => args.run(context),
-            Self::Bench(args) => args.run(context),
             Self::Sim(args) => args.run(context),
         }
     }

@@ -11,7 +11,6 @@ mod advice;
 mod backup;
 mod backup_settings;
 mod backup_target;
-mod bench;
 mod budget;
 mod changes;
 mod classic;

@@ -1,18 +1,20 @@
 //! Tests of `raft top` with workloads of known composition, and of the causes that `raft why`
 //! reports.
 
+use std::collections::VecDeque;
 use std::io::{BufRead, Read};
+use std::sync::mpsc::{self, Sender, TryRecvError};
+use std::thread;
 use std::time::Instant;
 
 use raftwright::client::{Client, ClientOptions};
 use raftwright_protocol::{MembershipState, Sections, fill};
+use raftwright_store::{Command, Txn};
 use raftwright_testkit::e2e::etcd::{self, start_raft};
 use raftwright_testkit::e2e::http2::{Http2, field};
 use raftwright_testkit::e2e::leases::wait_until;
 use raftwright_testkit::e2e::logins::{self, log_in};
-use raftwright_testkit::e2e::{
-    Cluster, Process, Server, TIMEOUT, TestDir, free_ports, http, raft, run,
-};
+use raftwright_testkit::e2e::{Cluster, Server, TIMEOUT, TestDir, free_ports, http, raft, run};
 use serde_json::{Value, json};
 
 use crate::etcd_logins::require_logins;
@@ -251,17 +253,31 @@ fn why_names_the_prefix_that_fills_the_store() {
     assert!(why.out.contains("/app/logs/ takes 100 % of the store: 928 KiB in 19 keys"), "{why:?}");
 }
 
+/// Keeps 1,000 puts in flight on one connection, until the result is dropped.
+fn flood(address: &str) -> Sender<()> {
+    let options = fill!(ClientOptions { timeout: TIMEOUT });
+    let client = Client::new([address.parse().expect("an address")], options).expect("a client");
+    let (guard, stop) = mpsc::channel();
+    thread::spawn(move || {
+        let put = Command::from(Txn::put("greedy", "sixteen bytes...")).encode();
+        let mut in_flight = VecDeque::new();
+        while stop.try_recv() == Err(TryRecvError::Empty) {
+            in_flight.push_back(client.write(put.clone()));
+            if in_flight.len() == 1000 {
+                drop(in_flight.pop_front().expect("a put").wait());
+            }
+        }
+    });
+    guard
+}
+
 #[test]
 fn why_names_the_client_that_is_throttled() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
     etcd::ask(port, "kv/put", r#"{"key":"polite"}"#);
     let address = server.address();
-    let mut load =
-        raft(["bench", "put", "--clients", "16", "--connections", "16", "--in-flight", "1000"]);
-    load.args(["--value-size", "16", "--keys", "10", "--duration", "60s"]);
-    load.args(["--timeout", "30s", "--endpoints", &address]);
-    let _load = Process::spawn(load, "bench", &test_dir.record("bench"));
+    let _floods = [(); 16].map(|()| flood(&address));
     wait_until("raft why names the client", || {
         let why = run(&test_dir, raft(["why", "--timeout", "30s", "--endpoints", &address]));
         why.out.contains("busy clients are throttled: root 127.0.0.1 raft causes 100 %")

@@ -217,7 +217,6 @@ fn commands_say_that_access_was_denied() {
         "member finish-upgrade",
         "member join-token",
         "member init",
-        "bench",
     ];
     let mut lines: Vec<String> =
         verbs.iter().map(|verb| format!("{unknown_peer} raft {verb}")).collect();

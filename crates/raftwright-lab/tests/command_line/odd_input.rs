@@ -82,15 +82,6 @@ dev restart x
 dev logs :1 --dir d
 dev add
 dev -n 3 ls
-bench
-bench --local --duration 1s
-bench --duration 9223372036854775807s
-bench mixed --gets 101
-bench get --keys 0
-bench --rate 0
-bench --rate 1000001
-bench --value-size 0
-bench --value-size 16777217
 help --completions bash
 help --completions x
 help --man

@@ -165,15 +165,6 @@ fn values_and_defaults() {
         ("log dump data", &["from: 1, to: 18446744073709551615, blocks: false"]),
         ("dev -n 5", &["nodes: 5", "election_timeout: 500ms"]),
         ("dev kill leader", &["server: Leader"]),
-        (
-            "bench --clients 256 --rate 5000",
-            &["local: false", "work: Append, clients: 256, connections: None"],
-        ),
-        (
-            "bench",
-            &["in_flight: 1,", "value_size: 256", "keys: 10000", "consistency: Linearizable"],
-        ),
-        ("bench get --consistency local", &["work: Get", "consistency: Local"]),
     ];
     for (line, fields) in cases {
         assert_has(&words(line), fields);
@@ -238,7 +229,6 @@ fn the_parser_refuses() {
         &["log", "dump", "d", "--from", "x"],
         &["member"],
         &["member", "add"],
-        &["bench", "--dir", "x"],
         &["-c"],
         &["-x"],
         &["beer"],

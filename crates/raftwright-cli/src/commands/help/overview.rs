@@ -15,7 +15,6 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("watch", "watch keys for changes"),
     ("dev", "run a local test cluster"),
     ("learn", "learn Raft in a browser"),
-    ("bench", "benchmark a cluster"),
     ("sim", "simulate random faults"),
     ("status", "show the health of each member"),
     ("why", "diagnose cluster problems"),
