@@ -151,7 +151,7 @@ def read_block(segment, at):
         return None
     kinds, length = number(head, 4, 2), number(head, 68, 4)
     if kinds & ~KINDS or number(head, 48, 8) != 0:
-        raise Refused(f"{segment['path']}: offset {at}: too new: unknown block kind or group")
+        raise Refused(f"{segment['path']}: offset {at}: unknown block kind or group")
     end = at + -(-(HEADER + length) // (SECTOR_DATA * PAGE // SECTOR)) * PAGE
     pages = segment["data"][at:end]
     joined = b"".join(pages[sector : sector + SECTOR_DATA] for sector in range(0, len(pages), SECTOR))

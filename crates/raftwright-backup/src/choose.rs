@@ -66,7 +66,7 @@ fn describe_candidates(candidates: &[BackupSummary]) -> String {
 /// Returns a summary of every backup in a target, with its [`Standing`], ordered by ID.
 ///
 /// # Errors
-/// Fails if the backup target cannot be read, or if a newer version has written a backup.
+/// Fails if the backup target cannot be read, or if a backup has an unknown format.
 pub async fn list_all(target: &impl Target) -> Result<Vec<BackupSummary>, Error> {
     let mut all = Vec::new();
     for id in backup_ids(target).await? {
@@ -109,11 +109,6 @@ pub async fn list_all(target: &impl Target) -> Result<Vec<BackupSummary>, Error>
 /// Fails if there is no current backup, or more than one.
 pub fn choose_backup(all: &[BackupSummary], until: Until) -> Result<&BackupSummary, ChoiceError> {
     let mut candidates = Vec::from_iter(all.iter().filter(|it| it.standing == Standing::Current));
-    // A backup in an older format remains in the target after an upgrade. If it is the only backup,
-    // the attempt to restore it explains the problem.
-    if candidates.iter().any(|it| !it.is_too_old) {
-        candidates.retain(|it| !it.is_too_old);
-    }
     let [current] = candidates[..] else {
         if candidates.is_empty() {
             // Backups can supersede each other in a circle only if a manifest is forged.

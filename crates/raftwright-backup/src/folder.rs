@@ -106,21 +106,19 @@ impl<T: Target> Folder<'_, T> {
         Ok(self.list::<EntryRange>("").await?.names.last().map_or(Index(0), |range| range.last))
     }
 
-    /// Returns `true` if the backup is empty, in an older format, or readable without a key. The
-    /// target must have been opened without a key.
+    /// Returns `true` if the backup is empty, or readable without a key. The target must have been
+    /// opened without a key.
     pub(crate) async fn is_unencrypted(&self) -> Result<bool, Error> {
         let manifests = self.checkpoints().await?;
         let mut names = Vec::from_iter(manifests.iter().rev().map(|it| self.name_of(it)));
         names.extend(self.chunks().await?.last().map(|id| self.name_of(id)));
-        let mut is_too_old = true;
         for name in &names {
             let object = self.target.read(name).await.and_then(|it| objects::open(name, &it));
-            match or_unusable(object)? {
-                Ok(_) => return Ok(true),
-                Err(fault) => is_too_old &= matches!(fault, Error::TooOld(_)),
+            if or_unusable(object)?.is_ok() {
+                return Ok(true);
             }
         }
-        Ok(is_too_old)
+        Ok(names.is_empty())
     }
 
     /// Downloads and decodes the manifest of a checkpoint.

@@ -114,13 +114,7 @@ pub enum Error {
         /// Index of the last missing entry.
         last: u64,
     },
-    /// The object with this name is in an older format. If all manifests are, so is the backup.
-    #[error(
-        "the object {0} was written by version 0.4.0 or earlier, in a format that this version \
-         cannot read"
-    )]
-    TooOld(String),
-    /// The backup was written by a newer version or by a different state machine.
+    /// The backup has an unknown format, or was written by a different state machine.
     #[error("{0}")]
     Unsupported(String),
     /// An operation failed locally, for example on the disk or in the state machine.
@@ -133,10 +127,9 @@ impl Error {
     /// other objects may be able to provide the same data.
     const fn object(&self) -> Option<&String> {
         match self {
-            Self::Missing(name)
-            | Self::TooOld(name)
-            | Self::Damaged { name, .. }
-            | Self::OtherKey { name, .. } => Some(name),
+            Self::Missing(name) | Self::Damaged { name, .. } | Self::OtherKey { name, .. } => {
+                Some(name)
+            }
             _ => None,
         }
     }

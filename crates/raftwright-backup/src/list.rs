@@ -34,8 +34,6 @@ pub struct BackupSummary {
     pub faults: Vec<String>,
     /// Whether the backup needs different encryption settings: another key, or no key.
     pub has_other_key: bool,
-    /// Whether the backup is in an older format that this version cannot read.
-    pub is_too_old: bool,
     /// Whether the dates of the checkpoints show that a leader's clock was wrong.
     pub has_wrong_dates: bool,
     /// Whether the backup is current. Only [`list_all`](crate::list_all) can tell that a backup is
@@ -67,19 +65,10 @@ pub async fn backup_ids(target: &impl Target) -> Result<Vec<String>, Error> {
 /// Returns a summary of the backup with this ID.
 ///
 /// # Errors
-/// Fails if the backup target cannot be read, or if a newer version has written the backup.
+/// Fails if the backup target cannot be read, or if the backup has an unknown format.
 pub async fn list(target: &impl Target, id: &str) -> Result<BackupSummary, Error> {
     let mut summary = BackupSummary { id: id.into(), ..BackupSummary::default() };
-    let mut survey = match Survey::of(target, id).await {
-        // After an upgrade, the old backup remains next to the new one. Returning an error for the
-        // old backup would keep the caller from listing the new one.
-        Err(fault @ Error::TooOld(_)) => {
-            summary.is_too_old = true;
-            summary.add_fault(&fault);
-            return Ok(summary);
-        }
-        survey => survey?,
-    };
+    let mut survey = Survey::of(target, id).await?;
     let chunks = survey.folder.chunks().await?;
     if let Some((_, newest)) = survey.checkpoints.last() {
         summary.cluster = newest.cluster.into();

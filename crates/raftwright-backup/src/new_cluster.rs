@@ -85,7 +85,7 @@ pub fn plan_first_start<'a>(
     let may_be_own = |backup: &&BackupSummary| {
         let is_current =
             backup.standing != Standing::Unfinished && successor(all, backup).is_none();
-        is_current && !backup.is_too_old && (backup.members.is_empty() || is_own(backup))
+        is_current && (backup.members.is_empty() || is_own(backup))
     };
     let mut candidates = Vec::from_iter(all.iter().filter(may_be_own));
     // The advice lists them in this order, so that following it literally restores the newest.
@@ -185,7 +185,6 @@ fn describe_backup(backup: &BackupSummary) -> String {
             format!("members {}, up to entry {}", members.escape_debug(), range.end().at.index)
         }
         None if backup.has_other_key => "needs another key".into(),
-        None if backup.is_too_old => "in an older format".into(),
         None => "no usable checkpoint".into(),
     };
     format!("{} ({details})", backup.id)

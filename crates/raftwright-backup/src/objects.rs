@@ -41,10 +41,9 @@ pub(crate) fn open(name: &str, object: &Bytes) -> Result<Bytes, Error> {
     let Some(after_magic) = contents.strip_prefix(MAGIC) else { return Err(corrupt()) };
     match after_magic.split_first() {
         Some((&FORMAT, body)) => Ok(object.slice_ref(body)),
-        Some((&format, _)) if format < FORMAT => Err(Error::TooOld(name.into())),
         Some((format, _)) => Err(Error::Unsupported(format!(
             "the object {name} has format {format}, but this version reads only format {FORMAT}; \
-             use a newer version"
+             use the version that wrote it, or move its backup out of the target"
         ))),
         None => Err(corrupt()),
     }

@@ -98,12 +98,6 @@ impl<'a, T: Target> Survey<'a, T> {
                 }
             }
         }
-        if checkpoints.is_empty()
-            && bad_checkpoints.iter().all(|(_, fault)| matches!(fault, Error::TooOld(_)))
-            && let Some((_, fault)) = bad_checkpoints.pop()
-        {
-            return Err(fault);
-        }
         let log = folder.log_after(Index(0)).await?;
         let (bad_log, end) = (BTreeMap::new(), Index(0));
         let mut survey =

@@ -20,7 +20,7 @@ use crate::exit::Exit;
 use crate::route::Route;
 
 pub(crate) use hints::{
-    OTHER_STATE_MACHINE_HINT, TOO_OLD_HINT, accept_loss_command, add_command, how_to_join,
+    OTHER_STATE_MACHINE_HINT, UNKNOWN_FORMAT_HINT, accept_loss_command, add_command, how_to_join,
     init_or_join, other_program, replace_command, resync_command, update_command,
 };
 

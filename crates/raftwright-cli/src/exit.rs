@@ -31,8 +31,8 @@ pub enum Exit {
     Locked = 9,
     /// The data belongs to a different cluster, member or application.
     Identity = 10,
-    /// The data is in a format that is too new or too old for this version.
-    TooNew = 11,
+    /// The data is in a format that this version cannot read.
+    UnknownFormat = 11,
     /// A salvage has created a usable data directory, but could not save all data.
     DataLost = 12,
     /// The command was interrupted by a signal.
@@ -52,7 +52,7 @@ impl Exit {
         Self::Io,
         Self::Locked,
         Self::Identity,
-        Self::TooNew,
+        Self::UnknownFormat,
         Self::DataLost,
         Self::Interrupted,
     ];
@@ -100,7 +100,7 @@ impl Exit {
             | FailureClass::OtherDatabase
             | FailureClass::OtherAddress
             | FailureClass::OtherSecret => Self::Identity,
-            FailureClass::TooOld | FailureClass::TooNew => Self::TooNew,
+            FailureClass::UnknownFormat => Self::UnknownFormat,
             FailureClass::Usage | FailureClass::Exposed => Self::Usage,
             _ => Self::Io,
         }
@@ -115,7 +115,7 @@ impl Exit {
             OpenError::ForeignFiles { .. }
             | OpenError::OtherIdentity { .. }
             | OpenError::OtherStateMachine(_) => Self::Identity,
-            OpenError::TooOld { .. } | OpenError::TooNew { .. } => Self::TooNew,
+            OpenError::UnknownFormat { .. } => Self::UnknownFormat,
             OpenError::NotMember { .. } => Self::NotFound,
         }
     }
@@ -132,7 +132,9 @@ impl Exit {
             Self::NotSent | Self::Usage => "nothing_sent",
             Self::Unknown | Self::Interrupted => "unknown",
             Self::DataLost => "applied",
-            Self::Damaged | Self::Io | Self::Locked | Self::Identity | Self::TooNew => "failed",
+            Self::Damaged | Self::Io | Self::Locked | Self::Identity | Self::UnknownFormat => {
+                "failed"
+            }
         }
     }
 }

@@ -9,9 +9,6 @@ use thiserror::Error;
 
 use crate::disk::Disk;
 
-const TOO_OLD: &str =
-    "written by version 0.4.0 or earlier, in a format that this version cannot read";
-
 /// Reason why a data directory or its log cannot be opened.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -77,16 +74,10 @@ pub enum OpenError {
     /// The directory holds the data of another state machine.
     #[error(transparent)]
     OtherStateMachine(#[from] OtherStateMachine),
-    /// The file has an older format, which this version cannot read. Nothing was changed.
-    #[error("{}: {TOO_OLD}", file.display())]
-    TooOld {
-        /// File in the older format.
-        file: PathBuf,
-    },
-    /// The file was written by a newer version, in a format that this version cannot read.
-    #[error("{}: written in format {version}, which is too new for this version", file.display())]
-    TooNew {
-        /// File in the newer format.
+    /// The file was written by another version, in a format that this version cannot read.
+    #[error("{}: written in format {version}, which this version cannot read", file.display())]
+    UnknownFormat {
+        /// File in the unknown format.
         file: PathBuf,
         /// Version or feature of the format.
         version: String,
@@ -204,16 +195,10 @@ pub enum SnapshotError {
         /// Description of the corruption.
         what: String,
     },
-    /// The file has an older format, which this version cannot read. Nothing was changed.
-    #[error("{}: {TOO_OLD}", file.display())]
-    TooOld {
-        /// File in the older format.
-        file: PathBuf,
-    },
-    /// The file was written by a newer version, in a format that this version cannot read.
-    #[error("{}: written in format {version}, which is too new for this version", file.display())]
-    TooNew {
-        /// File in the newer format.
+    /// The file was written by another version, in a format that this version cannot read.
+    #[error("{}: written in format {version}, which this version cannot read", file.display())]
+    UnknownFormat {
+        /// File in the unknown format.
         file: PathBuf,
         /// Version or feature of the format.
         version: String,

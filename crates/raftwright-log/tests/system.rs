@@ -138,7 +138,7 @@ fn told(inspection: &Inspection) -> String {
 fn named(error: &OpenError) -> String {
     let (OpenError::Damaged { file, .. }
     | OpenError::OtherIdentity { file, .. }
-    | OpenError::TooNew { file, .. }) = error
+    | OpenError::UnknownFormat { file, .. }) = error
     else {
         panic!("{error}");
     };

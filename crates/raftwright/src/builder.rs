@@ -368,7 +368,7 @@ impl Builder {
         let address = self.checked_address()?;
         // Check the format first, because obtaining the secret may create a file or use up a join
         // token.
-        layout::refuse_older_format(&self.dir)?;
+        layout::refuse_unknown_format(&self.dir)?;
         self.obtain_secret(&address)?;
         let (mut dir, key) = self.lock_data_dir(&address, M::NAME)?;
         database::attach(&mut dir, &machine)?;
@@ -693,8 +693,7 @@ impl From<OpenError> for Failure {
             | OpenError::OtherIdentity { .. }
             | OpenError::NotMember { .. } => FailureClass::Identity,
             OpenError::OtherStateMachine(_) => FailureClass::OtherStateMachine,
-            OpenError::TooOld { .. } => FailureClass::TooOld,
-            OpenError::TooNew { .. } => FailureClass::TooNew,
+            OpenError::UnknownFormat { .. } => FailureClass::UnknownFormat,
         };
         Self::from_error(class, error)
     }
@@ -704,10 +703,9 @@ impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         let class = match &error {
             SnapshotError::Io { .. } | SnapshotError::NoSpace { .. } => FailureClass::Disk,
-            SnapshotError::TooOld { .. } => FailureClass::TooOld,
-            SnapshotError::TooNew { .. } => FailureClass::TooNew,
+            SnapshotError::UnknownFormat { .. } => FailureClass::UnknownFormat,
             SnapshotError::Unusable { source, .. } if source.kind() == ErrorKind::Unsupported => {
-                FailureClass::TooNew
+                FailureClass::UnknownFormat
             }
             // The checksums are valid, so neither the disk nor the format version is at fault.
             SnapshotError::Unusable { .. } | SnapshotError::Unencodable { .. } => {
@@ -727,7 +725,7 @@ impl From<LoadError> for Failure {
         let class = match error {
             LoadError::Snapshot(error) => return error.into(),
             LoadError::StateMachine(ref error) if error.kind() == ErrorKind::Unsupported => {
-                FailureClass::TooNew
+                FailureClass::UnknownFormat
             }
             LoadError::StateMachine(_) => FailureClass::StateMachine,
             LoadError::Mismatch(_) | LoadError::Recovered => FailureClass::OtherDatabase,
@@ -739,7 +737,7 @@ impl From<LoadError> for Failure {
 impl From<Unusable> for Failure {
     fn from(error: Unusable) -> Self {
         let class = match &error {
-            Unusable::Membership { .. } => FailureClass::TooNew,
+            Unusable::Membership { .. } => FailureClass::UnknownFormat,
             Unusable::LostTerm { .. } => FailureClass::Damaged,
         };
         Self::from_error(class, error)

@@ -282,11 +282,8 @@ pub enum FailureClass {
     /// The data directory belongs to the only voter of a cluster, and the node was started with a
     /// different address than that voter's. See [`Builder::bind`].
     OtherAddress,
-    /// The data was written by version 0.4.0 or earlier, in a format that this version cannot read.
-    /// Nothing was changed.
-    TooOld,
-    /// The data was written by a newer version, in a format that this version cannot read.
-    TooNew,
+    /// The data was written by another version, in a format that this version cannot read.
+    UnknownFormat,
     /// The state machine returned an error, panicked, or could not restore an intact snapshot. The
     /// data is unchanged and the node tries again at the next startup, but you may have to fix the
     /// application first.

@@ -202,7 +202,7 @@ fn one_object_that_the_target_refuses_is_replaced_by_its_spare() {
 }
 
 #[test]
-fn odd_names_and_old_formats_do_not_prevent_a_restore() {
+fn odd_names_and_contents_do_not_prevent_a_restore() {
     let mut backed = Backed::lost();
     let manifest = backed.s3.requested("PUT", "/checkpoints/").pop().expect("an upload");
     let (folder, _) = manifest.split_once("/checkpoints/").expect("a folder");
@@ -212,7 +212,7 @@ fn odd_names_and_old_formats_do_not_prevent_a_restore() {
         format!("{folder}/checkpoints/0000000000"),
     ];
     for name in names {
-        backed.s3.bucket().objects.insert(name, b"age-encryption.org/v1".into());
+        backed.s3.bucket().objects.insert(name, b"not a backup object".into());
     }
     backed.run(&backed.restore_line("")).exits(0);
     assert_eq!(backed.messages(), ["first", "second"]);

@@ -68,7 +68,6 @@ fn variables_that_a_server_ignores_are_named() {
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
     let mut command = server.command();
     command.envs([("RAFT_HTPP", ":2379"), ("RAFT_COLOUR", "red"), ("ETCD_NAME", "a")]);
-    command.env("RAFT_BACKUP_DIR", "/mnt");
     // These variables cause no warning, because either the server or the clients read them.
     command.envs([("RAFT_NAME", "a"), ("RAFT_SECRET", ""), ("RAFT_ENDPOINTS", ":1")]);
     let process = server.start_as(command, &test_dir);
@@ -76,7 +75,6 @@ fn variables_that_a_server_ignores_are_named() {
     let lines = process.seen().err;
     let warnings = [
         "ETCD_NAME is ignored: to use etcd's variables and flags, run raft etcd",
-        "RAFT_BACKUP_DIR is ignored: hourly backups were removed; set RAFT_BACKUP",
         "RAFT_COLOUR is ignored: raft server -h lists the variables",
         "RAFT_HTPP is ignored: did you mean RAFT_HTTP?",
     ];

@@ -1,5 +1,4 @@
-//! Tests of a rolling upgrade to the next version, and of data in old formats that are no longer
-//! supported.
+//! Tests of a rolling upgrade to the next version, and of data in unknown formats.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -77,7 +76,7 @@ fn a_directory_with_unknown_member_data_opens() {
     assert_eq!(run(&test_dir, get).exits(0).out, "cold\n");
 }
 
-/// Copies a file written by version 0.4.0 to this path.
+/// Copies an intact file with an unsupported format number to this path.
 fn place_old_file(fixture: &str, path: &Path) {
     fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
     let fixtures = in_project("crates/raftwright-bin/tests/old-format");
@@ -101,23 +100,23 @@ fn tree(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     all
 }
 
-/// Runs commands in the directory `old`. Each must reject the data there, explain how to migrate
-/// it, and change nothing.
+/// Runs commands in the directory `old`. Each must reject the data there, name its format,
+/// and change nothing.
 fn assert_refused(test_dir: &TestDir, lines: &[&str]) {
     let dir = test_dir.join("old");
     let before = tree(&dir);
     for line in lines {
         let mut command = raft(line.split(' '));
         command.current_dir(&dir);
-        run(test_dir, command).exits(11).says(["0.4.0 or earlier", "etcdctl snapshot save"]);
+        run(test_dir, command).exits(11).says([" format ", "use the version that wrote"]);
         assert!(tree(&dir) == before, "`{line}` has changed a file");
     }
 }
 
+/// A server would create a cluster in a directory that it took for empty, and would repair one that
+/// it took for corrupt.
 #[test]
-fn an_older_data_directory_is_refused_unchanged() {
-    // These are the locations of `NODE` in 0.4.0, in 0.3.0, and during a layout migration, a
-    // recovery and an import.
+fn a_data_directory_in_an_unknown_format_is_refused_unchanged() {
     for place in ["member", "", "member.moving", "member.swapping", "member.new"] {
         let test_dir = TestDir::new();
         place_old_file("NODE", &test_dir.join("old/data").join(place).join("NODE"));
@@ -140,7 +139,7 @@ fn an_older_data_directory_is_refused_unchanged() {
 const OLD_MANIFEST: &str = "42506f2b076133e9/checkpoints/0000000001";
 
 #[test]
-fn an_older_snapshot_or_backup_is_refused_unchanged() {
+fn a_snapshot_or_backup_in_an_unknown_format_is_refused_unchanged() {
     let test_dir = TestDir::new();
     place_old_file("snapshot", &test_dir.join("old/snapshot"));
     place_old_file("manifest", &test_dir.join("old/backup").join(OLD_MANIFEST));
@@ -157,21 +156,16 @@ fn an_older_snapshot_or_backup_is_refused_unchanged() {
 }
 
 #[test]
-fn a_new_backup_leaves_an_older_one_in_its_target_alone() {
+fn a_new_cluster_does_not_start_beside_a_backup_in_an_unknown_format() {
     let (test_dir, [port]) = (TestDir::new(), free_ports());
     let target = test_dir.join("backup");
     place_old_file("manifest", &target.join(OLD_MANIFEST));
     let old = target.join(OLD_MANIFEST.split('/').next().expect("an id"));
     let before = tree(&old);
 
-    let target = target.to_str().expect("text");
     let mut server = Server::new(&test_dir, &format!(":{port}"), port);
-    server.add_arguments(&["--backup", target, "--if-backup-exists", "start-empty"]);
-    server.start(&test_dir);
-    append(&test_dir, "beer", port);
-    let verify = || run(&test_dir, raft(["backup", "verify", target])).out.contains("1 message");
-    wait_until("the new backup has the message", verify);
-    server.terminate();
-    assert!(run(&test_dir, raft(["backup", "ls", target])).exits(0).out.contains("older format"));
-    assert!(tree(&old) == before, "the older backup was changed");
+    server.add_arguments(&["--backup", target.to_str().expect("text")]);
+    let command = server.command();
+    server.start_as(command, &test_dir).wait_err("has format 1, but this version reads only");
+    assert!(tree(&old) == before, "the backup was changed");
 }

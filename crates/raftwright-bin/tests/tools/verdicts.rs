@@ -206,7 +206,7 @@ fn every_error_contains_a_next_step() {
             "replace",
             "remove this member",
             "restore the original file",
-            "use a newer binary",
+            "use the version that wrote the data",
             "starting this member repairs",
             "start the server",
         ];

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use crate::client::ClientArgs;
 use crate::context::Context;
-use crate::errors::{Problem, TOO_OLD_HINT};
+use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::offline::backup::{AccessArgs, backup_table, summarize, summary_object};
 use crate::output::Printer;
@@ -131,12 +131,6 @@ fn list(location: &str, access: &AccessArgs, output: &Printer) -> Result<(), Pro
         output.write_note(&format!(
             "warning: the dates of backup {id} are out of order, because a leader's clock was wrong"
         ));
-    }
-
-    summaries.retain(|summary| !summary.is_too_old);
-    if summaries.is_empty() {
-        let what = "all backups in the target use an older format, which this version cannot read";
-        return Err(Problem::new(Exit::TooNew, what).hint(TOO_OLD_HINT));
     }
 
     // A backup that was written with a different key does not count as corrupt, but at least one

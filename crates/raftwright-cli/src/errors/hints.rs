@@ -70,12 +70,9 @@ pub(crate) fn resync_command(member: &str, contact: &str, route: &Route) -> Stri
     format!("raft member resync '{member}' {}", route.endpoints_option(contact))
 }
 
-/// The hint for data in an old format that this version cannot read.
-pub(crate) const TOO_OLD_HINT: &str = "nothing was changed. To migrate the data, start the old \
-    binary on it with --http (for a snapshot or backup, restore it with the old binary first) and \
-    run: etcdctl snapshot save FILE. Then run with this binary: raft backup restore FILE \
-    --data-dir NEW. This migrates keys, leases, users and roles, but not the message log, client \
-    sessions or the audit log";
+/// The hint for data in a format that this version cannot read.
+pub(crate) const UNKNOWN_FORMAT_HINT: &str =
+    "nothing was changed; use the version that wrote the data";
 
 /// The hint for an offline command that finds the data of a different state machine.
 pub(crate) const OTHER_STATE_MACHINE_HINT: &str =
@@ -229,8 +226,7 @@ pub(super) fn hint_after_server_failure(
              move the member, start it with --listen OLD --bind NEW, run `raft member update OLD \
              NEW --endpoints NEW`, and restart it with --listen NEW"
         }
-        FailureClass::TooOld => TOO_OLD_HINT,
-        FailureClass::TooNew => "nothing was changed; use a newer binary",
+        FailureClass::UnknownFormat => UNKNOWN_FORMAT_HINT,
         FailureClass::StateMachine => {
             "no data was lost; start a fixed binary, which will resume at the same log entry"
         }
@@ -325,7 +321,6 @@ pub(super) fn hint_unreadable_dir(error: &OpenError) -> &'static str {
         }
         OpenError::OtherIdentity { .. } => "restore the original file",
         OpenError::OtherStateMachine(_) => OTHER_STATE_MACHINE_HINT,
-        OpenError::TooOld { .. } => TOO_OLD_HINT,
-        OpenError::TooNew { .. } => "use a newer binary",
+        OpenError::UnknownFormat { .. } => UNKNOWN_FORMAT_HINT,
     }
 }

@@ -91,10 +91,8 @@ impl AccessArgs {
             target = target.wait(wait);
         }
         let Some(key_file) = backup_key_file(self.backup_key.as_deref()) else { return Ok(target) };
-        let key = BackupKey::read(key_file).map_err(|failure| match failure.class {
-            FailureClass::TooOld => Problem::from(failure),
-            _ => Problem::usage(failure.what).hint(BACKUP_KEY_HINT),
-        })?;
+        let key = BackupKey::read(key_file)
+            .map_err(|failure| Problem::usage(failure.what).hint(BACKUP_KEY_HINT))?;
         Ok(target.key(key))
     }
 }
@@ -113,7 +111,7 @@ pub(crate) fn summarize(target: &BackupTarget) -> Result<Vec<BackupSummary>, Pro
     }
     // The dates only order the rows. Nothing is chosen by them.
     summaries.sort_by_key(|summary| {
-        let is_current = summary.standing == Standing::Current && !summary.is_too_old;
+        let is_current = summary.standing == Standing::Current;
         (is_current, summary.ranges.first().map(|range| range.start().date_ms))
     });
     Ok(summaries)
@@ -422,7 +420,6 @@ pub(crate) fn report_object(id: &str, report: &RestoreReport) -> Value {
 
 const fn describe_standing(summary: &BackupSummary) -> &'static str {
     match summary.standing {
-        _ if summary.is_too_old => "too old",
         Standing::Current => "current",
         Standing::SupersededBy(_) => "superseded",
         Standing::Unfinished => "unfinished",
@@ -482,13 +479,7 @@ pub(crate) fn backup_table(summaries: &[BackupSummary]) -> Table {
             );
         }
         if summary.ranges.is_empty() {
-            let why = if summary.is_too_old {
-                "older format"
-            } else if summary.has_other_key {
-                "needs another key"
-            } else {
-                "no checkpoint"
-            };
+            let why = if summary.has_other_key { "needs another key" } else { "no checkpoint" };
             add(why.into(), "-".into(), "-".into());
         }
     }

@@ -71,7 +71,7 @@ pub(crate) fn import_problem(path: &Path, error: &io::Error) -> Problem {
              snapshot save FILE",
         ),
         ErrorKind::Unsupported => {
-            (Exit::TooNew, "is too new", "this version reads the files of etcd 3.4 to 3.7")
+            (Exit::UnknownFormat, "is too new", "this version reads the files of etcd 3.4 to 3.7")
         }
         ErrorKind::QuotaExceeded => (
             Exit::Refused,

@@ -18,14 +18,14 @@ use raftwright_server::storage::snapshots::restore_from_reader;
 use raftwright_server::{Hosted, StateMachine};
 use raftwright_store::{COMMANDS_VERSION, Store};
 
-use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, TOO_OLD_HINT};
+use crate::errors::{OTHER_STATE_MACHINE_HINT, Problem, UNKNOWN_FORMAT_HINT};
 use crate::exit::Exit;
 use crate::offline::storage::{offline_store, temporary_files};
 use crate::output::progress_line::ProgressLine;
 
 /// Opens a data directory read-only.
 fn open_dir_read_only(dir: &Path) -> Result<Arc<dyn Disk>, Problem> {
-    raftwright_log::layout::refuse_older_format(dir).map_err(Failure::from)?;
+    raftwright_log::layout::refuse_unknown_format(dir).map_err(Failure::from)?;
     let disk = RealDisk::open_data_dir_read_only(dir).map_err(|error| {
         let absent = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let exit = if absent.contains(&error.kind()) { Exit::NotFound } else { Exit::Io };
@@ -114,8 +114,8 @@ impl From<Failure> for Problem {
                 "use another copy of the snapshot; to list the snapshots in a data directory: \
                  raft backup ls DIR"
             }
-            FailureClass::TooOld => TOO_OLD_HINT,
-            FailureClass::TooNew | FailureClass::StateMachine => {
+            FailureClass::UnknownFormat => UNKNOWN_FORMAT_HINT,
+            FailureClass::StateMachine => {
                 "nothing was changed; use the version that wrote the data, or a newer one"
             }
             FailureClass::OtherStateMachine => OTHER_STATE_MACHINE_HINT,

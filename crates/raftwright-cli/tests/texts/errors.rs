@@ -145,7 +145,7 @@ fn failures() -> Vec<Failure> {
         FailureClass::Identity,
         FailureClass::OtherStateMachine,
         FailureClass::OtherAddress,
-        FailureClass::TooNew,
+        FailureClass::UnknownFormat,
         FailureClass::StateMachine,
         FailureClass::SecretFile,
         FailureClass::JoinToken,

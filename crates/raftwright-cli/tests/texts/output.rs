@@ -61,7 +61,7 @@ fn the_numbers_are_fixed() {
         (Exit::Io, 8),
         (Exit::Locked, 9),
         (Exit::Identity, 10),
-        (Exit::TooNew, 11),
+        (Exit::UnknownFormat, 11),
         (Exit::DataLost, 12),
         (Exit::Interrupted, 130),
     ];

@@ -28,8 +28,8 @@ pub const NEW_MEMBER_DIR: &str = "member.new";
 /// Temporary name of the new directory on file systems that cannot swap two directories atomically.
 const SWAPPING_DIR: &str = "member.swapping";
 
-/// The subdirectories that can contain a `NODE` file. Version 0.4.0 could leave one in
-/// `member.moving`.
+/// The subdirectories that can contain a `NODE` file. This version never creates `member.moving`,
+/// but a directory in an unknown format that has its files there must not be taken for empty.
 const NODE_PLACES: [&str; 4] = [".", MEMBER_DIR, SWAPPING_DIR, "member.moving"];
 
 /// Name of a guard file in `snap/`, at the path where etcd keeps its database. If an operator rolls
@@ -75,16 +75,16 @@ fn has_member_files(dir: &Path) -> bool {
     has_log || dir.join(NODE_NAME).exists()
 }
 
-/// Checks that the data directory is not in the format of an older version. It only reads, so call
-/// it before changing anything.
+/// Checks that the data directory is not in an unknown format. It only reads, so call it before
+/// changing anything.
 ///
 /// # Errors
-/// Only [`OpenError::TooOld`]. Other problems are reported later, when the directory is opened.
-pub fn refuse_older_format(dir: &Path) -> Result<(), OpenError> {
+/// Only [`OpenError::UnknownFormat`]. Other problems are reported when the directory is opened.
+pub fn refuse_unknown_format(dir: &Path) -> Result<(), OpenError> {
     // Check `member.new` too, because an interrupted import would resume with the files there.
     for place in NODE_PLACES.into_iter().chain([NEW_MEMBER_DIR]) {
         if let Ok(disk) = RealDisk::open_read_only(dir.join(place).components().as_path())
-            && let Err(error @ OpenError::TooOld { .. }) = read_node(&disk)
+            && let Err(error @ OpenError::UnknownFormat { .. }) = read_node(&disk)
         {
             return Err(error);
         }
@@ -95,9 +95,9 @@ pub fn refuse_older_format(dir: &Path) -> Result<(), OpenError> {
 /// Completes an interrupted [`swap_member_dir`]. Call it before the directory is opened.
 ///
 /// # Errors
-/// If the directory has an older format, or if the replacement cannot be examined or renamed.
+/// If the directory has an unknown format, or if the replacement cannot be examined or renamed.
 pub fn settle(dir: &Path) -> Result<(), OpenError> {
-    refuse_older_format(dir)?;
+    refuse_unknown_format(dir)?;
     let failed = |source| OpenError::Io {
         doing: "finish replacing the member directory",
         path: dir.to_owned(),

@@ -410,8 +410,9 @@ fn read_node(disk: &dyn Disk) -> Result<NodeFile, OpenError> {
         read_file(disk, NODE_NAME, NODE_BYTES_MAX).map_err(io_error(disk, NODE_NAME, "read"))?;
     NodeFile::decode(&text).map_err(|error| match error {
         NodeFileError::Damaged(what) => damage_error(disk, NODE_NAME, what),
-        NodeFileError::TooOld => OpenError::TooOld { file: disk.path(NODE_NAME) },
-        NodeFileError::TooNew(version) => OpenError::TooNew { file: disk.path(NODE_NAME), version },
+        NodeFileError::UnknownFormat(version) => {
+            OpenError::UnknownFormat { file: disk.path(NODE_NAME), version }
+        }
     })
 }
 

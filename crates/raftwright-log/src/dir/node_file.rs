@@ -106,8 +106,7 @@ pub(crate) struct NodeFile {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NodeFileError {
     Damaged(String),
-    TooOld,
-    TooNew(String),
+    UnknownFormat(String),
 }
 
 const TITLE: &str = "raft data directory";
@@ -173,11 +172,8 @@ impl NodeFile {
             return Err(damaged("the first line is not the expected title"));
         }
         let format: u64 = lines.number("format")?;
-        if format < FORMAT {
-            return Err(NodeFileError::TooOld);
-        }
-        if format > FORMAT {
-            return Err(NodeFileError::TooNew(format.to_string()));
+        if format != FORMAT {
+            return Err(NodeFileError::UnknownFormat(format.to_string()));
         }
 
         let state_machine = match lines.optional_value("state-machine") {

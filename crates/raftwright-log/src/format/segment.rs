@@ -124,8 +124,7 @@ pub(crate) enum HeaderCopy {
     /// The page was never written.
     Zero,
     Damaged,
-    TooOld,
-    TooNew(String),
+    UnknownFormat(String),
 }
 
 /// An open segment file.
@@ -217,15 +216,14 @@ impl SegmentHeader {
             return HeaderCopy::Damaged;
         }
         let (major, minor) = (le::u16_at(page, 8), le::u16_at(page, 10));
-        if major < DISK_FORMAT {
-            return HeaderCopy::TooOld;
-        }
-        if major > DISK_FORMAT {
-            return HeaderCopy::TooNew(format!("{major}.{minor}"));
+        if major != DISK_FORMAT {
+            return HeaderCopy::UnknownFormat(format!("{major}.{minor}"));
         }
         let unknown = le::u64_at(page, 16) & !REQUIRED_FEATURES;
         if unknown != 0 {
-            return HeaderCopy::TooNew(format!("{major}.{minor} with features {unknown:#x}"));
+            return HeaderCopy::UnknownFormat(format!(
+                "{major}.{minor} with features {unknown:#x}"
+            ));
         }
         let at = |offset| le::u64_at(page, offset);
         let rows = usize::from(page[216]) * PEER_BYTES;

@@ -470,11 +470,8 @@ pub(crate) fn load_and_check_segment(
 
     let file = SegmentFile { number, file, bytes };
     let header = match (first, second) {
-        (HeaderCopy::TooOld, _) | (_, HeaderCopy::TooOld) => {
-            return Err(OpenError::TooOld { file: disk.path(name) });
-        }
-        (HeaderCopy::TooNew(version), _) | (_, HeaderCopy::TooNew(version)) => {
-            return Err(OpenError::TooNew { file: disk.path(name), version });
+        (HeaderCopy::UnknownFormat(version), _) | (_, HeaderCopy::UnknownFormat(version)) => {
+            return Err(OpenError::UnknownFormat { file: disk.path(name), version });
         }
         // Copy 0 is written first, so a crash can leave two valid but different copies.
         (HeaderCopy::Valid(a), HeaderCopy::Valid(b)) => {

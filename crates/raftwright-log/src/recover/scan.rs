@@ -157,7 +157,7 @@ impl<'a> SegmentScan<'a> {
                 "extension (block kind {unknown:#x}, group {} at byte {offset})",
                 header.group
             );
-            return Err(OpenError::TooNew { file: self.path.clone(), version });
+            return Err(OpenError::UnknownFormat { file: self.path.clone(), version });
         }
         Ok(())
     }

@@ -113,13 +113,10 @@ impl FileId {
             return damaged("the header does not match its checksum");
         }
         let (major, features) = (le::u16_at(bytes, 8), le::u64_at(bytes, 16));
-        if major < DISK_FORMAT {
-            return Err(SnapshotError::TooOld { file: of.path.clone() });
-        }
-        if major > DISK_FORMAT || features & !LISTS_FILES != 0 {
+        if major != DISK_FORMAT || features & !LISTS_FILES != 0 {
             let minor = le::u16_at(bytes, 10);
             let version = format!("{major}.{minor} with features {features:#x}");
-            return Err(SnapshotError::TooNew { file: of.path.clone(), version });
+            return Err(SnapshotError::UnknownFormat { file: of.path.clone(), version });
         }
         let at = LogId::new(le::u64_at(bytes, 48), le::u64_at(bytes, 56));
         let embedded_bytes = (features == LISTS_FILES).then(|| le::u64_at(bytes, 64));

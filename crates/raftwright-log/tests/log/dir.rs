@@ -252,7 +252,10 @@ fn a_damaged_or_newer_node_file_is_refused() {
     let newer = format!("{body}checksum {:08x}\n", crc32c::crc32c(body.as_bytes()));
     disk.put("NODE", newer.into_bytes());
     let error = open(&disk, 2).unwrap_err();
-    assert!(matches!(&error, OpenError::TooNew { version, .. } if version == "7"), "{error}");
+    assert!(
+        matches!(&error, OpenError::UnknownFormat { version, .. } if version == "7"),
+        "{error}"
+    );
 }
 
 #[test]

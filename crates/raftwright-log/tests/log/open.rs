@@ -403,12 +403,12 @@ fn a_copied_or_foreign_segment_is_refused() {
 }
 
 #[test]
-fn the_error_for_a_newer_format_names_it() {
+fn the_error_for_an_unknown_format_names_it() {
     let fixture = Fixture::new();
-    for (at, version) in [(8, "4.0"), (16, "3.0 with features 0x4")] {
+    for (at, value, version) in [(8, 2, "2.0"), (8, 4, "4.0"), (16, 4, "3.0 with features 0x4")] {
         let disk = fixture.with(fixture.newest(), |segment| {
             for copy in [0, PAGE] {
-                segment[copy + at] = 4;
+                segment[copy + at] = value;
                 let page = &segment[copy..copy + PAGE];
                 let crc = crc32c::crc32c_append(crc32c::crc32c(&page[..12]), &page[16..]);
                 let crc = crc32c::crc32c_append(crc, &(copy as u64).to_le_bytes());
@@ -416,7 +416,10 @@ fn the_error_for_a_newer_format_names_it() {
             }
         });
         let error = open(&disk, 2).unwrap_err();
-        assert!(matches!(&error, OpenError::TooNew { version: v, .. } if v == version), "{error}");
+        assert!(
+            matches!(&error, OpenError::UnknownFormat { version: v, .. } if v == version),
+            "{error}"
+        );
     }
 }
 

@@ -209,10 +209,10 @@ fn the_error_names_a_newer_format_or_another_cluster() {
         disk.put("snap/5-2", bytes);
         snapshots.open(id).map(drop).unwrap_err().to_string()
     };
-    let newer = "/disk/snap/5-2: written in format 4.0 with features 0x0, which is too new for \
-                 this version";
+    let newer = "/disk/snap/5-2: written in format 4.0 with features 0x0, which this version \
+                 cannot read";
     assert_eq!(change(8, 4), newer);
-    assert!(change(8, 2).contains("written by version 0.4.0 or earlier"));
+    assert!(change(8, 2).contains("written in format 2.0"));
     assert!(change(16, 2).contains("format 3.0 with features 0x2"));
     assert!(change(32, 7).contains("the snapshot is from cluster"));
     assert!(change(48, 6).contains("do not match the file name"));

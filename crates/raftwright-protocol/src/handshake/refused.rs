@@ -103,11 +103,6 @@ impl HelloRefused {
     pub fn why(&self) -> String {
         let Self { reason, refuser, refused } = self;
         match reason {
-            HelloReason::Unsupported { theirs, .. } if theirs.max == 0 => {
-                "one of the two ends runs version 0.4.0 or earlier, whose protocol is not \
-                 supported; use the same version on both"
-                    .into()
-            }
             HelloReason::Unsupported { ours, theirs } => {
                 format!("it supports protocol version {theirs}, but {refuser} supports {ours}")
             }

@@ -145,13 +145,12 @@ fn the_newest_common_protocol_version_is_used() {
     );
 }
 
-/// Versions up to 0.4.0 list their formats in a field of the hello that this version ignores.
 #[test]
-fn a_version_before_the_first_release_is_refused() {
+fn a_hello_that_offers_no_version_is_refused() {
     for role in [Role::Peer, Role::Client, Role::InitialMember, Role::Admission, Role::Snapshot] {
-        let old = Hello { protocol: Protocols { min: 0, max: 0 }, ..hello(role, party(1)) };
-        let text = server().text(&old);
-        assert!(text.contains("runs version 0.4.0 or earlier"), "{role:?}: {text}");
+        let empty = Hello { protocol: Protocols { min: 0, max: 0 }, ..hello(role, party(1)) };
+        let text = server().text(&empty);
+        assert!(text.contains("it supports protocol version 0"), "{role:?}: {text}");
     }
 }
 

@@ -65,19 +65,6 @@ fn only_an_encoded_reply_has_the_id_of_a_request() {
     }
 }
 
-#[test]
-fn the_hello_of_version_0_4_0_offers_no_format() {
-    let old = "390000000100000000000000000000003d6f573b3900000010021a121a100000000000000000000000\
-               0000000000221b08021210000000000000000000000000000000221a053a39393932320408011001";
-    let Ok(Some(Frame::Hello(hello))) = decode(&unhex(old)) else { panic!("no hello") };
-    assert_eq!(hello.protocol.max, 0);
-}
-
-fn unhex(text: &str) -> Vec<u8> {
-    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal");
-    (0..text.len()).step_by(2).map(byte).collect()
-}
-
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }

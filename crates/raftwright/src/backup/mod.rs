@@ -158,7 +158,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Directory(error) => return error.into(),
             RecoveryError::Database(error) => return error.into(),
             RecoveryError::Log(_) | RecoveryError::Node(_) => FailureClass::Disk,
-            RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::TooNew,
+            RecoveryError::Entry(Halt::TooNew(_)) => FailureClass::UnknownFormat,
             RecoveryError::Entry(Halt::StateMachine(..)) | RecoveryError::StateMachine(_) => {
                 FailureClass::StateMachine
             }

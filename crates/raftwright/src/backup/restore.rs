@@ -77,8 +77,8 @@ impl Builder {
     /// [`Admin::replace_member`](crate::Admin::replace_member) instead.
     ///
     /// # Errors
-    /// Nothing is changed if this call fails. It fails if the source is missing, corrupt, too new
-    /// or from a different state machine, and in these cases:
+    /// Nothing is changed if this call fails. It fails if the source is missing, corrupt, in an
+    /// unknown format or from a different state machine, and in these cases:
     ///
     /// - [`FailureClass::Usage`]: the member list does not include this node, or it has several
     ///   members and no token is set.
@@ -373,7 +373,7 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
 
 /// Fails if the directory already contains a member's files.
 fn check_unused(dir: &Path) -> Result<(), Failure> {
-    raftwright_log::layout::refuse_older_format(dir)?;
+    raftwright_log::layout::refuse_unknown_format(dir)?;
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {

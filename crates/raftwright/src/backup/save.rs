@@ -147,7 +147,7 @@ pub(crate) fn rescue(
 
 /// Opens the data directory of a current or former member in read-only mode.
 pub(super) fn open_member_dir(dir: &Path) -> Result<(MemberIdentity, Snapshots), Failure> {
-    raftwright_log::layout::refuse_older_format(dir)?;
+    raftwright_log::layout::refuse_unknown_format(dir)?;
     let disk: Arc<dyn Disk> =
         Arc::new(RealDisk::open_data_dir_read_only(dir).map_err(|error| {
             let class = match error.kind() {

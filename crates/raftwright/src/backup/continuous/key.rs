@@ -25,11 +25,6 @@ use crate::{Failure, FailureClass};
 /// The first bytes of each encrypted object.
 pub(super) const ENCRYPTED_MAGIC: &[u8] = b"raftaes1";
 
-/// The first bytes of an object that version 0.4.0 encrypted.
-pub(super) const OLD_ENCRYPTED_MAGIC: &[u8] = b"age-encryption.org/";
-/// A string that occurs in the key files of version 0.4.0.
-const OLD_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
-
 /// A key file consists of this prefix, followed by the key in hexadecimal.
 const KEY_PREFIX: &str = "raft-backup-key-";
 
@@ -63,7 +58,7 @@ impl BackupKey {
     ///
     /// # Errors
     /// Fails with [`FailureClass::Usage`] if the file cannot be read or does not contain a backup
-    /// key, and with [`FailureClass::TooOld`] if the key is from version 0.4.0.
+    /// key.
     pub fn read(file: impl AsRef<Path>) -> Result<Self, Failure> {
         let file = file.as_ref();
         let mut text = Vec::new();
@@ -74,14 +69,6 @@ impl BackupKey {
             })?;
         match parse(&text) {
             Some(secret) => Ok(Self::new(secret)),
-            None if String::from_utf8_lossy(&text).contains(OLD_KEY_PREFIX) => {
-                let what = format!(
-                    "{} is a backup key from version 0.4.0, whose backups this version cannot \
-                     read; create a new key",
-                    file.display()
-                );
-                Err(Failure::new(FailureClass::TooOld, what))
-            }
             None => Err(Failure::usage(format!(
                 "{} is not a backup key: expected '{KEY_PREFIX}' and 64 hexadecimal digits",
                 file.display()
@@ -244,10 +231,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_an_older_version_is_recognized() {
+    fn a_file_without_a_key_is_rejected() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, format!("# a comment\n{OLD_KEY_PREFIX}1ABC\n")).unwrap();
-        assert_eq!(BackupKey::read(&file).unwrap_err().class, FailureClass::TooOld);
         std::fs::write(&file, "beer").unwrap();
         assert_eq!(BackupKey::read(&file).unwrap_err().class, FailureClass::Usage);
     }

@@ -305,8 +305,7 @@ impl From<Error> for Failure {
             Error::Target(_) | Error::Forbidden(_) | Error::Full(_) | Error::Local(_) => {
                 FailureClass::Disk
             }
-            Error::TooOld(_) => FailureClass::TooOld,
-            Error::Unsupported(_) => FailureClass::TooNew,
+            Error::Unsupported(_) => FailureClass::UnknownFormat,
             Error::OtherKey { .. } => FailureClass::OtherSecret,
             Error::Missing(_) | Error::Damaged { .. } | Error::Gap { .. } => FailureClass::Damaged,
         };

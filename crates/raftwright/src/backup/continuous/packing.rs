@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use raftwright_backup::Error;
 
-use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC, OLD_ENCRYPTED_MAGIC};
+use super::key::{BackupKey, DecryptError, ENCRYPTED_MAGIC};
 
 /// The fastest standard zstd level. Higher levels gain little on keys and values, and take CPU time
 /// away from the server.
@@ -36,9 +36,6 @@ pub(super) fn pack(plain: &[u8], key: Option<&BackupKey>) -> io::Result<Vec<u8>>
 /// If there is a key, an unencrypted object is rejected, because anyone with write access to the
 /// target could have forged it.
 pub(super) fn unpack(name: &str, packed: &[u8], key: Option<&BackupKey>) -> Result<Bytes, Error> {
-    if packed.starts_with(OLD_ENCRYPTED_MAGIC) {
-        return Err(Error::TooOld(name.into()));
-    }
     let other_key = |why: &str| Error::OtherKey { name: name.into(), why: why.into() };
     let plain = match (key, packed.starts_with(ENCRYPTED_MAGIC)) {
         (None, false) => decompress(packed),
@@ -77,12 +74,6 @@ pub(super) fn too_large() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_encrypted_object_of_the_older_format_is_not_called_corrupt() {
-        let unpacked = unpack("name", b"age-encryption.org/v1\n", None);
-        assert!(matches!(unpacked, Err(Error::TooOld(_))), "{unpacked:?}");
-    }
 
     #[test]
     fn a_decompression_bomb_is_corrupt() {

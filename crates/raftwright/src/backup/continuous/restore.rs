@@ -23,8 +23,8 @@ impl BackupTarget {
     /// [`choose_backup`](crate::backup::choose_backup).
     ///
     /// # Errors
-    /// Fails if the target does not exist or cannot be read, or if a newer version has written a
-    /// backup.
+    /// Fails if the target does not exist or cannot be read, or if a backup has an unknown
+    /// format.
     pub fn summaries(&self) -> Result<Vec<BackupSummary>, Failure> {
         self.check_exists()?;
         Ok(Objects::use_blocking(self, async |objects| list_all(objects).await)??)
