@@ -3,7 +3,7 @@
 //!
 //! The module tree mirrors the command tree. For example, `backup/restore.rs` contains the
 //! arguments and the `run` function of `raft backup restore`. The exceptions are `put`, `get`,
-//! `del`, `txn` and `watch`, which share the `kv` module.
+//! `del` and `watch`, which share the `kv` module.
 
 mod auth;
 mod backup;
@@ -38,8 +38,6 @@ pub(crate) enum Command<More: MoreCommands> {
     Get(kv::GetArgs),
     /// Delete a key, or all keys with a prefix; exits with code 3 if no key matches
     Del(kv::DelArgs),
-    /// Run a transaction: check conditions, then apply several reads and writes atomically
-    Txn(kv::TxnArgs),
     /// Watch a key, or all keys with a prefix, and print each change until Ctrl-C
     Watch(kv::WatchArgs),
     #[command(flatten)]
@@ -91,7 +89,6 @@ impl<More: MoreCommands> Command<More> {
             Self::Put(args) => args.run(context),
             Self::Get(args) => args.run(context),
             Self::Del(args) => args.run(context),
-            Self::Txn(args) => args.run(context),
             Self::Watch(args) => args.run(context),
             Self::More(args) => args.run(context),
             Self::Status(args) => args.run(context),

@@ -47,24 +47,24 @@ impl InputSource {
     pub(crate) fn load(self, what: &str) -> Result<Bytes, Problem> {
         let bytes = match self {
             Self::Given { bytes, .. } => bytes,
-            Self::File(path) => read_file_or_stdin(&path, what, BYTES_MAX)?,
+            Self::File(path) => read_file_or_stdin(&path, what)?,
         };
         if bytes.len() as u64 > BYTES_MAX {
-            return Err(too_large_problem(what, &format!("{} bytes", bytes.len()), BYTES_MAX));
+            return Err(too_large_problem(what, &format!("{} bytes", bytes.len())));
         }
         Ok(bytes.into())
     }
 }
 
-fn too_large_problem(what: &str, size: &str, limit: u64) -> Problem {
-    let limit = format!("{limit} bytes ({} MiB)", limit >> 20);
+fn too_large_problem(what: &str, size: &str) -> Problem {
+    let limit = format!("{BYTES_MAX} bytes ({} MiB)", BYTES_MAX >> 20);
     Problem::new(Exit::Refused, format!("the {what} is too large: {size}, limit {limit}"))
         .hint(format!("nothing was sent; split the {what}"))
 }
 
 /// Reads a file, or standard input if `path` is `-`. Stops reading and fails as soon as the input
-/// exceeds `limit` bytes, so that naming the wrong file cannot exhaust the memory.
-pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<Vec<u8>, Problem> {
+/// exceeds [`BYTES_MAX`], so that naming the wrong file cannot exhaust the memory.
+fn read_file_or_stdin(path: &Path, what: &str) -> Result<Vec<u8>, Problem> {
     let cannot = |error: io::Error| {
         Problem::usage(format!("cannot read the {what} from {}: {error}", path.display()))
     };
@@ -73,15 +73,15 @@ pub(crate) fn read_file_or_stdin(path: &Path, what: &str, limit: u64) -> Result<
     } else {
         let file = File::open(path).map_err(cannot)?;
         let metadata = file.metadata().map_err(cannot)?;
-        if metadata.is_file() && metadata.len() > limit {
-            return Err(too_large_problem(what, &format!("{} bytes", metadata.len()), limit));
+        if metadata.is_file() && metadata.len() > BYTES_MAX {
+            return Err(too_large_problem(what, &format!("{} bytes", metadata.len())));
         }
         Box::new(file)
     };
     let mut bytes = Vec::new();
-    source.take(limit + 1).read_to_end(&mut bytes).map_err(cannot)?;
-    if bytes.len() as u64 > limit {
-        return Err(too_large_problem(what, &format!("more than {limit} bytes"), limit));
+    source.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(cannot)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(too_large_problem(what, &format!("more than {BYTES_MAX} bytes")));
     }
     Ok(bytes)
 }

@@ -1,7 +1,5 @@
 //! Tests of the key-value commands.
 
-use std::fs;
-
 use serde_json::Value;
 
 use raftwright_testkit::e2e::{Cluster, Ended, Process, raft, run};
@@ -91,28 +89,6 @@ fn a_conditional_put_changes_a_value_only_if_it_is_the_expected_one() {
         asked(&cluster, 0, &["put", "beer", "hot", "--if-value", "cold"]).exits(1).shows_nothing();
     refused.says(["beer has a different value", "the current value is warm, set at revision 3"]);
     assert_eq!(asked(&cluster, 0, &["get", "beer"]).exits(0).out, "warm\n");
-}
-
-#[test]
-fn a_transaction_runs_one_of_its_branches() {
-    let cluster = Cluster::start(1);
-    let file = cluster.test_dir.join("txn");
-    let path = file.display().to_string();
-    let story =
-        "if beer absent\nthen put beer cold # at last\nthen put wine 'not yet'\nelse get beer\n";
-    fs::write(&file, story).expect("written");
-    let first = asked(&cluster, 0, &["txn", &path, "-o", "plain"]).exits(0);
-    assert_eq!(first.out, "put\tbeer\tdone\nput\twine\tdone\n");
-    let second = asked(&cluster, 0, &["txn", &path, "-o", "plain"]).exits(0);
-    assert_eq!(second.says(["a condition is false"]).out, "get\tbeer\tcold\n");
-    asked(&cluster, 0, &["txn", &path, "-o", "jsonl"]).exits(0).says(["a condition is false"]);
-    let told = json(&asked(&cluster, 0, &["txn", &path, "-o", "json"]).exits(0));
-    assert_eq!(told["succeeded"], false);
-    assert_eq!(told["steps"][0]["records"][0]["value"], "cold");
-    fs::write(&file, "if beer = warm\nthen del beer\n").expect("written");
-    asked(&cluster, 0, &["txn", &path]).exits(1).shows_nothing().says(["nothing was changed"]);
-    fs::write(&file, "then drink beer\n").expect("written");
-    asked(&cluster, 0, &["txn", &path]).exits(2).shows_nothing().says(["line 1", "raft txn -h"]);
 }
 
 #[test]

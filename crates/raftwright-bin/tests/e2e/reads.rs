@@ -36,10 +36,6 @@ fn long_lists_are_complete() {
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let records = document["records"].as_array().expect("records").len();
     assert_eq!((records, &document["count"], &document["more"]), (3, &3.into(), &false.into()));
-    // A transaction has a single response, which may be too small for all keys.
-    fs::write(cluster.test_dir.join("txn"), "then get '' --prefix\n").expect("written");
-    let told = typed(&cluster, "$RAFT txn txn -o plain >part").exits(8);
-    told.says(["the transaction was applied, but only 2 of 3 keys are shown", "--rev 4"]);
 }
 
 #[test]

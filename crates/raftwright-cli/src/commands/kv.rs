@@ -1,12 +1,11 @@
-//! The key-value commands: `raft put`, `get`, `del`, `txn` and `watch`.
+//! The key-value commands: `raft put`, `get`, `del` and `watch`.
 
 mod answer;
 mod change;
 mod get;
 mod records;
-mod script;
 mod watch;
 
-pub(super) use change::{DelArgs, PutArgs, TxnArgs};
+pub(super) use change::{DelArgs, PutArgs};
 pub(super) use get::GetArgs;
 pub(super) use watch::WatchArgs;

@@ -11,7 +11,6 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("put", "write a key"),
     ("get", "read keys"),
     ("del", "delete keys"),
-    ("txn", "run a transaction"),
     ("watch", "watch keys for changes"),
     ("dev", "run a local test cluster"),
     ("learn", "learn Raft in a browser"),

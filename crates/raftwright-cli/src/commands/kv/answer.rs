@@ -42,7 +42,7 @@ pub(super) fn refusal_problem(refusal: Refusal) -> Problem {
         Refusal::Unreadable => {
             (Exit::Damaged, "try another member, and check this member's log output")
         }
-        _ => (Exit::Refused, "nothing was changed; for the syntax: raft txn -h"),
+        _ => (Exit::Refused, "nothing was changed; correct the request, then retry"),
     };
     Problem::new(exit, refusal.to_string()).hint(hint)
 }

@@ -1,5 +1,4 @@
-//! `raft put`, `raft del` and `raft txn`. Each of these commands sends one transaction to the
-//! key-value store.
+//! `raft put` and `raft del`. Each of these commands sends one transaction to the key-value store.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -8,39 +7,18 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use raftwright::client::Written;
-use raftwright_store::{Answer, Command, Done, Keys, Op, Range, Txn};
+use raftwright_store::{Answer, Command, Done, Keys, Range, Txn};
 use serde_json::{Value, json};
 
 use super::answer::{no_such_key_problem, refusal_problem, unexpected_answer_problem};
-use super::records::{format_bytes, key_or_prefix, nonempty_key, record_object};
-use super::script::parse_transaction;
+use super::records::{format_bytes, key_or_prefix, nonempty_key};
 use crate::client::{self, ClientArgs, ClientConfig};
 use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
-use crate::input::{self, InputSource};
+use crate::input::InputSource;
 use crate::output::text::format_count;
-use crate::output::{Format, Printer, Table};
-
-/// The syntax of transactions, as shown by `raft txn -h`.
-const SCRIPT_HELP: &str = "\
-A transaction has one condition or operation per line; # begins a comment. If all conditions are
-true, the `then` operations run, otherwise the `else` operations. All changes share one revision:
-
-  if beer = cold                compares the value, byte by byte (=, !=, <, >)
-  if wine absent                or exists
-  if version beer > 2           or create_revision, mod_revision
-  then put beer 'not so cold'
-  then del wine/ --prefix
-  then get beer
-  else get beer
-
-Spaces separate words. Text in '...' is literal. Text in \"...\" can use the escapes \\n, \\r,
-\\t, \\\\, \\\" and \\xNN.";
-
-/// Maximum size of a transaction script in bytes. The largest allowed value fits even if every byte
-/// is written as an escape sequence.
-const SCRIPT_BYTES_MAX: u64 = 64 << 20;
+use crate::output::Printer;
 
 /// The result of a transaction that was applied.
 struct TxnOutcome {
@@ -143,67 +121,6 @@ impl DelArgs {
     }
 }
 
-#[derive(Debug, PartialEq, Args)]
-#[command(after_help = SCRIPT_HELP)]
-pub(crate) struct TxnArgs {
-    /// File that contains the transaction (- reads standard input)
-    file: PathBuf,
-    #[command(flatten)]
-    client: ClientArgs,
-}
-
-impl TxnArgs {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
-        let config = &self.client.load(context)?;
-        let output = &context.output;
-        let script = input::read_file_or_stdin(&self.file, "transaction", SCRIPT_BYTES_MAX)?;
-        let txn = parse_transaction(&script).map_err(|error| {
-            let what = format!("{}: {error}", self.file.display());
-            Problem::usage(what).hint("for the syntax: raft txn -h")
-        })?;
-        txn.check().map_err(refusal_problem)?;
-
-        let success = txn.success.clone();
-        let failure = txn.failure.clone();
-        let outcome = submit_transaction(config, txn, "done", output)?;
-        let steps = if outcome.succeeded { success } else { failure };
-        if !outcome.succeeded && steps.is_empty() {
-            let what = "a condition is false: nothing was changed";
-            return Err(Problem::new(Exit::Refused, what)
-                .hint("to see the current value, add the line: else get KEY"));
-        }
-
-        // The JSON document already contains this information.
-        if output.format != Format::Json {
-            let summary =
-                if outcome.succeeded { "all conditions are true" } else { "a condition is false" };
-            output.write_note(&format!("{summary}, revision {}", outcome.revision));
-        }
-        let mut table = Table::new(&["step", "key", "result"]);
-        for (step, done) in steps.iter().zip(&outcome.done) {
-            add_operation_rows(step, done, &mut table);
-        }
-        let objects = outcome.done.iter().map(operation_result_object).collect();
-        let document = outcome.object(json!({ "succeeded": outcome.succeeded }));
-        output.write_table(&table, "steps", objects, document)?;
-        incomplete_answer_problem(&outcome).map_or(Ok(()), Err)
-    }
-}
-
-/// Returns an error if the response reached its size limit, and therefore contains only some of the
-/// records that the transaction read.
-fn incomplete_answer_problem(outcome: &TxnOutcome) -> Option<Problem> {
-    let truncated = |done: &Done| match done {
-        Done::Got(found) if found.more => Some((found.records.len(), found.count)),
-        _ => None,
-    };
-    let (got, count) = outcome.done.iter().find_map(truncated)?;
-    let revision = outcome.revision;
-    let what = format!("the transaction was applied, but only {got} of {count} keys are shown");
-    let hint = format!("to read all of them: raft get KEY --prefix --rev {revision}");
-    Some(Problem::new(Exit::Io, what).hint(hint))
-}
-
 /// Sends a transaction and waits for its result. If the outcome is unknown, `action` completes the
 /// hint "it may have been ...".
 fn submit_transaction(
@@ -236,48 +153,6 @@ fn undecodable_answer_problem(why: &str) -> Problem {
     let hint = "the change may have been applied; check before you retry, using the same version \
                 as the servers";
     Problem::new(Exit::Unknown, unexpected_answer_problem(why).what).hint(hint)
-}
-
-fn add_operation_rows(step: &Op, done: &Done, table: &mut Table) {
-    let mut row = |name: &str, key: &[u8], result: String| {
-        table.add_row(vec![name.into(), format_bytes(key), result]);
-    };
-    match (step, done) {
-        (Op::Put(key, _), _) => row("put", key, "done".into()),
-        (Op::Delete(keys), Done::Deleted(count)) => {
-            row("del", first_key(keys), format!("{} deleted", format_count(count, "key")));
-        }
-        (Op::Get(range), Done::Got(found)) if found.records.is_empty() => {
-            row("get", first_key(&range.keys), "-".into());
-        }
-        (_, Done::Got(found)) => {
-            for record in &found.records {
-                row("get", record.key(), format_bytes(record.value()));
-            }
-        }
-        (step, _) => row("?", b"", step.to_string()),
-    }
-}
-
-fn operation_result_object(done: &Done) -> Value {
-    match done {
-        Done::Put => json!({ "done": "put" }),
-        Done::Deleted(count) => json!({ "done": "deleted", "deleted": count }),
-        Done::Got(found) => {
-            let records = found.records.iter().map(|record| record_object(record, false));
-            let records: Vec<Value> = records.collect();
-            json!({ "done": "got", "count": found.count, "more": found.more, "records": records })
-        }
-        Done::Txn { succeeded, done } => {
-            let done: Vec<Value> = done.iter().map(operation_result_object).collect();
-            json!({ "done": "txn", "succeeded": succeeded, "operations": done })
-        }
-    }
-}
-
-fn first_key(keys: &Keys) -> &[u8] {
-    let (Keys::One(key) | Keys::Between(key, _) | Keys::From(key)) = keys;
-    key
 }
 
 #[cfg(test)]
