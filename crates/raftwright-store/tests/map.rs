@@ -343,14 +343,11 @@ fn transactions_that_exceed_a_limit_change_nothing() {
         for failure in [false, true] {
             let mut txn = Txn { success: vec![Op::Put("b".into(), "2".into())], ..Txn::default() };
             *(if failure { &mut txn.failure } else { &mut txn.success }) = ops.clone();
-            assert_eq!(txn.check(), Err(refusal));
             assert_eq!(run(&mut store, txn), Answer::Refused(refusal));
         }
     }
     assert_eq!((store.revision(), get(&store, "b")), (2, None));
-    let of = |count| Txn { success: many(count).collect(), ..Txn::default() };
-    assert_eq!((of(OPS_MAX).check(), of(OPS_MAX + 1).check()), (Ok(()), Err(Refusal::TooManyOps)));
-    let full = of(COMMAND_OPS_MAX);
+    let full = Txn { success: many(COMMAND_OPS_MAX).collect(), ..Txn::default() };
     assert_eq!(outcome(run(&mut store, full)).0, 3);
 }
 

@@ -309,17 +309,6 @@ impl Txn {
         success.max(failure)
     }
 
-    /// Validates a transaction on the client side, before it is sent.
-    ///
-    /// # Errors
-    /// Returns a [`Refusal`] for the first rule that the transaction violates.
-    pub fn check(&self) -> Result<(), Refusal> {
-        if self.lengths().iter().any(|length| *length > OPS_MAX) || self.is_large() {
-            return Err(Refusal::TooManyOps);
-        }
-        self.check_keys()
-    }
-
     /// Validates the keys of a transaction, without limiting the number of operations.
     ///
     /// # Errors
@@ -333,10 +322,6 @@ impl Txn {
         check_branch(&self.failure)
     }
 
-    const fn lengths(&self) -> [usize; 3] {
-        [self.compares.len(), self.success.len(), self.failure.len()]
-    }
-
     /// Returns `true` if the transaction exceeds [`COMMAND_OPS_MAX`] or [`NESTED_OPS_MAX`].
     pub(crate) fn is_large(&self) -> bool {
         self.count_if_short().is_none_or(|count| count > NESTED_OPS_MAX)
@@ -345,7 +330,7 @@ impl Txn {
     /// Returns the total number of compares and operations, including nested transactions. Returns
     /// `None` if any single list is longer than [`COMMAND_OPS_MAX`].
     fn count_if_short(&self) -> Option<usize> {
-        let lengths = self.lengths();
+        let lengths = [self.compares.len(), self.success.len(), self.failure.len()];
         if lengths.iter().any(|length| *length > COMMAND_OPS_MAX) {
             return None;
         }
