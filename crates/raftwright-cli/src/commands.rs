@@ -69,7 +69,7 @@ pub(crate) enum Command<More: MoreCommands> {
     /// Cut over to a standby (a live copy of etcd or of another cluster), or reimport it
     #[command(subcommand)]
     Standby(standby::StandbyCommand),
-    /// Manage users, roles and the cluster secret
+    /// Manage administrators and the cluster secret, and show the audit log
     #[command(subcommand)]
     Auth(auth::AuthCommand),
     /// Append messages to the replicated log, and inspect the log in a data directory

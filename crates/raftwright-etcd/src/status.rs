@@ -138,7 +138,7 @@ impl Status {
             return Self::invalid_token();
         }
         Self::new(Code::PermissionDenied, "permission denied").because(format_args!(
-            "{what}; to list the permissions, run: raft auth user list, raft auth role list"
+            "{what}; to list the permissions, run: etcdctl user get NAME --detail"
         ))
     }
 

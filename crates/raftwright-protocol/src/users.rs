@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::str::FromStr;
 
 use bytes::Bytes;
 use raftwright_core::Index;
@@ -142,9 +141,9 @@ pub enum Access {
 
 /// The data that a permission applies to.
 ///
-/// In text form, `log` is the message log, `/app/*` is all keys that start with `/app/`, and any
-/// other word is a single key. The prefix `key:` forces a literal key: `key:log` is the key `log`,
-/// and `key:a*` is the key `a*`.
+/// In the audit log, `log` is the message log, `/app/*` is all keys that start with `/app/`, and
+/// any other word is a single key. The prefix `key:` marks a literal key: `key:log` is the key
+/// `log`, and `key:a*` is the key `a*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
     /// The message log.
@@ -424,38 +423,12 @@ impl Permissions {
     }
 }
 
-impl FromStr for Scope {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text.strip_prefix("key:") {
-            Some("") => Err("the key is empty".into()),
-            Some(key) => Ok(Self::key(key.as_bytes())),
-            None if text == "log" => Ok(Self::Log),
-            None if text.is_empty() => Err("the scope is empty; use * for all keys".into()),
-            None => {
-                let prefix = text.strip_suffix('*');
-                if prefix.unwrap_or(text).contains('*') {
-                    return Err(
-                        "* is only allowed at the end; for a key that contains *, use key:KEY"
-                            .into(),
-                    );
-                }
-                match prefix {
-                    Some(prefix) => Ok(Self::prefix(prefix.as_bytes())),
-                    None => Ok(Self::key(text.as_bytes())),
-                }
-            }
-        }
-    }
-}
-
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Keys(from, until) = self else { return f.write_str("log") };
         let text = String::from_utf8_lossy(from);
         if *self == Self::key(from) && !from.is_empty() {
-            let is_plain = text.parse().as_ref() == Ok(self);
+            let is_plain = text != "log" && !text.starts_with("key:") && !text.contains('*');
             return write!(f, "{}{text}", if is_plain { "" } else { "key:" });
         }
         if *until == end_of_prefix(from) {

@@ -11,8 +11,8 @@ use raftwright_protocol::fill;
 /// machine.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The cluster secret or a user's secret. Clones share their contents, so the clients inside a
-    /// server see when the secret changes.
+    /// The cluster secret. Clones share their contents, so the clients inside a server see when the
+    /// secret changes.
     pub secret: Secret,
     /// A client certificate that authenticates a user, as an alternative to a secret.
     pub certificate: Option<ClientCertificate>,

@@ -535,10 +535,6 @@ impl Builder {
     /// Validates the configuration, and returns the node's own address.
     fn checked_address(&self) -> Result<Address, Failure> {
         let address = self.own_address()?.clone();
-        if !self.security.secret.user().is_root() {
-            let what = "the secret belongs to a user, but a node needs the cluster secret";
-            return Err(Failure::usage(what));
-        }
         let data_bytes = member_data_bytes(&self.member_data);
         if data_bytes > MEMBER_DATA_BYTES_MAX {
             return Err(Failure::usage(format!(

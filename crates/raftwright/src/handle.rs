@@ -327,8 +327,7 @@ impl<M: StateMachine> Node<M> {
     #[must_use]
     pub fn create_join_token(&self, uses: u16, valid: Duration) -> Option<JoinToken> {
         let SharedHandle { security, address, .. } = &*self.shared;
-        let text =
-            security.create_join_token(&address.to_string(), None, UserId::ROOT, uses, valid)?;
+        let text = security.create_join_token(&address.to_string(), None, uses, valid)?;
         Some(text.parse().expect("a node can parse its own join token"))
     }
 

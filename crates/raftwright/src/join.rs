@@ -115,8 +115,8 @@ fn use_join_token(
 /// Loads `file` into `secret`. The update happens in place, because the application may hold a
 /// clone of the `Secret` for its clients.
 fn read_into(secret: &Secret, file: &Path) -> Result<(), Failure> {
-    let read =
-        Secret::read_root(file).map_err(|why| file_failure("use the secret in", file, why))?;
+    let read = Secret::read_for_server(file)
+        .map_err(|why| file_failure("use the secret in", file, why))?;
     secret.replace_texts(&read);
     Ok(())
 }
@@ -194,8 +194,7 @@ fn redeem(token: &JoinToken, is_cancelled: &dyn Fn() -> bool) -> Result<Secret, 
     let mut is_logged = false;
     let why = loop {
         match redeem_join_token(token) {
-            Ok(secret) if secret.user().is_root() => return Ok(secret),
-            Ok(_) => break "it was created for a user, not for a server".into(),
+            Ok(secret) => return Ok(secret),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 break error.to_string();
             }

@@ -262,7 +262,7 @@ func (c *Cluster) createUser() error {
 	if !c.options.IsNative || c.options.Access != Certificate {
 		return nil
 	}
-	return c.Run(c.options.Program, "auth", "user", "set", clientName, "--role", "root")
+	return c.Run(c.options.Program, "auth", "set-admin", clientName, "--no-password")
 }
 
 // KeepRights grants the root role to the client certificate's user, so that the user keeps its

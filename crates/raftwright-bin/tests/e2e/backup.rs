@@ -168,7 +168,7 @@ fn keys_history_leases_users_and_messages_come_back() {
     assert_eq!([backed.get(""), backed.get(&format!("--rev {warm}"))], ["cold", "warm"]);
     assert_eq!(ask(backed.http, "lease/timetolive", r#"{"ID":7}"#)["grantedTTL"], "600");
     assert_eq!(ask(backed.http, "kv/range", r#"{"key":"lock"}"#)["kvs"][0]["lease"], "7");
-    assert!(backed.run("auth user list").exits(0).out.contains("alice"));
+    assert_eq!(ask(backed.http, "auth/user/list", "{}")["users"][0], "alice");
 }
 
 #[test]

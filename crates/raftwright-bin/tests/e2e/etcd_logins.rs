@@ -91,7 +91,7 @@ fn root_gets_a_password_in_a_new_cluster() {
     let test_dir = TestDir::new();
     let (server, port) = start_raft(&test_dir);
     std::fs::write(test_dir.join("password"), "pw\n").expect("written");
-    let mut command = shell("$RAFT auth user passwd root <password && $RAFT auth enable");
+    let mut command = shell("$RAFT auth set-admin root <password && $RAFT auth enable");
     command.env("RAFT_ENDPOINTS", server.address()).current_dir(test_dir.path());
     run(&test_dir, command).exits(0);
     assert_eq!(ask(port, &log_in(port, "root"), "kv/put", r#"{"key":"a"}"#)["error"], Value::Null);

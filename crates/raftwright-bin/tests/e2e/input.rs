@@ -111,7 +111,7 @@ fn the_help_command_prints_the_same_as_the_help_flags() {
         ("help backup restore", "backup restore --help"),
         ("backup help restore", "backup restore --help"),
         ("backup help", "backup --help"),
-        ("-o plain auth user help", "auth user --help"),
+        ("-o plain auth help", "auth --help"),
         ("dev help", "dev --help"),
         ("help etcd", "etcd --help"),
     ] {

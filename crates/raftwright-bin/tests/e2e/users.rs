@@ -1,70 +1,106 @@
-//! Tests of users with limited permissions, who authenticate with a join token or a certificate.
+//! Tests of `raft` commands that run as a user with limited permissions, and of the commands that
+//! set up an administrator.
 
-use std::ffi::OsStr;
 use std::fs;
-use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use raftwright_testkit::e2e::{Cluster, Ended, Process, TIMEOUT, TestDir, raft, run};
+use raftwright_testkit::e2e::logins::{ask, log_in, require_logins};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, Process, TIMEOUT, TestDir, free_ports, raft, run, shell,
+};
+
+/// Runs a shell command in the test directory.
+fn typed(test_dir: &TestDir, line: &str) -> Ended {
+    let mut command = shell(line);
+    command.current_dir(test_dir.path());
+    run(test_dir, command)
+}
 
 #[test]
 fn a_user_may_do_what_the_roles_allow() {
     let mut cluster = Cluster::new(3);
-    let secret = cluster.test_dir.join("secret");
-    run(
-        &cluster.test_dir,
-        raft([OsStr::new("auth"), "secret".as_ref(), "--secret-file".as_ref(), secret.as_ref()]),
-    )
-    .exits(0);
-    for server in &mut cluster.servers {
-        server.add_arguments(&["--secret-file", secret.to_str().expect("text")]);
-    }
+    let ports = cluster.add_http_addresses();
     cluster.start_all();
-    let test_dir = &cluster.test_dir;
     // Send the requests to a follower, so that they are forwarded to the leader.
-    let endpoint = cluster.servers[cluster.follower()].address();
-    let home = test_dir.join("alice");
-    fs::create_dir(&home).expect("a folder");
-    let ask = |mut command: Command| {
-        command.env("RAFT_ENDPOINTS", &endpoint);
-        run(test_dir, command)
+    let follower = cluster.follower();
+    let (address, port) = (cluster.servers[follower].address(), ports[follower]);
+    let root =
+        |line: &str| typed(&cluster.test_dir, &format!("$RAFT {line} --endpoints {address}"));
+    let alice = |line: &str| {
+        let login = format!("--endpoints http://127.0.0.1:{port} --user alice:pw --timeout 60s");
+        typed(&cluster.test_dir, &format!("$RAFT {line} {login}"))
     };
-    let root = |args: &[&str]| ask(raft(args));
-    let alice = |args: &[&str]| {
-        let mut command = raft(args);
-        command.env("HOME", &home);
-        ask(command)
+    root("put app/color blue").exits(0);
+    root("put other x").exits(0);
+    let token = require_logins(port, "app/");
+    let change = |path: &str, request: Value| {
+        assert_eq!(ask(port, &token, path, &request.to_string())["error"], Value::Null, "{path}");
     };
-    root(&["auth", "role", "set", "reader", "--read", "log", "--read", "app/*"]).exits(0);
-    root(&["auth", "user", "set", "alice", "--role", "reader"]).exits(0);
-    let join_token = root(&["member", "join-token", "--user", "alice"]).exits(0).out;
-    alice(&["auth", "login", join_token.trim()]).exits(0);
 
-    root(&["put", "app/color", "blue"]).exits(0);
-    root(&["put", "other", "x"]).exits(0);
-    assert_eq!(alice(&["get", "app/color"]).exits(0).out, "blue\n");
-    let denied = ["user alice has no permission for this", "raft auth login"];
-    alice(&["get", "other"]).exits(6).shows_nothing().says(denied);
-    alice(&["put", "app/color", "red"]).exits(6).says(["not applied"]);
-    alice(&["log", "append", "x"]).exits(6).says(["not applied"]);
-    alice(&["auth", "user", "set", "alice", "--role", "root"]).exits(6).says(denied);
-    alice(&["member", "remove", &cluster.servers[0].address()]).exits(6).says(["not applied"]);
+    assert_eq!(alice("get app/color").exits(0).out, "blue\n");
+    alice("get other").exits(6).shows_nothing().says(["user alice has no permission for this"]);
+    alice("put app/color red").exits(6).says(["not applied"]);
+    alice("log append x").exits(6).says(["not applied"]);
+    alice("auth set-admin alice --no-password").exits(6);
+    alice(&format!("member remove {}", cluster.servers[0].address())).exits(6);
 
-    root(&["auth", "role", "set", "reader", "--write", "app/*"]).exits(0);
-    alice(&["put", "app/color", "red"]).exits(0);
-    alice(&["get", "app/color"]).exits(6);
-    root(&["auth", "user", "delete", "alice"]).exits(0);
-    alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
-    // The deleted user's credentials do not work for a new user with the same name.
-    root(&["auth", "user", "set", "alice", "--role", "reader"]).exits(0);
-    alice(&["put", "app/color", "green"]).exits(6).says(["no such user"]);
+    let write = json!({ "permType": "WRITE", "key": "app/", "range_end": "app0" });
+    change("auth/role/grant", json!({ "name": "app", "perm": write }));
+    alice("put app/color red").exits(0);
+    alice("get app/color").exits(6);
+    change("auth/user/delete", json!({ "name": "alice" }));
+    alice("put app/color green").exits(6);
 
-    let audit = root(&["auth", "audit", "-o", "json"]).exits(0).out;
+    let audit = root("auth audit --last 2 -o json").exits(0).out;
     let audit: Value = serde_json::from_str(&audit).expect("a document");
-    let changes: Vec<_> = audit["changes"].as_array().expect("a list").iter().collect();
-    assert_eq!(changes.len(), 5, "{changes:?}");
+    let changes = audit["changes"].as_array().expect("a list");
+    assert_eq!(changes.len(), 2, "{changes:?}");
+    assert_eq!(changes[1]["change"], "remove user alice");
     assert!(changes.iter().all(|change| change["user"] == "root"), "{changes:?}");
+}
+
+/// With `--local-users none`, etcd's API admits nobody until a user has a password.
+#[test]
+fn the_cluster_secret_creates_the_first_administrator_and_resets_its_password() {
+    let test_dir = TestDir::new();
+    let [peer, http] = free_ports();
+    typed(&test_dir, "$RAFT auth secret --secret-file secret").exits(0);
+    let options = "--data-dir data --secret-file secret --local-users none";
+    let mut server = raft(format!("server --listen :{peer} --http :{http} {options}").split(' '));
+    server.current_dir(test_dir.path());
+    let server = Process::spawn(server, "the server", &test_dir.record("server"));
+    server.wait_err("this server is the leader");
+    let enter = |line: &str| typed(&test_dir, &format!("{line} --endpoints :{peer}"));
+    let authenticate = || ask(http, "", "auth/authenticate", r#"{"name":"root","password":"old"}"#);
+
+    enter("echo | $RAFT auth set-admin root --secret-file secret").exits(2).says(["is empty"]);
+    enter("echo old | $RAFT auth set-admin root --secret-file secret").exits(0);
+    enter("$RAFT auth enable --secret-file secret").exits(0);
+    enter("echo pw | $RAFT auth set-admin root").exits(6);
+    enter("$RAFT auth set-admin root --no-password --secret-file secret").exits(0);
+    assert!(authenticate()["token"].is_string(), "the password is unchanged");
+
+    enter("echo pw | $RAFT auth set-admin root --secret-file secret").exits(0);
+    assert_eq!(authenticate()["token"], Value::Null);
+    assert_eq!(ask(http, &log_in(http, "root"), "auth/user/list", "{}")["users"], json!(["root"]));
+}
+
+#[test]
+fn a_per_user_secret_is_rejected() {
+    let test_dir = TestDir::new();
+    let [port] = free_ports();
+    let secret = format!("user-8316204975113842617-{}\n", "5a".repeat(32));
+    fs::write(test_dir.join("secret"), &secret).expect("written");
+    for line in [
+        format!("$RAFT get beer --endpoints :{port} --secret-file secret"),
+        format!("RAFT_SECRET={} $RAFT get beer --endpoints :{port}", secret.trim()),
+        format!("$RAFT server --listen :{port} --data-dir data --secret-file secret"),
+    ] {
+        typed(&test_dir, &line).exits(2).says(["per-user secret", "use a password"]);
+    }
+    assert_eq!(fs::read_to_string(test_dir.join("secret")).expect("read"), secret);
+    assert!(!test_dir.join("data").exists());
 }
 
 #[test]

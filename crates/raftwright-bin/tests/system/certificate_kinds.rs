@@ -111,7 +111,7 @@ fn a_client_with_each_kind_is_the_user_that_it_names() {
             };
             assert!(put("root").contains("revision"));
             assert!(!put("bob").contains("revision"));
-            server.wait_err("raft auth user set 'bob'");
+            server.wait_err("raft auth set-admin 'bob'");
             case.shell(&format!("$RAFT member list --endpoints {url} {}", login("root"))).exits(0);
         }
     }

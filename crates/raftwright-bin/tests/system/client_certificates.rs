@@ -165,8 +165,8 @@ fn a_refused_certificate_gets_the_remedy_and_then_the_errors_of_etcd() {
     };
     is_refused(&server, "start the server with --common-name-users");
     let server = server.restart("--common-name-users");
-    is_refused(&server, "raft auth user set 'apiserver' --role root");
-    server.raft("auth user set apiserver --role root");
+    is_refused(&server, "raft auth set-admin 'apiserver' --no-password");
+    server.raft("auth set-admin apiserver --no-password");
     assert_eq!(server.grpc("apiserver", "KV/Put", PUT).0, 0);
     let future = "etcdserver: mvcc: required revision is a future revision";
     assert_eq!(server.grpc("apiserver", "KV/Range", FUTURE_READ), (11, future.into()));
@@ -185,11 +185,12 @@ fn a_call_runs_as_its_user_until_it_is_applied() {
         ("/v3/maintenance/hash", "{}"),
         ("/v1/log", "I like beer."),
     ] {
-        server.raft("auth user set bob --role root");
-        let answer = server.hold_back(path, body, || drop(server.raft("auth user delete bob")));
+        server.raft("auth set-admin bob --no-password");
+        let delete = || drop(server.call("root", "auth/user/delete", r#"{"name":"bob"}"#));
+        let answer = server.hold_back(path, body, delete);
         assert!(answer.contains("denied"), "{path}: {answer}");
     }
-    server.raft("auth user set bob --role root");
+    server.raft("auth set-admin bob --no-password");
     server.call("bob", "auth/role/add", r#"{"name":"guest"}"#);
     let audit = server.raft("auth audit").out;
     let last = audit.lines().last().expect("a change");

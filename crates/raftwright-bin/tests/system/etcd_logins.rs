@@ -62,19 +62,17 @@ fn a_user_with_a_password_reads_only_what_the_roles_allow() {
     let mut watch = post(port, &token, "watch", create).lines().map(|line| line.expect("a line"));
     assert!(watch.any(|line| line.contains("created")));
 
-    // `raft auth user` manages the same users, and can also change root's password.
     let raft = |args: &str| {
         let mut command = raft(args.split(' '));
         command.args(["--endpoints", &server.address()]).stdin(Stdio::piped());
         command
     };
-    assert!(run(&test_dir, raft("auth user list")).exits(0).out.contains("alice  app"));
-    run(&test_dir, raft("auth user set alice")).exits(0);
+    etcdctl("root:pw", "user revoke-role alice app").exits(0);
     assert_eq!(read(&token)["error"], "etcdserver: permission denied");
     run(&test_dir, raft("put app/color green")).exits(0);
     let end = watch.find(|line| line.contains("canceled")).expect("the watch ends");
     assert!(end.contains("permission denied") && !end.contains("events"), "{end}");
-    set_password(raft("auth user passwd root"), "new");
+    set_password(raft("auth set-admin root"), "new");
     etcdctl("root:pw", "user list").exits(2).says(["authentication failed"]);
     etcdctl("root:new", "user delete alice").exits(0);
     etcdctl("alice:pw", &value("app/color")).exits(2).says(["authentication failed"]);

@@ -211,7 +211,7 @@ fn commands_say_that_access_was_denied() {
         "get a",
         "put a b",
         "watch a",
-        "auth user list",
+        "auth set-admin mallory --no-password",
         "auth audit",
         "backup snapshot",
         "member finish-upgrade",

@@ -32,24 +32,33 @@ fn clients_log_in_with_certificates_of_their_company() {
         command.envs(login.map(|login| ("RAFT_SECRET_FILE", login)));
         run(&test_dir, command)
     };
-    server.wait_err("listening at ");
-    ask(None, &["member", "init"]).exits(0);
-    server.wait_err("this server is the leader");
-    let bob = ca.issue("bob", "DNS:bob.example", 9);
-    ask(Some(&bob), &["log", "append", "x"]).exits(6).says(["no such user"]);
-    ask(None, &["auth", "role", "set", "writer", "--write", "log"]).exits(0);
-    ask(None, &["auth", "user", "set", "cert:bob.example", "--role", "writer"]).exits(0);
-    ask(Some(&bob), &["log", "append", "x"]).exits(0);
-    ask(Some(&bob), &["get", "x"]).exits(6).says(["user cert:bob.example has no permission"]);
-    let nobody = ca.issue("nobody", "email:bob.example", 9);
-    ask(Some(&nobody), &["log", "append", "x"]).exits(6).says(["the certificate names no user"]);
-
     let with_certificate = |program: &str, name: &str, args: &[&str]| {
         let mut command = machines.command(2, program);
         command.args(["--cacert", "ca.pem", "--cert", &format!("{name}.pem")]);
         command.args(["--key", &format!("{name}.key")]).args(args).current_dir(test_dir.path());
         run(&test_dir, command).exits(0).out
     };
+    server.wait_err("listening at ");
+    ask(None, &["member", "init"]).exits(0);
+    server.wait_err("this server is the leader");
+    let bob = ca.issue("bob", "DNS:bob.example", 9);
+    ask(Some(&bob), &["put", "x", "1"]).exits(6).says(["no such user"]);
+    ca.issue("admin", "DNS:admin.example", 9);
+    ask(None, &["auth", "set-admin", "cert:admin.example", "--no-password"]).exits(0);
+    for line in [
+        "role add writer",
+        "role grant-permission writer write x",
+        "user add cert:bob.example --no-password",
+        "user grant-role cert:bob.example writer",
+    ] {
+        let line = format!("--endpoints https://{http} --command-timeout 60s {line}");
+        with_certificate("etcdctl", "admin", &Vec::from_iter(line.split(' ')));
+    }
+    ask(Some(&bob), &["put", "x", "1"]).exits(0);
+    ask(Some(&bob), &["get", "x"]).exits(6).says(["user cert:bob.example has no permission"]);
+    let nobody = ca.issue("nobody", "email:bob.example", 9);
+    ask(Some(&nobody), &["put", "x", "1"]).exits(6).says(["the certificate names no user"]);
+
     // These paths expose all data, so they require an administrator.
     let page = |name: &str, path: &str| {
         let url = format!("https://{http}{path}");
@@ -62,7 +71,7 @@ fn clients_log_in_with_certificates_of_their_company() {
         session.contains("cert:bob.example") && session.contains(r#""is_administrator":false"#)
     );
     assert!(page("bob", "/").ends_with("\n200\n"));
-    ask(None, &["auth", "user", "set", "cert:bob.example", "--role", "root"]).exits(0);
+    ask(None, &["auth", "set-admin", "cert:bob.example", "--no-password"]).exits(0);
     assert!(page("bob", "/v1/members").ends_with("\n200\n"), "{}", page("bob", "/v1/members"));
     let metrics = page("bob", "/metrics");
     assert!(metrics.contains("raft_certificate_valid_seconds 77"), "{metrics}");
@@ -83,9 +92,9 @@ fn clients_log_in_with_certificates_of_their_company() {
         assert!(Instant::now() < until, "the certificates were not read again");
         ask(None, &["status"]);
     }
-    ask(None, &["auth", "user", "set", "cert:spiffe://ca/carol", "--role", "writer"]).exits(0);
-    ask(Some(&carol), &["log", "append", "x"]).exits(0);
-    ask(Some(&bob), &["log", "append", "x"]).exits(6);
+    ask(None, &["auth", "set-admin", "cert:spiffe://ca/carol", "--no-password"]).exits(0);
+    ask(Some(&carol), &["put", "x", "1"]).exits(0);
+    ask(Some(&bob), &["put", "x", "1"]).exits(6);
     assert_healthy_but_for_load(&ask(None, &["status", "-o", "json"]));
 
     // Unusable files are reported, and the old certificates stay in use.
@@ -94,7 +103,7 @@ fn clients_log_in_with_certificates_of_their_company() {
     while !ask(None, &["status"]).out.contains("certificate unusable") {
         assert!(Instant::now() < until, "the unusable file was not reported");
     }
-    ask(Some(&carol), &["log", "append", "x"]).exits(0);
+    ask(Some(&carol), &["put", "x", "1"]).exits(0);
 }
 
 #[test]
@@ -188,7 +197,7 @@ fn plain_http_with_passwords_opens_nothing_else() {
     assert!(remote("/v3/cluster/member/list", "-d {}").contains(r#"["http://10.99.0.1:2379"]"#));
     assert!(remote("/v1/log", "-d x").contains("authentication is enabled; log in"));
     assert!(remote("/v1/status", &format!("-H authorization:{token}")).contains("applied_index"));
-    let mut other_port = command(2, binary(), "auth user list --endpoints 10.99.0.1:9990");
+    let mut other_port = command(2, binary(), "auth audit --endpoints 10.99.0.1:9990");
     other_port.env("RAFT_INSECURE", "true");
     run(&test_dir, other_port).exits(6).says(["must encrypt their connections"]);
 }

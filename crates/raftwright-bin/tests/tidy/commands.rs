@@ -17,7 +17,6 @@ const NOT_COMMANDS: &[&str] = &[
     "raft cluster id",
     "raft data directory",
     "raft number of a user",
-    "raft secret of a user",
     "raft shared secret",
     "raft starts",
     "raft user with",

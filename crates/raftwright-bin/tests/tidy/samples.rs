@@ -203,7 +203,7 @@ fn subcommands_in_texts() {
     let rule = crate::commands::named_subcommands_exist;
     red(rule, &[("README.md", "First\nrun `raft frobnicate`.")], "README.md:2");
     red(rule, &[("README.md", "$ raft backup frobnicate")], "README.md:1");
-    red(rule, &[("README.md", "`raft auth user\nfrobnicate`")], "README.md:1");
+    red(rule, &[("README.md", "`raft auth\nfrobnicate`")], "README.md:1");
     red(rule, &[("README.md", "`raft dev frobnicate`")], "README.md:1");
     red(rule, &[(CORE, "hint(\"to undo it: raft frobnicate\")")], &format!("{CORE}:1"));
     red(rule, &[(CORE, "hint(\"try raft \\\n    restore FILE\")")], &format!("{CORE}:1"));

@@ -43,7 +43,7 @@ pub(crate) enum MemberCommand {
     /// server. It is not needed for a server on a loopback address, or for servers that have two or
     /// more addresses in --cluster.
     Init(EndpointArgs),
-    /// Create a join token, which gives a new server or a user access to the cluster
+    /// Create a join token, which gives the cluster secret to a new server or an administrator
     JoinToken(join_token::JoinTokenArgs),
     /// Add a running server to the cluster, or promote a learner to a voter
     Add {

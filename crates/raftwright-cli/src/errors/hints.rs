@@ -176,7 +176,7 @@ fn hint_after_denial(route: &Route) -> &'static str {
     if route.uses_client_urls() {
         "pass the same credentials as you would to etcdctl: --cacert, --cert and --key, or --user"
     } else {
-        "log in as a user who has permission: run raft member join-token on a server, then raft \
+        "log in as an administrator: run raft member join-token on a server, then raft \
          auth login TOKEN here. Or pass the cluster secret: --secret-file FILE. If the servers use \
          etcd's flags, set --endpoints to a client URL such as https://HOST:2379"
     }

@@ -9,7 +9,6 @@
 //! | `snapshot save` | `backup save` | `snapshot` is in the group `backup`, which also has `save` |
 //! | `backup list` | `backup ls` | the description of `ls` begins with "List" |
 //! | `member promote` | `member add` | the description of `add` continues with "or promote" |
-//! | `auth user add` | `auth user set` | the description of `set` begins with "Create" |
 //! | `statsu` | `status` | the spelling is similar |
 
 use clap::Command;
@@ -159,7 +158,7 @@ fn best_matches<'a>(commands: &[Position<'a>], word: &str, group: &[&str]) -> Ve
 fn likeness(command: &Command, word: &str) -> Option<Likeness> {
     let name = command.get_name();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default().to_lowercase();
-    let is_verb = has_verb(&about, word) || word == "add" && has_verb(&about, "create");
+    let is_verb = has_verb(&about, word);
     // Treat an abbreviated name as an exact match, for example `del` for "delete".
     if name == word || is_verb && word.starts_with(name) {
         return Some(Likeness::SameName);

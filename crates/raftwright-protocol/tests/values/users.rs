@@ -9,26 +9,21 @@ use raftwright_protocol::wire::{
     ADMIN_COMMAND_BYTES_MAX, decode_admin_command, decode_users, encode_admin_command, encode_users,
 };
 
-fn permissions(texts: &[&str]) -> Permissions {
-    let permission = |text: &&str| Permission {
-        scope: text.parse().expect("a scope"),
-        read: true,
-        write: false,
-    };
-    Permissions(texts.iter().map(permission).collect())
-}
-
 #[test]
 fn a_permission_covers_its_data_alone() {
-    let role = permissions(&["/app/*", "beer", "log"]);
-    let reads = |scope: Scope| role.allow(Access::Read, &scope);
-    for allowed in ["/app/*", "/app/a", "/app/a*", "beer", "log"] {
-        assert!(reads(allowed.parse().unwrap()), "{allowed}");
+    let (key, prefix) = (Scope::key, Scope::prefix);
+    let read = |scope| Permission { scope, read: true, write: false };
+    let role = Permissions([prefix(b"/app/"), key(b"beer"), Scope::Log].map(read).into());
+    let reads = |scope: &Scope| role.allow(Access::Read, scope);
+    for allowed in [prefix(b"/app/"), key(b"/app/a"), prefix(b"/app/a"), key(b"beer"), Scope::Log] {
+        assert!(reads(&allowed), "{allowed}");
     }
-    for denied in ["*", "/app*", "/apq", "beers", "beer*", "bee", "key:log"] {
-        assert!(!reads(denied.parse().unwrap()), "{denied}");
+    for denied in
+        [prefix(b"/app"), key(b"/apq"), key(b"beers"), prefix(b"beer"), key(b"bee"), key(b"log")]
+    {
+        assert!(!reads(&denied), "{denied}");
     }
-    assert!(!role.allow(Access::Write, &Scope::Log) && !reads(Scope::all_keys()));
+    assert!(!role.allow(Access::Write, &Scope::Log) && !reads(&Scope::all_keys()));
     assert!(!Permissions::default().allow(Access::Read, &Scope::key(b"a")));
 }
 
@@ -54,11 +49,17 @@ fn several_permissions_cover_a_range_together() {
 
 #[test]
 fn scopes_have_one_text() {
-    for text in ["log", "*", "/app/*", "beer", "key:log", "key:a*", "key:key:a"] {
-        assert_eq!(text.parse::<Scope>().unwrap().to_string(), text);
+    for (scope, text) in [
+        (Scope::Log, "log"),
+        (Scope::all_keys(), "*"),
+        (Scope::prefix(b"/app/"), "/app/*"),
+        (Scope::key(b"beer"), "beer"),
+        (Scope::key(b"log"), "key:log"),
+        (Scope::key(b"a*"), "key:a*"),
+        (Scope::key(b"key:a"), "key:key:a"),
+    ] {
+        assert_eq!(scope.to_string(), text);
     }
-    assert_eq!("key:beer".parse::<Scope>().unwrap().to_string(), "beer");
-    assert!("".parse::<Scope>().is_err() && "key:".parse::<Scope>().is_err());
     assert_eq!(Scope::Keys("a".into(), Some("c".into())).to_string(), "a..c");
 }
 

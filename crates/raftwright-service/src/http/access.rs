@@ -192,8 +192,8 @@ async fn check_logins_required(etcd: Option<&Etcd>) -> Result<(), Status> {
     }
     if !etcd.requires_logins() {
         let text = "clients on other machines need a password, but authentication is not enabled \
-                    yet; on a server's machine, set a password with raft auth user passwd, then \
-                    run: raft auth enable";
+                    yet; on a server's machine, set a password with raft auth set-admin root, \
+                    then run: raft auth enable";
         return Err(Status::refusal(Code::Unauthenticated, text));
     }
     Ok(())

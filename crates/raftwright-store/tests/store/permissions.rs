@@ -7,7 +7,11 @@ use raftwright_store::{Command, Compare, Keys, Op, Query, Range, Store, Test, Tx
 
 fn may(read: &str, write: &str, command: impl Into<Command>) -> bool {
     let permission = |text: &str, read, write| {
-        let scope = text.parse().expect("a scope");
+        let scope = match text.strip_suffix('*') {
+            Some(prefix) => Scope::prefix(prefix.as_bytes()),
+            None if text == "log" => Scope::Log,
+            None => Scope::key(text.as_bytes()),
+        };
         Permission { scope, read, write }
     };
     let granted = [permission(read, true, false), permission(write, false, true)];

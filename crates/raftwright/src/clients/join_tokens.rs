@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use raftwright_protocol::{Address, UserId};
+use raftwright_protocol::Address;
 use tokio::time::timeout;
 
 use crate::clients::remote_client::ClientOptions;
@@ -18,10 +18,9 @@ use crate::threads::DetachedRuntime;
 /// Timeout for creating or redeeming a join token, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Asks a server to create a join token, which can be exchanged `uses` times for the secret of
-/// `user`. Blocks for up to 15 s.
+/// Asks a server to create a join token, which can be exchanged `uses` times for the cluster
+/// secret. Blocks for up to 15 s.
 ///
-/// To create a token for a new member, pass [`UserId::ROOT`], whose secret is the cluster secret.
 /// `valid` is clamped to between one second and one year. A server keeps only its 100 most recent
 /// tokens.
 ///
@@ -30,7 +29,6 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 pub fn create_join_token(
     server: &Address,
     options: &ClientOptions,
-    user: UserId,
     uses: u16,
     valid: Duration,
 ) -> io::Result<String> {
@@ -40,7 +38,7 @@ pub fn create_join_token(
         insecure: options.insecure,
         ..Security::default()
     };
-    let join_token = exchange(server, security, Purpose::CreateJoinToken { uses, seconds }, user)?;
+    let join_token = exchange(server, security, Purpose::CreateJoinToken { uses, seconds })?;
     if join_token.is_empty() {
         return Err(io::Error::other("this server has no secret"));
     }
@@ -57,7 +55,7 @@ pub fn create_join_token(
 /// error if the server is unreachable.
 pub fn redeem_join_token(join_token: &JoinToken) -> io::Result<Secret> {
     let security = Security { secret: join_token.secret.clone(), ..Security::default() };
-    let text = exchange(join_token.server(), security, Purpose::RedeemJoinToken, UserId::ROOT)?;
+    let text = exchange(join_token.server(), security, Purpose::RedeemJoinToken)?;
     Secret::parse(&text).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
 }
 
@@ -65,16 +63,11 @@ pub fn redeem_join_token(join_token: &JoinToken) -> io::Result<Secret> {
 ///
 /// The request runs on a separate thread, because the caller may already be inside an async
 /// runtime.
-fn exchange(
-    server: &Address,
-    security: Security,
-    purpose: Purpose,
-    user: UserId,
-) -> io::Result<String> {
+fn exchange(server: &Address, security: Security, purpose: Purpose) -> io::Result<String> {
     let server = server.to_string();
     let request = async move {
         let (stream, _) = dial::connect(&server, TIMEOUT).await?;
-        security.ask_for_text(&stream, purpose, user).await
+        security.ask_for_text(&stream, purpose).await
     };
     let thread = notice::spawn("raft-token", || {
         let text =

@@ -40,7 +40,7 @@ pub struct ClientOptions {
     /// A callback that receives progress notices, which you can show to the user while operations
     /// are pending.
     pub notices: Option<Box<dyn FnMut(ClientNotice) + Send>>,
-    /// The cluster secret or a user's secret, to authenticate with servers on other machines.
+    /// The cluster secret, to authenticate with servers on other machines.
     pub cluster_secret: Secret,
     /// A certificate to authenticate with, instead of a secret.
     pub certificate: Option<ClientCertificate>,

@@ -54,7 +54,6 @@ const OPENING_ROOM: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Opening {
     purpose: Purpose,
-    user: UserId,
     proof: Proof,
     /// The cluster that the sender is a member of, if any.
     cluster: Option<u128>,
@@ -72,10 +71,10 @@ impl Opening {
             Purpose::CreateJoinToken { uses, seconds } => (2, uses, seconds),
             Purpose::RedeemJoinToken => (3, 0, 0),
         };
-        let user = self.user.0.to_le_bytes();
         let cluster = self.cluster.unwrap_or(0).to_le_bytes();
         let first = [kind, self.is_denied.into()];
-        [&first[..], &uses.to_le_bytes(), &seconds.to_le_bytes(), &user, &cluster, &self.proof]
+        let reserved = [0; 16];
+        [&first[..], &uses.to_le_bytes(), &seconds.to_le_bytes(), &reserved, &cluster, &self.proof]
             .concat()
     }
 
@@ -85,10 +84,11 @@ impl Opening {
         };
         let uses = u16::from_le_bytes([u0, u1]);
         let seconds = u32::from_le_bytes([s0, s1, s2, s3]);
-        let (user, rest) = rest.split_first_chunk()?;
+        // Version 0.5.0 named a user in the reserved bytes. If they were ignored, its request for a
+        // join token with limited permissions would yield a token for the cluster secret.
+        let rest = rest.strip_prefix(&[0; 16])?;
         let (cluster, proof) = rest.split_first_chunk()?;
         let cluster = Some(u128::from_le_bytes(*cluster)).filter(|cluster| *cluster != 0);
-        let user = UserId(u128::from_le_bytes(*user));
         let proof = proof.try_into().ok()?;
         let purpose = match kind {
             0 | 1 => Purpose::Frames { is_plain: kind == 1 },
@@ -96,7 +96,7 @@ impl Opening {
             3 => Purpose::RedeemJoinToken,
             _ => return None,
         };
-        Some(Self { purpose, user, proof, cluster, is_denied: denied == 1 })
+        Some(Self { purpose, proof, cluster, is_denied: denied == 1 })
     }
 }
 
@@ -194,14 +194,14 @@ impl Security {
     }
 
     /// Builds the message that this process sends after the TLS handshake.
-    fn opening(&self, purpose: Purpose, user: UserId, proof: Proof) -> Opening {
+    fn opening(&self, purpose: Purpose, proof: Proof) -> Opening {
         let cluster = *lock(&self.cluster);
-        Opening { purpose, user, proof, cluster, is_denied: false }
+        Opening { purpose, proof, cluster, is_denied: false }
     }
 
     /// Tells the dialer that access is denied, and returns the reason as an error.
     async fn deny(&self, mut socket: SecuredSocket<'_>, dialler: Opening) -> io::Error {
-        let answer = self.opening(dialler.purpose, dialler.user, Proof::default());
+        let answer = self.opening(dialler.purpose, Proof::default());
         // Reveal the cluster ID only if the dialer also claims to be a member of a cluster.
         let cluster = answer.cluster.filter(|_| dialler.cluster.is_some());
         // Access is denied even if the response cannot be delivered.
@@ -214,19 +214,18 @@ impl Security {
     }
 
     /// Creates a join token that can be redeemed at `address`, this server's address, for the
-    /// secret of `user`.
+    /// cluster secret.
     ///
-    /// The user's secret is derived from `secret` if it is given, and otherwise from the current
-    /// cluster secret. Returns `None` if there is no secret to derive it from.
+    /// The token grants `secret` if it is given, and otherwise the current cluster secret. Returns
+    /// `None` if there is no secret to grant.
     pub(crate) fn create_join_token(
         &self,
         address: &str,
         secret: Option<Secret>,
-        user: UserId,
         uses: u16,
         valid: Duration,
     ) -> Option<String> {
-        let granted_secret = secret.or_else(|| self.secret.first())?.of_user(user);
+        let granted_secret = secret.or_else(|| self.secret.first())?;
         Some(format!("{}@{address}", self.join_tokens.create(granted_secret, uses, valid)))
     }
 
@@ -239,8 +238,7 @@ impl Security {
         self.secret.clone()
     }
 
-    /// Runs the dialer's side of the handshake: TLS, and then the exchange of proofs. `user` is the
-    /// user named in the [`Opening`].
+    /// Runs the dialer's side of the handshake: TLS, and then the exchange of proofs.
     ///
     /// Returns the socket, the hash of the acceptor's public key, and the purpose that the acceptor
     /// agreed to.
@@ -248,7 +246,6 @@ impl Security {
         &self,
         stream: &'a TcpStream,
         purpose: Purpose,
-        user: UserId,
     ) -> io::Result<(SecuredSocket<'a>, KeyHash, Purpose)> {
         let is_local = is_local(stream.local_addr()?, stream.peer_addr()?);
         let is_trusted = self.trusts_everybody() || is_local;
@@ -264,7 +261,7 @@ impl Security {
         let peer = socket.tls.peer_key()?;
         let secret = self.secret_to_prove(is_local);
         let proof = secret.proof(&key.hash);
-        socket.send(self.opening(purpose, user, proof).encode()).await?;
+        socket.send(self.opening(purpose, proof).encode()).await?;
 
         let answer = socket.receive_opening().await?;
         if answer.is_denied {
@@ -327,7 +324,7 @@ impl Security {
         }
 
         let purpose = Purpose::Frames { is_plain: is_local };
-        let (socket, peer, agreed) = self.open(&stream, purpose, self.secret.user()).await?;
+        let (socket, peer, agreed) = self.open(&stream, purpose).await?;
         let is_plain = is_local && agreed == Purpose::Frames { is_plain: true };
         let tls = (!is_plain).then_some(socket.tls);
         new_connection(stream, tls, Credential::of_key(incarnation_of_key(&peer)))
@@ -339,9 +336,8 @@ impl Security {
         &self,
         stream: &TcpStream,
         purpose: Purpose,
-        user: UserId,
     ) -> io::Result<String> {
-        let (mut socket, ..) = self.open(stream, purpose, user).await?;
+        let (mut socket, ..) = self.open(stream, purpose).await?;
         let text = socket.receive_part().await?;
         String::from_utf8(text.to_vec()).map_err(|_| ErrorKind::InvalidData.into())
     }
@@ -406,7 +402,7 @@ impl Security {
         let tls = tls::answer_hello(&stream, hello, key.server).await?;
         let peer = tls.peer_key()?;
         let mut socket = SecuredSocket::new(&stream, tls);
-        let opening @ Opening { purpose, user, .. } = socket.receive_opening().await?;
+        let opening @ Opening { purpose, .. } = socket.receive_opening().await?;
 
         // If the OS cannot identify local users, the local secret proves that the dialer runs as
         // the same user as this server.
@@ -431,24 +427,19 @@ impl Security {
             _ => purpose,
         };
         let proof = secret.clone().unwrap_or_default().proof(&key.hash);
-        let user = match agreed {
-            // The dialer was allowed in without a proof. Ignore the user that it claims, which may
-            // come from credentials for a different cluster.
-            Purpose::Frames { .. } if secret.is_none() => self.user_without_secret(),
-            _ => user,
-        };
 
-        let answer = self.opening(agreed, user, proof).encode();
+        let answer = self.opening(agreed, proof).encode();
         let text = match agreed {
             Purpose::Frames { is_plain } => {
                 socket.send(answer).await?;
                 let tls = (!is_plain).then_some(socket.tls);
+                let user = if secret.is_some() { UserId::ROOT } else { self.user_without_secret() };
                 let credential = Credential { key: Some(incarnation_of_key(&peer)), user };
                 return new_connection(stream, tls, credential).map(Some);
             }
             Purpose::CreateJoinToken { uses, seconds } => {
                 let valid = Duration::from_secs(seconds.into());
-                self.create_join_token(address, secret, user, uses, valid).unwrap_or_default()
+                self.create_join_token(address, secret, uses, valid).unwrap_or_default()
             }
             Purpose::RedeemJoinToken => granted_secret.unwrap_or_default().text(),
         };
@@ -478,7 +469,7 @@ impl Security {
                 granted_secret: None,
             },
             Purpose::Frames { .. } => Rights {
-                secret: self.secret.of_user(opening.user).proven_by(&opening.proof, peer),
+                secret: self.secret.proven_by(&opening.proof, peer),
                 is_allowed: !matches!(access, LocalAccess::Denied(_)),
                 granted_secret: None,
             },
@@ -533,5 +524,20 @@ pub(crate) fn explain_answer(error: io::Error, foreign: Option<&ForeignPeers>) -
              certificates{other}"
         )),
         _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserved_bytes_of_an_opening_must_be_zero() {
+        let purpose = Purpose::CreateJoinToken { uses: 1, seconds: 60 };
+        let opening = Opening { purpose, proof: [7; 32], cluster: Some(9), is_denied: false };
+        let mut bytes: [u8; Opening::BYTES] = opening.encode().try_into().unwrap();
+        assert_eq!(Opening::decode(&bytes), Some(opening));
+        bytes[8] = 17;
+        assert_eq!(Opening::decode(&bytes), None);
     }
 }

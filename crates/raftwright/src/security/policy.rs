@@ -149,7 +149,7 @@ impl From<DeniedMember> for io::Error {
 pub(crate) enum Purpose {
     /// The connection carries protocol frames. They are not encrypted if both ends set `is_plain`.
     Frames { is_plain: bool },
-    /// The acceptor responds with a new join token for the user named in the message.
+    /// The acceptor responds with a new join token.
     CreateJoinToken { uses: u16, seconds: u32 },
     /// The dialer presents a join token, and the acceptor responds with the secret that it grants.
     RedeemJoinToken,

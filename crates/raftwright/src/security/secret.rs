@@ -1,5 +1,4 @@
-//! The cluster secret, which all servers and clients of a cluster share, and the per-user secrets
-//! that are derived from it.
+//! The cluster secret, which all servers and clients of a cluster share.
 //!
 //! A secret file holds one secret per line. The first line is used to authenticate, and every line
 //! is accepted from others. This allows a secret to be rotated without downtime, by applying each
@@ -20,7 +19,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, mem};
 
-use raftwright_protocol::UserId;
 use raftwright_server::notice::Notice;
 use rand::RngExt;
 use tokio::task::spawn_blocking;
@@ -35,9 +33,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum length of a secret in bytes. A shorter secret could be found by brute force.
 const SECRET_BYTES_MIN: usize = 16;
 
-/// Prefix of a per-user secret, which has the form `user-<ID>-<64 hex digits>`.
-pub(super) const USER_PREFIX: &str = "user-";
-
 /// A marker that appears in every PEM file.
 pub(super) const PEM_BEGIN: &str = "-----BEGIN ";
 
@@ -46,15 +41,11 @@ pub(super) const PEM_BEGIN: &str = "-----BEGIN ";
 ///
 /// Clones share their contents, so they all see changes to the file given to
 /// [`Builder::secret_file`](crate::Builder::secret_file).
-///
-/// A user with restricted rights has a secret that is derived from the cluster secret. Servers can
-/// verify it without storing a list of secrets, and the cluster secret cannot be recovered from it.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Secret(…)")]
 pub struct Secret {
     /// The first secret is used to authenticate. All of them are accepted from others.
     texts: Arc<Mutex<Vec<String>>>,
-    user: UserId,
 }
 
 /// SHA-256 hash of a public key.
@@ -68,8 +59,8 @@ impl Secret {
     /// used to authenticate, and all of them are accepted from others.
     ///
     /// # Errors
-    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if the secrets belong
-    /// to different users.
+    /// Fails if the text is empty, if a secret is shorter than 16 bytes, or if it is a per-user
+    /// secret of version 0.5.0.
     pub fn parse(text: &str) -> Result<Self, String> {
         let lines: Vec<&str> = text
             .trim_start_matches('\u{feff}')
@@ -83,11 +74,13 @@ impl Secret {
         if lines.iter().any(|line| line.len() < SECRET_BYTES_MIN) {
             return Err(format!("a secret must have at least {SECRET_BYTES_MIN} characters"));
         }
-        let user = user_of(lines[0]);
-        if lines.iter().any(|line| user_of(line) != user) {
-            return Err("the file contains the secrets of several users".into());
+        if lines.iter().any(|line| is_per_user_secret(line)) {
+            let why = "it is a per-user secret of version 0.5.0, which is no longer supported; \
+                       remove it, and use a password or a client certificate instead (a server \
+                       needs the cluster secret)";
+            return Err(why.into());
         }
-        Ok(Self::new(lines.into_iter().map(str::to_owned).collect(), user))
+        Ok(Self::new(lines.into_iter().map(str::to_owned).collect()))
     }
 
     /// Reads a secret from a file.
@@ -132,8 +125,8 @@ impl Secret {
         File::open(parent)?.sync_all()
     }
 
-    pub(super) fn new(texts: Vec<String>, user: UserId) -> Self {
-        Self { texts: Arc::new(Mutex::new(texts)), user }
+    fn new(texts: Vec<String>) -> Self {
+        Self { texts: Arc::new(Mutex::new(texts)) }
     }
 
     pub(super) fn texts(&self) -> MutexGuard<'_, Vec<String>> {
@@ -148,7 +141,9 @@ impl Secret {
         loop {
             sleep(RELOAD_INTERVAL).await;
             let path = file.clone();
-            let Ok(read) = spawn_blocking(move || Self::read_root(&path)).await else { return };
+            let Ok(read) = spawn_blocking(move || Self::read_for_server(&path)).await else {
+                return;
+            };
             if read == last {
                 continue;
             }
@@ -169,12 +164,12 @@ impl Secret {
         }
     }
 
-    /// Reads a cluster secret from a file. Rejects per-user secrets and certificates.
-    pub(crate) fn read_root(file: &Path) -> Result<Self, String> {
+    /// Reads a cluster secret from a file. Rejects a client certificate.
+    pub(crate) fn read_for_server(file: &Path) -> Result<Self, String> {
         let text = &fs::read_to_string(file).map_err(|error| error.to_string())?;
         let secret = Self::parse(text)?;
-        if !secret.user.is_root() || text.contains(PEM_BEGIN) {
-            return Err("it contains a user's credentials, not the cluster secret".into());
+        if text.contains(PEM_BEGIN) {
+            return Err("it contains a certificate, not the cluster secret".into());
         }
         Ok(secret)
     }
@@ -201,14 +196,7 @@ impl Secret {
 
     /// Wraps one secret, such as the output of [`Self::create`], without validating it.
     pub(crate) fn single(text: &str) -> Self {
-        Self::new(vec![text.to_owned()], UserId::ROOT)
-    }
-
-    /// Returns the user that this secret belongs to. The cluster secret belongs to
-    /// [`UserId::ROOT`].
-    #[must_use]
-    pub const fn user(&self) -> UserId {
-        self.user
+        Self::new(vec![text.to_owned()])
     }
 
     /// Returns only the secret that is used to authenticate, or `None` if there is no secret.
@@ -241,24 +229,20 @@ pub fn new_secret_advice(address: &str) -> String {
 
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
-        self.user == other.user && self.text() == other.text()
+        self.text() == other.text()
     }
 }
 
 impl Eq for Secret {}
 
-/// Returns the user that a line of a secret file belongs to. Any line that is not a well-formed
-/// per-user secret belongs to root.
-fn user_of(line: &str) -> UserId {
-    if let Some(rest) = line.strip_prefix(USER_PREFIX)
-        && let Some((user, digits)) = rest.split_once('-')
+/// Returns `true` for the form `user-<ID>-<64 hex digits>`. A server that took such a line for a
+/// cluster secret would give that user full access.
+fn is_per_user_secret(line: &str) -> bool {
+    let Some(rest) = line.strip_prefix("user-") else { return false };
+    let Some((id, digits)) = rest.split_once('-') else { return false };
+    id.parse::<u128>().is_ok()
         && digits.len() == 64
         && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
-        && let Ok(number) = user.parse()
-    {
-        return UserId(number);
-    }
-    UserId::ROOT
 }
 
 #[cfg(test)]
@@ -283,19 +267,12 @@ mod tests {
     }
 
     #[test]
-    fn a_user_secret_authenticates_only_that_user() {
-        let [old, new] = [(); 2].map(|()| Secret::create());
-        let cluster = Secret::parse(&format!("{new}\n{old}")).unwrap();
-        let alice = UserId::of_number(17);
-        let bob = UserId::of_number(18);
-        let hers = Secret::parse(&Secret::parse(&old).unwrap().of_user(alice).text()).unwrap();
-        assert_eq!((hers.user(), cluster.user()), (alice, UserId::ROOT));
-        let proof = hers.proof(&[1; 32]);
-        assert!(cluster.of_user(alice).proven_by(&proof, &[1; 32]).is_some(), "the old secret");
-        assert!(cluster.of_user(bob).proven_by(&proof, &[1; 32]).is_none());
-        assert!(cluster.proven_by(&proof, &[1; 32]).is_none());
-        let both = format!("{}\n{old}", hers.text());
-        assert!(Secret::parse(&both).unwrap_err().contains("several users"));
+    fn a_per_user_secret_is_rejected_on_any_line() {
+        let line = format!("user-17-{}", "5a".repeat(32));
+        for text in [format!("{}\n{line}", Secret::create()), line] {
+            assert!(Secret::parse(&text).unwrap_err().contains("per-user secret"));
+        }
+        assert!(Secret::parse("user-17-chose-this-cluster-secret").is_ok());
     }
 
     #[test]

@@ -11,9 +11,9 @@ use std::{io, iter};
 
 use bytes::{Bytes, BytesMut};
 use raftwright_log::{DataDir, NewIdentity};
+use raftwright_protocol::Address;
 use raftwright_protocol::credential::{Credential, has_key, incarnation_without_key};
 use raftwright_protocol::report::stats::Stats;
-use raftwright_protocol::{Address, UserId};
 use tokio::net::TcpStream;
 
 use crate::net::foreign_peers::ForeignPeers;
@@ -102,7 +102,6 @@ impl Security {
         &self,
         _stream: &TcpStream,
         _purpose: Purpose,
-        _user: UserId,
     ) -> io::Result<String> {
         Err(denied(&needs_tls("a join token")))
     }
@@ -112,7 +111,6 @@ impl Security {
         &self,
         _address: &str,
         _secret: Option<Secret>,
-        _user: UserId,
         _uses: u16,
         _valid: Duration,
     ) -> Option<String> {

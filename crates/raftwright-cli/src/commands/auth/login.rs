@@ -1,4 +1,4 @@
-//! `raft auth login`: exchanges a join token for the credentials of a cluster.
+//! `raft auth login`: exchanges a join token for the cluster secret.
 
 use std::fs;
 use std::io::{self, ErrorKind};

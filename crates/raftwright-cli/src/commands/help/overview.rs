@@ -22,7 +22,7 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("member", "add, remove and upgrade members"),
     ("backup", "save, restore and recover data"),
     ("standby", "cut over from a running etcd"),
-    ("auth", "manage users, roles and secrets"),
+    ("auth", "manage admins and the secret"),
     ("log", "append messages, inspect the log"),
     ("version", "print the version"),
     ("help", "show help for a command"),

@@ -17,8 +17,8 @@ use crate::context::Context;
 use crate::errors::Problem;
 use crate::exit::Exit;
 use crate::input::InputSource;
-use crate::output::text::format_count;
 use crate::output::Printer;
+use crate::output::text::format_count;
 
 /// The result of a transaction that was applied.
 struct TxnOutcome {

@@ -1,7 +1,6 @@
 //! `raft member init`: creates a new cluster on a server that is waiting to join or create a
 //! cluster.
 
-use raftwright::UserId;
 use raftwright::client::create_join_token;
 use serde_json::json;
 
@@ -26,7 +25,7 @@ pub(super) fn run(client: EndpointArgs, context: &Context) -> Result<(), Problem
     let cluster = config.wait(config.client(output)?.init(), "created")?;
 
     let options = config.options();
-    let join_token = create_join_token(server, &options, UserId::ROOT, JOINERS, JOIN_TOKEN_VALID);
+    let join_token = create_join_token(server, &options, JOINERS, JOIN_TOKEN_VALID);
     let mut text = format!("created cluster {cluster:032x} at {server}");
     if let Ok(join_token) = &join_token {
         text += "\nto add two servers within an hour, start each with:\n  ";

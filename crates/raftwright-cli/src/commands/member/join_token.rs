@@ -1,22 +1,18 @@
-//! `raft member join-token`: creates a join token, which a new server or a user exchanges for the
-//! credentials of the cluster.
+//! `raft member join-token`: creates a join token, which a new server or an administrator
+//! exchanges for the cluster secret.
 
 use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
-use raftwright::UserId;
 use raftwright::client::create_join_token;
-use raftwright::users::CERTIFICATE_PREFIX;
 use raftwright_protocol::Address;
 use serde_json::json;
 
 use crate::client::{ClientConfig, EndpointArgs};
-use crate::commands::auth::users;
 use crate::context::Context;
 use crate::errors::{Problem, other_program};
 use crate::exit::Exit;
-use crate::output::Printer;
 use crate::values::duration;
 
 /// How long a join token is valid by default.
@@ -34,31 +30,11 @@ pub(super) fn describe_start(join_token: &str, server: &Address, config: &Client
     }
 }
 
-/// Looks up the ID of the user called `name`. Fails if the user does not exist or authenticates
-/// with a certificate.
-fn user_id(config: &ClientConfig, name: &str, output: &Printer) -> Result<UserId, Problem> {
-    let view = users::view(config, 0, output)?;
-    let user = view.users.get(name).ok_or_else(|| {
-        Problem::new(Exit::NotFound, format!("the cluster has no user {name}"))
-            .hint(format!("create the user first: raft auth user set '{name}' --role ROLE"))
-    })?;
-    if name.starts_with(CERTIFICATE_PREFIX) {
-        let what = format!("{name} logs in with a certificate, not with a join token");
-        return Err(
-            Problem::usage(what).hint("create another user for join tokens: raft auth user set -h")
-        );
-    }
-    Ok(UserId::of_number(user.number))
-}
-
 #[derive(Debug, PartialEq, Args)]
 pub(crate) struct JoinTokenArgs {
     /// Number of times the join token can be used
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     uses: u16,
-    /// User that the join token logs in as [default: root, who has all permissions]
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
     /// How long the join token is valid, for example 10m [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     valid: Option<Duration>,
@@ -71,29 +47,21 @@ impl JoinTokenArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Problem> {
         let config = &self.client.load(context)?;
         let output = &context.output;
-        let user = &self.user;
         let uses = self.uses;
         let valid = self.valid.unwrap_or(JOIN_TOKEN_VALID);
         let client = config.options();
-        let id = match user {
-            Some(name) => user_id(config, name, output)?,
-            None => UserId::ROOT,
-        };
 
         let mut failures = Vec::new();
         let mut is_denied = false;
         for server in &config.endpoints {
-            match create_join_token(server, &client, id, uses, valid) {
+            match create_join_token(server, &client, uses, valid) {
                 Ok(join_token) => {
                     let object = json!({ "join_token": join_token, "uses": uses });
                     output.write_line(&join_token, object)?;
-                    output.write_note(&match user {
-                        Some(user) => format!("for {user}: raft auth login '{join_token}'"),
-                        None => format!(
-                            "for a server: {}; for a person: raft auth login '{join_token}'",
-                            describe_start(&join_token, server, config)
-                        ),
-                    });
+                    output.write_note(&format!(
+                        "for a server: {}; for an administrator: raft auth login '{join_token}'",
+                        describe_start(&join_token, server, config)
+                    ));
                     return Ok(());
                 }
                 Err(error) => {

@@ -387,8 +387,8 @@ impl Etcd {
 fn unknown_certificate(name: &str, requires_logins: bool) -> Status {
     let quoted = name.replace('\'', r"'\''");
     let why = format!(
-        "the client certificate is for user {name}, which does not exist; to grant access, run \
-         this on a member's machine: raft auth user set '{quoted}' --role root \
+        "the client certificate is for user {name}, which does not exist; to grant full access, \
+         run this on a member's machine: raft auth set-admin '{quoted}' --no-password \
          --endpoints HOST:PORT"
     );
     if requires_logins {

@@ -1,5 +1,4 @@
-//! The Auth service: authentication, users and roles. These are the same users and roles that
-//! `raft auth user` and `raft auth role` manage.
+//! The Auth service: authentication, users and roles.
 //!
 //! A handler reads the current users, validates the request against them, and turns it into one
 //! command (a [`Plan`]). The command states the change and not its result, as in "grant this role",
@@ -67,8 +66,10 @@ impl AuthService<'_> {
         // Keep the name out of the error, which is logged. It could be a password that was typed
         // into the wrong field.
         let wrong = || {
-            invalid("authentication failed, invalid user ID or password")
-                .because("wrong name or password; to set a password: raft auth user passwd NAME")
+            invalid("authentication failed, invalid user ID or password").because(
+                "wrong name or password; to set a password: etcdctl user passwd NAME, or for root, \
+                 with the cluster secret: raft auth set-admin root",
+            )
         };
         let hash_in = |users: &Users| {
             if !users.is_auth_enabled() {
