@@ -194,8 +194,6 @@ class Check:
             self.start_swap(first)
             self.writer.await_writes([second, third])
             self.start_swap(second)
-            self.await_api_server(second)
-            self.writer.await_writes([second])
             self.start_swap(third)
             self.follow_everywhere(blocks("Swap the image")[-1])
 

@@ -361,9 +361,6 @@ class Swap:
             for member in group:
                 self.start("raft", member)
             self.story.append("start")
-            if len(remaining) == 1 and self.random.random() < 0.25:
-                self.story.append("the majority goes ahead")
-                self.wait_until_serving(set(self.members) - set(remaining))
 
     def run(self):
         self.set_up_etcd()

@@ -1296,11 +1296,6 @@ pub struct WalEntries {
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<WalEntry>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WalHardState {
-    #[prost(uint64, tag = "3")]
-    pub commit: u64,
-}
 /// A membership change. Unless it removes a member, `context` describes that member in JSON.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WalConfChange {

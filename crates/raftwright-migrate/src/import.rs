@@ -9,14 +9,13 @@
 //! [`Stage`] durable before reporting it.
 //!
 //! 1. Each member publishes an [`Offer`], which describes its etcd files. The most up-to-date log
-//!    wins, as in an election (section 5.4.1 of the Raft paper). The resulting [`Plan`] includes all
-//!    of etcd's voters, or a majority if the others stay away.
+//!    wins, as in an election (section 5.4.1 of the Raft paper). The resulting [`Plan`] includes every
+//!    voter that the winner's log lists. Learners are left out.
 //! 2. Each member of the plan *prepares*: it imports the winner's database and log into a directory
 //!    next to etcd's. etcd could still be restarted.
 //! 3. Once all have prepared, each one *moves* etcd's files away. etcd can no longer start on that
 //!    member.
-//! 4. Once all have moved, each one starts serving. etcd's other members are invited to the new
-//!    cluster, and get their data from its leader.
+//! 4. Once all have moved, each one starts serving.
 //!
 //! A plan lists the offers of its members, and an offer that has changed never returns. So once one
 //! offer has changed, the plan is *dead*, and it is safe to abandon it. A member that wants to leave a
@@ -38,7 +37,7 @@
 //! sees their new offers and moves etcd's files back. All three then agree on a new plan.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -69,8 +68,6 @@ pub struct Offer {
     pub has_corrupt_alarm: bool,
     /// The cluster members at the end of the log, by member ID.
     pub members: BTreeMap<u64, Listed>,
-    /// Whether the log contains a membership change that may not be committed.
-    pub is_changing_members: bool,
 }
 
 /// An entry in etcd's member list.
@@ -112,8 +109,6 @@ pub struct Status {
     pub offer: Offer,
     /// The member's progress.
     pub stage: Stage,
-    /// The members that responded to this one in its last round.
-    pub reaches: BTreeSet<u64>,
 }
 
 /// What a member has learned in one round of polling. The round must have started after the member
@@ -124,16 +119,13 @@ pub struct Round {
     pub statuses: Vec<Status>,
     /// Whether a server is already running as a member of the cluster that this member has prepared.
     pub peer_is_serving: bool,
-    /// Whether to stop waiting for the members that have not responded. This affects only how soon
-    /// the import finishes, and is safe at any time.
-    pub gives_up_on_absent: bool,
 }
 
 /// The next action for a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Poll again, because these members have not responded or have not reached the required stage.
-    /// The list is empty if this member is not needed, and waits to join the new cluster.
+    /// The list is empty if this member is not a voter, so that the others import without it.
     Wait(BTreeMap<u64, Listed>),
     /// Enter [`Stage::Prepared`].
     Prepare(Box<Plan>),
@@ -198,16 +190,13 @@ pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
             let has_moved = |stage: &Stage| matches!(stage, Stage::Moved(it) if it == plan);
             Ok(plan.wait_for(&all, has_moved).unwrap_or(Step::Serve))
         }
-        Stage::Prepared(plan) if !plan.is_dead(&all) => Ok(step_after_prepare(plan, &all, round)),
+        Stage::Prepared(plan) if !plan.is_dead(&all) => Ok(step_after_prepare(plan, &all)),
         Stage::Prepared(_) | Stage::Offered => {
-            // Follow a plan that others have prepared, even if more members have appeared since.
-            let plan = match all.values().find_map(|status| status.live_plan(&all)) {
-                Some(plan) => plan.clone(),
-                None => match elect(&all, round.gives_up_on_absent) {
-                    Ok(plan) => plan.check().map(|()| plan)?,
-                    Err(missing) => return Ok(Step::Wait(missing)),
-                },
+            let plan = match elect(&all) {
+                Ok(plan) => plan,
+                Err(missing) => return Ok(Step::Wait(missing)),
             };
+            plan.check()?;
             let is_needed = plan.offers.contains(&own.offer);
             Ok(if is_needed { Step::Prepare(Box::new(plan)) } else { Step::Wait(BTreeMap::new()) })
         }
@@ -215,43 +204,36 @@ pub fn next_step(own: &Status, round: &Round) -> Result<Step, Conflict> {
 }
 
 /// Decides the next action for a member that has prepared a live plan.
-fn step_after_prepare(plan: &Plan, all: &Statuses<'_>, round: &Round) -> Step {
-    // Members that saw different sets of peers can prepare different plans, which block each other.
-    let is_blocking = |offer: &Offer| match all.get(&offer.member) {
-        Some(status) => status.live_plan(all).is_some_and(|other| other != plan),
-        None => round.gives_up_on_absent,
-    };
-    if plan.offers.iter().any(is_blocking) {
+fn step_after_prepare(plan: &Plan, all: &Statuses<'_>) -> Step {
+    // A learner or a removed member can have the winning log, but nobody waits for it. If only some
+    // voters saw it, they have prepared different plans, which block each other.
+    let mut prepared = plan.offers.iter().filter_map(|it| all.get(&it.member)?.stage.plan());
+    if prepared.any(|other| other != plan && !other.is_dead(all)) {
         return Step::Withdraw;
     }
     plan.wait_for(all, |stage| stage.plan() == Some(plan)).unwrap_or(Step::Move)
 }
 
 /// Returns the plan for the most up-to-date log, or else the voters that have yet to respond.
-fn elect(all: &Statuses<'_>, gives_up_on_absent: bool) -> Result<Plan, BTreeMap<u64, Listed>> {
+///
+/// The winner's member list may be outdated, or end with a change that was never committed. That is
+/// safe, because etcd changes one member at a time: it cannot have committed an entry that the winner
+/// lacks without one of the listed voters, whose log would then have won.
+fn elect(all: &Statuses<'_>) -> Result<Plan, BTreeMap<u64, Listed>> {
     // Among equal logs, prefer the one that leaves the fewest entries to apply.
     let rank = |it: &&Offer| (it.last_term, it.last_index, it.consistent_index, Reverse(it.member));
     let winner = all.values().map(|status| &status.offer).max_by_key(rank);
     let winner = winner.expect("the statuses include this member's");
 
-    // A minority on which etcd has not run since a restore has no log to contribute. It joins later.
-    let is_unstarted = |status: &Status| status.offer.is_restored && !winner.is_restored;
-    let unstarted =
-        winner.voters().filter(|(id, _)| all.get(id).is_some_and(|it| is_unstarted(it)));
-    let skips_unstarted = 2 * unstarted.count() < winner.voters().count();
-
     let mut offers = Vec::new();
     let mut missing = BTreeMap::new();
     for (id, voter) in winner.voters() {
-        match all.get(&id).filter(|status| !(skips_unstarted && is_unstarted(status))) {
+        match all.get(&id) {
             Some(status) => offers.push(status.offer.clone()),
             None => missing.extend([(id, voter.clone())]),
         }
     }
-    // A majority has every committed entry, and etcd has no quorum without it. While the members are
-    // changing, that must also hold for the old list, which has one member more or less.
-    let is_majority = offers.len() > missing.len() + usize::from(winner.is_changing_members);
-    if offers.is_empty() || !(missing.is_empty() || gives_up_on_absent && is_majority) {
+    if offers.is_empty() || !missing.is_empty() {
         return Err(missing);
     }
     Ok(Plan { winner: winner.clone(), offers, keeps_revisions: !winner.is_restored })
@@ -279,19 +261,6 @@ impl Stage {
     }
 }
 
-impl Status {
-    /// Returns the status of a member that has not polled the others yet.
-    #[must_use]
-    pub const fn new(offer: Offer, stage: Stage) -> Self {
-        Self { offer, stage, reaches: BTreeSet::new() }
-    }
-
-    /// Returns the plan that the member has prepared, unless it is known to be dead.
-    fn live_plan(&self, all: &Statuses<'_>) -> Option<&Plan> {
-        self.stage.plan().filter(|plan| !plan.is_dead(all))
-    }
-}
-
 impl Plan {
     /// Returns a plan for a new single-member cluster, for use when the other members are lost.
     ///
@@ -306,22 +275,16 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Returns etcd's members that do not take part, and are invited to the new cluster instead.
-    pub fn invited(&self) -> impl Iterator<Item = &Listed> {
-        let takes_part = |id: u64| self.offers.iter().any(|offer| offer.member == id);
-        self.winner.members.iter().filter(move |(id, _)| !takes_part(**id)).map(|(_, it)| it)
+    /// Returns `false` for a plan that only a majority of the voters has agreed on, which version
+    /// 0.5.0 may have left on disk.
+    #[must_use]
+    pub fn has_every_voter(&self) -> bool {
+        self.offers.len() == self.winner.voters().count()
     }
 
     /// Returns `true` if one of the plan's offers has changed, so that it can never complete.
     fn is_dead(&self, all: &Statuses<'_>) -> bool {
-        let has_changed = |it: &Offer| all.get(&it.member).is_some_and(|now| now.offer != *it);
-        // etcd can have committed a later entry only together with one of the plan's members.
-        let has_run_since = |it: &&Status| {
-            it.offer.last_term >= self.winner.last_term
-                && it.offer.consistent_index > self.winner.last_index
-        };
-        self.offers.iter().any(has_changed)
-            || !self.winner.is_restored && all.values().any(has_run_since)
+        self.offers.iter().any(|it| all.get(&it.member).is_some_and(|now| now.offer != *it))
     }
 
     /// Returns a [`Step::Wait`] for the plan's members that are not ready, or `None` if all are.

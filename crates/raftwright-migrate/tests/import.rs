@@ -22,11 +22,11 @@ fn offered(member: usize, index: u64) -> Status {
         members: (0..MEMBERS as u64).map(|id| (id, Listed::default())).collect(),
         ..Offer::default()
     };
-    Status::new(offer, Stage::Offered)
+    Status { offer, stage: Stage::Offered }
 }
 
-fn step_of(own: &Status, others: &[Status], gives_up_on_absent: bool) -> Result<Step, Conflict> {
-    next_step(own, &Round { statuses: others.to_vec(), peer_is_serving: false, gives_up_on_absent })
+fn step_of(own: &Status, others: &[Status]) -> Result<Step, Conflict> {
+    next_step(own, &Round { statuses: others.to_vec(), peer_is_serving: false })
 }
 
 /// Creates three members with identical data, applies `change` to each member's offer, and returns
@@ -34,7 +34,7 @@ fn step_of(own: &Status, others: &[Status], gives_up_on_absent: bool) -> Result<
 fn step_after(change: impl Fn(&mut Offer)) -> Result<Step, Conflict> {
     let mut all = [0, 1, 2].map(|member| offered(member, 7));
     all.iter_mut().for_each(|status| change(&mut status.offer));
-    step_of(&all[0], &all[1..], false)
+    step_of(&all[0], &all[1..])
 }
 
 fn plan_of(step: Result<Step, Conflict>) -> Plan {
@@ -56,39 +56,51 @@ fn the_log_with_the_highest_term_wins_and_then_the_longest() {
 }
 
 #[test]
-fn a_majority_goes_ahead_unless_the_members_are_changing() {
-    let (own, mut other) = (offered(0, 7), offered(1, 8));
-    assert!(matches!(step_of(&own, &[], true), Ok(Step::Wait(_))));
-    assert!(matches!(step_of(&own, std::slice::from_ref(&other), false), Ok(Step::Wait(_))));
-    let plan = plan_of(step_of(&own, std::slice::from_ref(&other), true));
-    assert_eq!((plan.offers.len(), plan.invited().count()), (2, 1));
-    other.offer.is_changing_members = true;
-    assert!(matches!(step_of(&own, &[other.clone()], true), Ok(Step::Wait(_))));
-    // Three of four are also a majority of the old list, whether it had three or five members.
-    other.offer.members.insert(3, Listed::default());
-    assert_eq!(plan_of(step_of(&own, &[other, offered(2, 7)], true)).offers.len(), 3);
+fn every_voter_in_the_newest_log_is_needed() {
+    let (own, mut newer) = (offered(0, 7), offered(1, 8));
+    let step = step_of(&own, std::slice::from_ref(&newer));
+    assert!(matches!(step, Ok(Step::Wait(missing)) if missing.keys().eq([&2])));
+
+    // etcd has replaced member 2 since member 0 was swapped.
+    newer.offer.members.remove(&2);
+    newer.offer.members.insert(3, Listed::default());
+    let step = step_of(&own, &[newer.clone(), offered(2, 7)]);
+    assert!(matches!(step, Ok(Step::Wait(missing)) if missing.keys().eq([&3])));
+    let plan = plan_of(step_of(&own, &[newer, offered(3, 8)]));
+    assert!(plan.offers.iter().map(|offer| offer.member).eq([0, 1, 3]));
 }
 
 #[test]
-fn a_plan_is_abandoned_if_any_member_shows_that_etcd_has_run_since() {
-    let mut own = offered(0, 7);
-    own.stage = Stage::Moved(plan_of(step_of(&own, &[offered(1, 7)], true)));
-    assert!(matches!(step_of(&own, &[offered(2, 7)], true), Ok(Step::Wait(_))));
-    assert_eq!(step_of(&own, &[offered(2, 8)], true), Ok(Step::MoveBack));
+fn files_are_moved_back_if_etcd_has_run_since_but_not_after_a_restore() {
+    let own = Status { stage: Stage::Moved(plan_of(step_after(|_| {}))), ..offered(0, 7) };
+    assert!(matches!(step_of(&own, &[offered(2, 7)]), Ok(Step::Wait(_))));
+    assert_eq!(step_of(&own, &[offered(2, 8)]), Ok(Step::MoveBack));
 
     let mut restored = offered(1, 3);
     restored.offer.is_restored = true;
-    assert!(matches!(step_of(&own, &[restored], true), Ok(Step::Wait(_))));
+    assert!(matches!(step_of(&own, &[restored]), Ok(Step::Wait(_))));
+}
+
+/// One of the plan's members may have served already, so the other must not start over.
+#[test]
+fn a_majority_that_has_moved_under_version_0_5_0_finishes_its_import() {
+    let mut plan = plan_of(step_after(|_| {}));
+    assert!(plan.has_every_voter());
+    plan.offers.pop();
+    assert!(!plan.has_every_voter());
+    let moved = |member| Status { stage: Stage::Moved(plan.clone()), ..offered(member, 7) };
+    assert!(matches!(step_of(&moved(0), &[offered(2, 7)]), Ok(Step::Wait(_))));
+    assert_eq!(step_of(&moved(0), &[moved(1), offered(2, 7)]), Ok(Step::Serve));
 }
 
 #[test]
 fn a_member_from_before_a_restore_or_a_forced_cluster_does_not_win() {
-    let step = step_of(&offered(0, 7), &[offered(1, 7), offered(2, 90)], false);
+    let step = step_of(&offered(0, 7), &[offered(1, 7), offered(2, 90)]);
     assert_eq!(step, Err(Conflict::OtherHistory("m2".into())));
 
     let mut survivor = offered(0, 7);
     survivor.offer.members.retain(|id, _| *id == 0);
-    let plan = plan_of(step_of(&survivor, &[offered(1, 90), offered(2, 90)], false));
+    let plan = plan_of(step_of(&survivor, &[offered(1, 90), offered(2, 90)]));
     assert_eq!(plan.offers, [survivor.offer]);
 }
 
@@ -102,8 +114,10 @@ fn a_member_of_another_cluster_does_not_count() {
 fn all_members_must_be_restored_from_one_snapshot() {
     let step = step_after(|offer| offer.is_restored = true);
     assert!(matches!(step, Ok(Step::Prepare(plan)) if !plan.keeps_revisions));
-    for forgotten in 0..3 {
-        let step = step_after(|offer| offer.is_restored = offer.member != forgotten);
+    for exception in 0..3 {
+        let step = step_after(|offer| offer.is_restored = offer.member == exception);
+        assert!(matches!(step, Err(Conflict::PartlyRestored { .. })), "{step:?}");
+        let step = step_after(|offer| offer.is_restored = offer.member != exception);
         assert!(matches!(step, Err(Conflict::PartlyRestored { .. })), "{step:?}");
     }
     let step = step_after(|offer| {
@@ -114,24 +128,16 @@ fn all_members_must_be_restored_from_one_snapshot() {
 }
 
 #[test]
-fn a_minority_that_has_not_run_since_a_restore_joins_later() {
-    let mut restored = offered(2, 3);
-    restored.offer.is_restored = true;
-    let plan = plan_of(step_of(&offered(0, 7), &[offered(1, 7), restored], true));
-    assert_eq!((plan.offers.len(), plan.invited().count()), (2, 1));
-}
-
-#[test]
 fn a_fenced_cluster_is_refused() {
     let step = step_after(|offer| offer.has_corrupt_alarm = true);
     assert_eq!(step, Err(Conflict::Corrupt("m0".into())));
 }
 
 #[test]
-fn a_learner_is_invited_and_a_removed_member_waits() {
+fn a_learner_and_a_removed_member_are_left_out() {
     let learner = Listed { is_learner: true, ..Listed::default() };
     let plan = plan_of(step_after(|offer| drop(offer.members.insert(1, learner.clone()))));
-    assert!(plan.offers.len() == 2 && plan.invited().eq([&learner]));
+    assert!(plan.offers.iter().map(|offer| offer.member).eq([0, 2]));
     let step = step_after(|offer| {
         if offer.member > 0 {
             offer.last_index += 1;
@@ -163,6 +169,8 @@ struct Member {
 struct World {
     members: [Member; MEMBERS],
     acknowledged: u64,
+    /// The member that etcd has removed.
+    removed: Option<usize>,
 }
 
 impl World {
@@ -172,7 +180,28 @@ impl World {
             serves: false,
             answers: [None, None, None],
         };
-        Self { members: [0, 1, 2].map(member), acknowledged: 1 }
+        Self { members: [0, 1, 2].map(member), acknowledged: 1, removed: None }
+    }
+
+    /// Returns the status of a member that has everything that etcd has acknowledged.
+    fn up_to_date(&self, member: usize) -> Status {
+        let mut status = offered(member, self.acknowledged);
+        if let Some(removed) = self.removed {
+            status.offer.members.remove(&(removed as u64));
+        }
+        status
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        (0..MEMBERS).filter(|id| Some(*id) != self.removed).map(|id| &self.members[id])
+    }
+
+    fn restart(&mut self, member: usize) {
+        let own = &mut self.members[member];
+        own.answers = [None, None, None];
+        if own.status.stage == Stage::Offered {
+            own.status.offer.attempt += 1;
+        }
     }
 
     fn ask(&mut self, member: usize, other: usize) {
@@ -181,14 +210,17 @@ impl World {
     }
 
     /// Finishes a member's round by taking the next step based on the responses that it has
-    /// collected.
-    fn step(&mut self, member: usize, gives_up_on_absent: bool) {
+    /// collected. These may include one from a learner, whose log wins by an uncommitted entry.
+    fn step(&mut self, member: usize, sees_learner: bool) {
+        let mut learner = self.up_to_date(MEMBERS);
+        learner.offer.last_index += 1;
         let own = &mut self.members[member];
         let answers = std::mem::take(&mut own.answers).into_iter().flatten();
         let (serving, importing): (Vec<_>, Vec<_>) = answers.partition(|(_, serves)| *serves);
         let peer_is_serving = serving.iter().any(|(status, _)| status.stage == own.status.stage);
-        let statuses = importing.into_iter().map(|(status, _)| status).collect();
-        let round = Round { statuses, peer_is_serving, gives_up_on_absent };
+        let statuses = importing.into_iter().map(|(status, _)| status);
+        let statuses = statuses.chain(sees_learner.then_some(learner)).collect();
+        let round = Round { statuses, peer_is_serving };
         // Responses from before and after a run of etcd may conflict. A conflict changes no files,
         // and the member is simply restarted.
         let Ok(step) = next_step(&own.status, &round) else { return };
@@ -206,16 +238,20 @@ impl World {
         }
     }
 
-    /// Starts etcd on all members except `absent`, and acknowledges one write. Does nothing if one
-    /// of these members has already moved etcd's files away.
-    fn run_etcd_without(&mut self, absent: usize) {
+    /// Starts etcd on all members except `absent`, and acknowledges one write, which may be the
+    /// removal of `absent`. Does nothing if one of these members has moved etcd's files away or was
+    /// removed.
+    fn run_etcd_without(&mut self, absent: usize, removes_absent: bool) {
         let majority = (0..MEMBERS).filter(|member| *member != absent);
         let has_moved =
             |member: usize| matches!(self.members[member].status.stage, Stage::Moved(_));
-        if !majority.clone().any(has_moved) {
+        if !majority.clone().any(has_moved) && self.removed.is_none_or(|it| it == absent) {
+            if removes_absent {
+                self.removed = Some(absent);
+            }
             self.acknowledged += 1;
             for member in majority {
-                let status = offered(member, self.acknowledged);
+                let status = self.up_to_date(member);
                 self.members[member] =
                     Member { status, serves: false, answers: [None, None, None] };
             }
@@ -225,19 +261,14 @@ impl World {
     fn check(&self) {
         for server in self.members.iter().filter(|member| member.serves) {
             let Stage::Moved(plan) = &server.status.stage else { panic!("{self:?}") };
-            assert_eq!(plan.winner.last_index, self.acknowledged, "a write is lost");
-            for other in &self.members {
-                let has_moved = other.status.stage == server.status.stage;
-                assert!(has_moved || !other.serves, "there are two clusters");
-                let takes_part =
-                    plan.offers.iter().any(|it| it.member == other.status.offer.member);
-                assert!(has_moved || !takes_part, "one serves before all have moved");
-            }
+            assert_eq!(plan.winner.consistent_index, self.acknowledged, "a write is lost");
+            let has_moved = |other: &Member| other.status.stage == server.status.stage;
+            assert!(self.voters().all(has_moved), "one serves before every voter has moved");
+            assert!(plan.offers.contains(&server.status.offer), "a removed member serves");
         }
     }
 
-    /// Checks that all members of some plan serve after a few rounds without faults. The others would
-    /// then join them.
+    /// Checks that every voter serves after a few rounds without faults.
     fn check_progress(mut self) {
         for member in (0..MEMBERS).cycle().take(10 * MEMBERS) {
             if !self.members[member].serves {
@@ -246,9 +277,7 @@ impl World {
                 self.check();
             }
         }
-        let serving = Vec::from_iter(self.members.iter().filter(|member| member.serves));
-        let plan = serving.first().and_then(|member| member.status.stage.plan());
-        assert!(plan.is_some_and(|plan| plan.offers.len() == serving.len()), "{self:?}");
+        assert!(self.voters().all(|member| member.serves), "{self:?}");
     }
 
     /// Returns a key that identifies this state in the search. A plan is represented by the indexes
@@ -293,7 +322,7 @@ fn no_order_of_events_loses_a_write_or_gets_stuck() {
         };
         if world.acknowledged == 1 {
             // The members are symmetric, so it is enough to try one majority.
-            after(&|world| world.run_etcd_without(0));
+            after(&|world| world.run_etcd_without(0, false));
         }
         for member in (0..MEMBERS).filter(|member| !world.members[*member].serves) {
             after(&|world| world.step(member, false));
@@ -307,28 +336,27 @@ fn no_order_of_events_loses_a_write_or_gets_stuck() {
     assert!(seen.len() > 1000, "only {} states", seen.len());
 }
 
-/// Members that give up on each other can withdraw any number of times, so there are too many states
-/// to visit them all.
+/// With these events, offers can change any number of times, so there are too many states to visit
+/// them all.
 #[test]
-fn impatient_members_lose_no_write_and_do_not_get_stuck() {
-    let mut majorities = 0;
+fn restarts_a_learner_and_a_removal_lose_no_write_and_do_not_get_stuck() {
+    let mut finished = 0;
     for seed in 0..3000 {
         let (mut world, mut random) = (World::new(), StdRng::seed_from_u64(seed));
-        for _ in 0..random.random_range(1..200) {
+        for _ in 0..random.random_range(1..400) {
             let [member, other] = [(); 2].map(|()| random.random_range(0..MEMBERS));
             match random.random_range(0..40) {
-                0 => world.run_etcd_without(member),
+                0 => world.run_etcd_without(member, random.random_ratio(1, 4)),
                 _ if world.members[member].serves => {}
-                1..10 => world.step(member, random.random()),
+                1 => world.restart(member),
+                2..10 => world.step(member, random.random_ratio(1, 4)),
                 _ if other != member => world.ask(member, other),
                 _ => {}
             }
             world.check();
         }
-        let plans =
-            world.members.iter().filter(|it| it.serves).filter_map(|it| it.status.stage.plan());
-        majorities += plans.filter(|plan| plan.offers.len() < MEMBERS).count();
+        finished += usize::from(world.members.iter().any(|member| member.serves));
         world.check_progress();
     }
-    assert!(majorities > 100, "only {majorities} members served without the third");
+    assert!(finished > 100, "only {finished} imports finished during the faults");
 }

@@ -19,10 +19,7 @@ use bytes::Bytes;
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
 use raftwright::frontend::FrontendBuilder;
-use raftwright::{
-    Address, Builder, ClusterState, FailureClass, Node, PeerCertificates, PeerTrust,
-    ServerCertificates,
-};
+use raftwright::{Builder, FailureClass, Node, PeerCertificates, PeerTrust, ServerCertificates};
 use raftwright_etcd::top::Collector;
 use raftwright_etcd::{ETCD_PEERS, MEMBER_CLIENT_URLS, MEMBER_NAME};
 use raftwright_migrate::etcd::import::{Import, ImportError};
@@ -72,10 +69,7 @@ pub(crate) fn start(mut config: Config, hooks: Hooks) -> Result<Running, Error> 
 
     // Convert etcd's data to this member's initial state before the node opens the directory. The
     // import may wait days for the other members, so only probes are answered meanwhile.
-    if let Some(members) = import_etcd_data(&config, &loaded, &stop)? {
-        config.initial_members = members;
-        config.cluster_state = Some(ClusterState::Existing);
-    }
+    import_etcd_data(&config, &loaded, &stop)?;
 
     // Bind the HTTP ports before the node starts. Otherwise a port conflict would shut down a
     // server that is already taking part in elections.
@@ -193,12 +187,8 @@ fn store_limits(config: &Config) -> Limits {
 }
 
 /// Imports the data directory if it belongs to etcd. The import is coordinated with the other
-/// members. Returns their addresses if they have created the new cluster without this server.
-fn import_etcd_data(
-    config: &Config,
-    loaded: &Loaded,
-    stop: &StopHandle,
-) -> Result<Option<Vec<Address>>, Error> {
+/// members.
+fn import_etcd_data(config: &Config, loaded: &Loaded, stop: &StopHandle) -> Result<(), Error> {
     let failed = |error| match error {
         ImportError::Cancelled => Error::Stopped,
         error => Error::Import(error),

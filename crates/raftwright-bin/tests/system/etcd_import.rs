@@ -115,7 +115,7 @@ fn a_cluster_moves_by_a_restart_with_the_newest_database() {
 
     let files = fixture.files(0);
     let alone = fixture.raft(0);
-    assert!(alone.wait_err("it still runs etcd").contains("raft standby cutover"));
+    assert!(alone.wait_err("it still runs etcd").contains("etcdctl member remove"));
     alone.kill();
     assert_eq!(fixture.files(0), files);
 
@@ -179,7 +179,7 @@ fn a_torn_write_is_dropped_but_a_corrupt_wal_changes_nothing() {
 }
 
 #[test]
-fn a_majority_serves_and_the_last_member_joins_when_it_is_swapped() {
+fn the_import_waits_for_a_dead_voter_until_etcd_has_removed_it() {
     let fixture = Fixture::new(3);
     let mut etcd = fixture.start_all(Fixture::etcd);
     fixture.etcdctl(0, "put beer cold");
@@ -190,23 +190,46 @@ fn a_majority_serves_and_the_last_member_joins_when_it_is_swapped() {
     assert_eq!([probe("/livez"), probe("/readyz"), probe("/health")], [200, 503, 503]);
     fixture.etcdctl(1, "put beer warm");
 
-    stop([etcd.remove(0)]);
-    let second = fixture.raft(1);
-    first.wait_err(READY);
-    second.wait_err(READY);
-    assert_eq!(fixture.etcdctl(0, "get beer"), "beer\nwarm\n");
-    fixture.etcdctl(0, "put beer gone");
-    let metrics = health::get(fixture.ports[0][0], "/metrics").1;
-    assert!(!metrics.contains(r#"kind="two_clusters",severity="critical"} 1"#), "{metrics}");
+    let dry_run = fixture.raft_with(1, "--dry-run").wait_end().story();
+    assert!(dry_run.contains("remove a dead member first"), "{dry_run}");
+    let members = fixture.etcdctl(1, "member list");
+    let (dead, _) = members.lines().find_map(|it| it.split_once(", started, m2,")).expect("listed");
 
-    stop(etcd);
-    let last = fixture.raft(2);
-    last.wait_err("the import is complete");
-    last.wait_err(READY);
-    assert_eq!(fixture.etcdctl(2, "get beer"), "beer\ngone\n");
-    assert_eq!(fixture.etcdctl(2, "member list").matches(", started,").count(), 3);
-    stop([last]);
-    assert_ne!(fixture.etcd(2).wait_end().code(), Some(0), "etcd refuses the directory");
+    drop(etcd);
+    let files = [fixture.files(0), fixture.files(1)];
+    let second = fixture.raft(1);
+    second.wait_err(&format!("waiting for etcd member {}", dead.trim_start_matches('0')));
+    stop([first, second]);
+    assert_eq!([fixture.files(0), fixture.files(1)], files);
+
+    let etcd = [0, 1].map(|member| {
+        let mut command = clean("etcd");
+        // Otherwise etcd refuses membership changes in its first seconds.
+        command.arg("--strict-reconfig-check=false");
+        fixture.spawn(command, member)
+    });
+    etcd[1].wait_err(READY);
+    fixture.etcdctl(1, &format!("member remove {dead}"));
+    drop(etcd);
+    let raft = [fixture.raft(0), fixture.raft(1)];
+    raft[0].wait_err(READY);
+    assert_eq!(fixture.etcdctl(0, "get beer"), "beer\nwarm\n");
+    assert_eq!(fixture.etcdctl(0, "member list").lines().count(), 2);
+
+    let files = fixture.files(2);
+    fixture.raft(2).wait_err("a cluster that was created without this member");
+    assert_eq!(fixture.files(2), files);
+}
+
+#[test]
+fn a_join_that_version_0_5_0_has_not_finished_is_refused_unchanged() {
+    let fixture = Fixture::new(1);
+    fixture.shell(r#"mkdir -p m0/member.etcd; echo '["b:2380"]' >m0/member.etcd/JOIN"#);
+    let files = fixture.files(0);
+    let refused = fixture.raft(0);
+    refused.wait_err("--initial-cluster-state existing");
+    assert_ne!(refused.wait_end().code(), Some(0));
+    assert_eq!(fixture.files(0), files);
 }
 
 #[test]

@@ -41,8 +41,6 @@ pub struct Directory {
     pub last_index: u64,
     /// The members at the end of the log.
     pub members: Vec<StoredMember>,
-    /// Whether the log contains a membership change that may not be committed.
-    pub is_changing_members: bool,
     /// Whether a snapshot restore has created the directory, and etcd has not run on it since.
     pub is_restored: bool,
     /// Whether the `CORRUPT` alarm is active at the end of the log.
@@ -100,8 +98,6 @@ impl Directory {
         let v2_store = read_v2_store(member_dir, &wal)?;
         let (members, v2_keys) = replay_v2_store(&wal, v2_store, stored.members, consistent_index)
             .map_err(in_file(wal_dir))?;
-        let committed = wal.commit.max(consistent_index);
-        let mut uncommitted = wal.entries.iter().filter(|entry| entry.index > committed);
         Ok(Self {
             cluster_id: ids.cluster_id,
             member_id: ids.member_id,
@@ -113,7 +109,6 @@ impl Directory {
             // etcd may apply a committed entry before its own WAL has it.
             last_index: wal.last_index.max(consistent_index),
             members: members.0.into_values().collect(),
-            is_changing_members: uncommitted.any(|entry| entry.r#type != ENTRY_NORMAL),
             is_restored: wal.is_restored() && consistent_index <= wal.last_index,
             has_corrupt_alarm,
             v2_keys,

@@ -21,7 +21,7 @@ use prost::Message;
 use super::damaged;
 use super::request::{ENTRY_NORMAL, is_v2};
 use crate::messages::wal_record::Type;
-use crate::messages::{WalEntry, WalHardState, WalMetadata, WalRecord, WalSnapshot};
+use crate::messages::{WalEntry, WalMetadata, WalRecord, WalSnapshot};
 
 /// The unit in which a disk writes atomically. etcd assumes the same size.
 const SECTOR_BYTES: u64 = 512;
@@ -38,8 +38,6 @@ pub(super) struct Wal {
     pub(super) entries: Vec<WalEntry>,
     /// Index of the last entry, or of the snapshot that has replaced the log.
     pub(super) last_index: u64,
-    /// A lower bound for the commit index.
-    pub(super) commit: u64,
     /// The newest snapshot. Its index is 0 if there is none.
     pub(super) snapshot: WalSnapshot,
     /// The index up to which the database has applied the log.
@@ -129,8 +127,7 @@ impl Wal {
             Type::Metadata => self.ids = Some(WalMetadata::decode(record.data)?),
             Type::Entry => self.add_entry(WalEntry::decode(record.data)?),
             Type::Snapshot => self.add_snapshot(WalSnapshot::decode(record.data)?),
-            Type::HardState => self.commit = WalHardState::decode(record.data)?.commit,
-            Type::Crc | Type::Unknown => {}
+            Type::HardState | Type::Crc | Type::Unknown => {}
         }
         Ok(())
     }

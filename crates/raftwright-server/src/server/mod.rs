@@ -312,13 +312,6 @@ impl Server {
         claims.note_denied_member(now, cluster, from);
     }
 
-    /// Returns `true` if this server is a member, and another member's server has never started.
-    #[must_use]
-    pub fn awaits_invited_member(&self) -> bool {
-        let Self::Member(member) = self else { return false };
-        member.replica().membership().members.values().any(|member| member.is_invited())
-    }
-
     /// Handles the result of an attempt to connect to another server.
     pub fn handle_dial_result(&mut self, now: Time, dial: DialId, result: DialResult) {
         match self {

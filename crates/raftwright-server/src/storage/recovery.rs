@@ -24,7 +24,7 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use raftwright_core::{HardState, Index, LogId, Member, NodeId, Term};
+use raftwright_core::{HardState, Index, LogId, NodeId, Term};
 use raftwright_log::{
     DataDir, Disk, Inspection, LockHolder, MemberIdentity, NewIdentity, NodeState, OpenError,
     Options, SnapshotError, SnapshotReader, Snapshots, Write, WriteError,
@@ -53,8 +53,6 @@ const TERM_MAX: Term = Term(1 << 31);
 pub struct InitialMembers {
     me: MemberIdentity,
     revisions: Revisions,
-    /// The [invited](Member::invited) servers that the first configuration also contains.
-    pub invited: Vec<Member>,
 }
 
 /// Identifies the state from which a new cluster starts. Members that started from different states
@@ -143,7 +141,7 @@ impl InitialMembers {
     /// Wraps an identity on which the initial members have agreed during bootstrap.
     #[must_use]
     pub const fn agreed(me: MemberIdentity, revisions: Revisions) -> Self {
-        Self { me, revisions, invited: Vec::new() }
+        Self { me, revisions }
     }
 
     /// Returns this member's identity, which includes the cluster ID.
@@ -200,7 +198,7 @@ impl Origin {
 pub fn create_member_directory(
     disk: Arc<dyn Disk>,
     holder: LockHolder,
-    InitialMembers { me, revisions, invited }: &InitialMembers,
+    InitialMembers { me, revisions }: &InitialMembers,
     machine: &Machine,
     at: LogId,
     term: Term,
@@ -216,14 +214,6 @@ pub fn create_member_directory(
     let at = if at.term > TERM_MAX { LogId { term: Term(1), ..at } } else { at };
     let term = if term > TERM_MAX { at.term } else { term.max(at.term) };
 
-    // A member's ID is derived from the index of the entry that added it. The invited members count
-    // as added by the first entries, so the new log must begin after those.
-    let mut membership = initial_membership(me);
-    for (index, member) in (1..).zip(invited) {
-        membership.members.insert(membership.id_added_at(Index(index)), member.clone());
-    }
-    let at = LogId { index: at.index.max(Index(invited.len() as u64)), ..at };
-
     let new = NewIdentity {
         incarnation: me.incarnation,
         private_key: None,
@@ -234,7 +224,7 @@ pub fn create_member_directory(
     let mut log = dir.open_log(Options::default())?;
 
     let mut frozen = machine
-        .freeze_for_new_cluster(at, membership, *revisions)
+        .freeze_for_new_cluster(at, initial_membership(me), *revisions)
         .map_err(RecoveryError::StateMachine)?;
     frozen.supersedes = supersedes;
     match state {

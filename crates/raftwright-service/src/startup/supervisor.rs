@@ -7,8 +7,6 @@ use std::thread::JoinHandle;
 
 use raftwright::Node;
 use raftwright::frontend::spawn_thread;
-use raftwright_migrate::etcd::import::finish_join;
-use raftwright_protocol::MembershipState;
 use raftwright_store::{Storage, Store};
 
 use super::systemd::Systemd;
@@ -45,7 +43,6 @@ impl Supervisor {
         tokio::join!(
             quota::follow_smallest_disk(config, node, storage),
             root_password::keep_in_effect(config, node),
-            self.finish_import(),
             self.stop_on_request(systemd.as_ref()),
             async {
                 if config.logs_readiness {
@@ -58,19 +55,6 @@ impl Supervisor {
                 }
             },
         );
-    }
-
-    /// Tidies up after an import that has ended in joining a cluster, once the server is a member.
-    async fn finish_import(&self) {
-        let mut changes = self.node.membership();
-        while let Some(membership) = changes.next().await {
-            if membership.state == MembershipState::Member {
-                if let Err(error) = finish_join(&self.config.data_dir) {
-                    tracing::warn!(target: "raft", "cannot move etcd's old files: {error}");
-                }
-                return;
-            }
-        }
     }
 
     async fn stop_on_request(&self, systemd: Option<&Systemd>) {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftwright_core::{LogId, Member, Membership};
+use raftwright_core::{LogId, Membership};
 use raftwright_log::{RealDisk, SnapshotReader, Snapshots, member_dir};
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin};
@@ -254,15 +254,6 @@ impl Restore {
     /// from a file.
     pub fn edit<M: StateMachine, T>(&mut self, edit: impl FnOnce(&mut M) -> T) -> Option<T> {
         self.machine.edit(edit)
-    }
-
-    /// Invites the server at `address` to the new cluster. It joins when it starts with an empty data
-    /// directory, and then becomes a voter unless `is_learner` is set.
-    ///
-    /// All members must invite the same servers in the same order. Include them in the
-    /// [token](Source::token), so that members with different invitations reject each other.
-    pub fn invite(&mut self, address: &Address, is_learner: bool) {
-        self.initial_members.invited.push(Member::invited(address.to_string(), is_learner));
     }
 
     /// Records that data was lost from the state, for example in a salvage. The new cluster's

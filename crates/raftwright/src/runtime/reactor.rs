@@ -573,11 +573,7 @@ impl<'a> Reactor<'a> {
 
     fn handle_denied_member(&mut self, cause: DeniedMember, from: IpAddr) {
         self.context.log_denial(format!("refused a connection from {from}: {cause}"));
-        // After an import by a majority, the invited members still run the old system for a while.
-        // They have no quorum, so they are not a second cluster.
-        if cause.foreign.is_none() || !self.server.awaits_invited_member() {
-            self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
-        }
+        self.server.handle_denied_member(self.context.now(), cause.cluster, from.to_string());
     }
 
     fn handle_disk_space(&mut self, used: u64, free: Space, total: Space) {

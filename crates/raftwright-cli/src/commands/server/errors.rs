@@ -107,10 +107,9 @@ fn failed_import_problem(error: ImportError) -> Problem {
             let problem = import_problem(&path, &source);
             match source.kind() {
                 ErrorKind::InvalidData => problem.hint(
-                    "let the other members import without this one. Then move member/ away, and \
-                     start this server with --initial-cluster-state existing and an \
-                     --initial-cluster that lists all members. A single member needs a snapshot: \
-                     etcdutl snapshot restore",
+                    "run etcd on the other members, remove this one with etcdctl member remove, and \
+                     add it again after the import. A single member needs a snapshot: etcdutl \
+                     snapshot restore",
                 ),
                 ErrorKind::Unsupported => problem.hint(
                     "this version reads the files of etcd 3.4 to 3.7. If a log entry is named, let \
@@ -127,6 +126,10 @@ fn failed_import_problem(error: ImportError) -> Problem {
             "stop etcd, move the volume's snap/ and wal/ into a new directory member/ on that \
              volume, and mount the volume at the data directory. etcd can use that layout too",
         ),
+        ImportError::UnfinishedJoin(_) => Problem::new(Exit::Refused, what).hint(
+            "move that directory out of the data directory, and start this server with \
+             --initial-cluster-state existing and an --initial-cluster that lists all members",
+        ),
         ImportError::V2Keys(_) => Problem::new(Exit::Refused, what).hint(
             "move the clients of these keys to the v3 API while etcd is running. To leave the keys \
              behind, remove --enable-v2",
@@ -141,8 +144,10 @@ fn failed_import_problem(error: ImportError) -> Problem {
         ImportError::Conflict(conflict) => {
             Problem::new(Exit::Refused, what).hint(conflict_hint(&conflict))
         }
-        ImportError::EtcdRuns => Problem::new(Exit::Refused, what)
-            .hint("stop those members, or start without --force-new-cluster"),
+        ImportError::EtcdRuns => Problem::new(Exit::Refused, what).hint(
+            "start without --force-new-cluster. If a member is lost, run etcd on the others, and \
+             remove it first: etcdctl member remove. To force a cluster anyway, stop those members",
+        ),
         ImportError::Address(_) => Problem::usage(what),
         ImportError::Io { .. } => Problem::new(Exit::Io, what).hint(
             "no data was lost; check the disk, its free space and the permissions, then \
@@ -156,10 +161,14 @@ fn failed_import_problem(error: ImportError) -> Problem {
 const fn conflict_hint(conflict: &Conflict) -> &'static str {
     match conflict {
         Conflict::OtherHistory(_) => {
-            "stop the server named above, and start the others again. That server can join them \
-             once they are serving"
+            "stop the server named above, run etcd on the others, and remove that member with etcdctl \
+             member remove. Add it again after the import"
         }
-        Conflict::PartlyRestored { .. } | Conflict::DifferentSnapshots(..) => {
+        Conflict::PartlyRestored { .. } => {
+            "restore the same snapshot on all members, and start them again. If etcd has served since \
+             the restore, run etcd on all members instead, until they have caught up"
+        }
+        Conflict::DifferentSnapshots(..) => {
             "restore the same snapshot on all members, and start them again"
         }
         Conflict::Corrupt(_) => {

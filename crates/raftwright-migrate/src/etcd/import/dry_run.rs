@@ -10,7 +10,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::offer::{hash_database, peer_addresses, read_directory};
-use super::{Import, ImportError};
+use super::{Import, ImportError, learner_warnings};
 use crate::import::Plan;
 
 /// How often to read the files of a running etcd before believing an error. etcd reuses a page of
@@ -20,6 +20,10 @@ const READ_ATTEMPTS: usize = 20;
 /// An import needs disk space for about this many copies of the database: one that it downloads or
 /// builds in temporary files, and the final one.
 const DATABASE_COPIES: u64 = 2;
+
+/// The dry run contacts no other member, so it cannot tell whether one is dead.
+const EVERY_VOTER_WARNING: &str = "the import waits for every voter; check them with etcdctl endpoint \
+    health --cluster, and remove a dead member first: etcdctl member remove";
 
 /// What a dry run has found in a directory that can be imported.
 #[derive(Debug, Default)]
@@ -54,7 +58,12 @@ impl Import<'_> {
         let mut preview = ImportPreview::default();
         preview.warnings.extend(self.check_v2_keys(&directory)?);
         preview.warnings.extend(self.check_volumes()?);
-        Plan::alone(&self.offer_of(&directory, 0))?;
+        let offer = self.offer_of(&directory, 0);
+        Plan::alone(&offer)?;
+        if offer.voters().count() > 1 && !offer.is_restored {
+            preview.warnings.push(EVERY_VOTER_WARNING.into());
+        }
+        preview.warnings.extend(learner_warnings(&offer));
 
         let unreadable = |error| ImportError::of_file(&directory.database, error);
         let database = File::open(&directory.database).map_err(unreadable)?;

@@ -11,9 +11,6 @@
 //! | done | new files, with etcd's files in `etcd/` | |
 //!
 //! The file `IMPORT` contains the [`Agreement`], and marks the import as unfinished.
-//!
-//! A member that joins the new cluster later imports nothing. It renames `member/` to `member.etcd/`,
-//! and starts like a new server. Once it has joined, that directory becomes `member/etcd/` too.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
@@ -23,7 +20,6 @@ use std::path::{Path, PathBuf};
 use raftwright::backup::AsOwner;
 use raftwright_log::layout::{MEMBER_DIR, NEW_MEMBER_DIR, swap_member_dir};
 use raftwright_log::{RealDisk, set_forced};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::import::{Offer, Plan};
@@ -37,11 +33,6 @@ const SCRATCH_DIR: &str = "member.importing";
 /// Where etcd's files are kept after the import. This is inside `member/`, so that deleting
 /// `member/` still leaves an empty data directory.
 const KEPT_DIR: &str = "etcd";
-
-/// Where etcd's files are kept while the server joins the new cluster.
-const JOINING_DIR: &str = "member.etcd";
-/// Name of the file in [`JOINING_DIR`] that lists the addresses of that cluster's members.
-const JOIN_ADDRESSES: &str = "JOIN";
 
 /// The durable record of the plan that this member has prepared.
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,12 +66,12 @@ impl Files<'_> {
 
     /// Returns the agreement if the import is in the stage *prepared*.
     pub(super) fn prepared(self) -> io::Result<Option<Agreement>> {
-        read_json(&self.0.join(NEW_MEMBER_DIR).join(AGREEMENT))
+        read_agreement(&self.0.join(NEW_MEMBER_DIR).join(AGREEMENT))
     }
 
     /// Returns the agreement if the import is in the stage *moved*.
     pub(super) fn moved(self) -> io::Result<Option<Agreement>> {
-        read_json(&self.0.join(MEMBER_DIR).join(AGREEMENT))
+        read_agreement(&self.0.join(MEMBER_DIR).join(AGREEMENT))
     }
 
     /// Returns to the stage *offered*, and removes whatever an earlier attempt left behind.
@@ -136,32 +127,11 @@ impl Files<'_> {
         swap_member_dir(self.0)
     }
 
-    /// Sets etcd's files aside, so that the server joins the cluster with the given members. The
-    /// import must be in the stage *offered*.
-    pub(super) fn begin_join(self, addresses: &[String]) -> io::Result<()> {
-        let member = self.0.join(MEMBER_DIR);
-        let mut file = File::create(member.join(JOIN_ADDRESSES))?;
-        file.write_all(&serde_json::to_vec(addresses)?)?;
-        file.sync_all()?;
-        sync(&member)?;
-        fs::rename(member, self.0.join(JOINING_DIR))?;
-        sync(self.0)
-    }
-
-    /// Returns the addresses from [`Self::begin_join`], unless the server has joined since.
-    pub(super) fn join_addresses(self) -> io::Result<Option<Vec<String>>> {
-        read_json(&self.0.join(JOINING_DIR).join(JOIN_ADDRESSES))
-    }
-
-    /// Moves etcd's files to their final place, after the server has joined. Returns `false` if the
-    /// server was not joining.
-    pub(super) fn finish_join(self) -> io::Result<bool> {
-        if self.join_addresses()?.is_none() {
-            return Ok(false);
-        }
-        fs::rename(self.0.join(JOINING_DIR), self.kept_dir())?;
-        sync(self.0)?;
-        Ok(true)
+    /// Returns the directory in which version 0.5.0 has set etcd's files aside, if it was stopped while
+    /// it joined a cluster that had imported without this member.
+    pub(super) fn unfinished_join(self) -> io::Result<Option<PathBuf>> {
+        let etcd_files = self.0.join("member.etcd");
+        Ok(is_present(&etcd_files.join("JOIN"))?.then_some(etcd_files))
     }
 
     /// Records in the new `member/` directory that `--force-new-cluster` has taken effect, so that
@@ -192,7 +162,7 @@ impl Files<'_> {
     }
 }
 
-fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+fn read_agreement(path: &Path) -> io::Result<Option<Agreement>> {
     if !is_present(path)? {
         return Ok(None);
     }
@@ -222,6 +192,14 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn an_offer_that_version_0_5_0_has_saved_is_readable() {
+        let saved = r#"{"cluster":0,"member":0,"address":"","attempt":0,"consistent_index":0,
+            "last_term":0,"last_index":0,"content":0,"tail":0,"is_restored":false,
+            "has_corrupt_alarm":false,"members":{},"is_changing_members":true}"#;
+        assert_eq!(serde_json::from_str::<Offer>(saved).unwrap(), Offer::default());
+    }
 
     #[test]
     fn files_that_cannot_be_examined_do_not_count_as_absent() {

@@ -10,7 +10,6 @@ use std::io::{self, Cursor, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use raftwright::frontend::{FrontendBuilder, Rendezvous, Responder};
 use raftwright::{Builder, Failure};
@@ -23,11 +22,6 @@ use crate::import::{Offer, Status};
 const STATUS: &str = "status of the import";
 const DATABASE: &str = "database of etcd";
 const LOG_TAIL: &str = "log tail of etcd";
-
-/// How long an address is not polled after it has held up a round for [`SLOW_ROUND`]. A hung process
-/// still accepts connections, and would otherwise delay every round until the request times out.
-const HUNG_PAUSE: Duration = Duration::from_secs(30);
-const SLOW_ROUND: Duration = Duration::from_secs(10);
 
 /// The result of asking an address for its import status.
 pub(super) enum Answer {
@@ -56,8 +50,6 @@ pub(super) struct PeerDiscovery {
     published: Arc<Mutex<Vec<u8>>>,
     /// The addresses at which other members may be listening.
     addresses: BTreeSet<String>,
-    /// When the last request to each address timed out, if it did.
-    hung_at: BTreeMap<String, Instant>,
 }
 
 /// A reader with its own offset, so that several downloads can read the same open file
@@ -100,8 +92,7 @@ impl PeerDiscovery {
             }
         };
         let rendezvous = builder.rendezvous(answer)?;
-        let (addresses, hung_at) = Default::default();
-        Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses, hung_at }))
+        Ok(rendezvous.map(|rendezvous| Self { rendezvous, published, addresses: BTreeSet::new() }))
     }
 
     /// Updates the status that is served to the other members. The stage in `status` must already
@@ -124,25 +115,11 @@ impl PeerDiscovery {
 
     /// Polls all addresses concurrently, and returns the result for each address. An address is
     /// omitted if its thread could not be started or panicked.
-    pub(super) fn ask_all(&mut self) -> BTreeMap<String, Answer> {
-        self.hung_at.retain(|_, at| at.elapsed() < HUNG_PAUSE);
-        let mut answers = BTreeMap::new();
-        for (address, (answer, took)) in self.ask_concurrently() {
-            if took >= SLOW_ROUND && matches!(answer, Answer::Silent(_)) {
-                self.hung_at.insert(address.clone(), Instant::now());
-            }
-            answers.insert(address, answer);
-        }
-        answers
-    }
-
-    fn ask_concurrently(&self) -> BTreeMap<String, (Answer, Duration)> {
-        let start = Instant::now();
+    pub(super) fn ask_all(&self) -> BTreeMap<String, Answer> {
         thread::scope(|scope| {
             let mut threads = Vec::new();
             for address in &self.addresses {
-                let spawned = thread::Builder::new()
-                    .spawn_scoped(scope, move || (self.ask(address), start.elapsed()));
+                let spawned = thread::Builder::new().spawn_scoped(scope, move || self.ask(address));
                 if let Ok(handle) = spawned {
                     threads.push((address, handle));
                 }
@@ -159,9 +136,6 @@ impl PeerDiscovery {
     }
 
     fn ask(&self, address: &str) -> Answer {
-        if self.hung_at.contains_key(address) {
-            return Answer::Silent("it does not respond".into());
-        }
         let mut status = Vec::new();
         match self.rendezvous.ask(address, STATUS, &mut status) {
             Ok(Responder::Rendezvous) => match serde_json::from_slice(&status) {

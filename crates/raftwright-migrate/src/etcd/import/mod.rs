@@ -11,7 +11,6 @@ mod error;
 mod files;
 mod meeting;
 mod offer;
-mod patience;
 mod wait_log;
 
 use std::collections::BTreeMap;
@@ -26,7 +25,6 @@ use raftwright::frontend::{FrontendBuilder, scratch_files};
 use raftwright::{Address, Builder, Failure};
 use raftwright_etcd::{Database, Imported, LogTail, is_database};
 use raftwright_log::{is_data_dir, layout, member_dir};
-use raftwright_protocol::KnownMember;
 use raftwright_store::{Storage, StorageOptions};
 use tracing::{info, warn};
 
@@ -36,7 +34,6 @@ pub use error::ImportError;
 use files::{Agreement, Files};
 use meeting::{Answer, PeerDiscovery};
 pub use offer::etcd_member_address;
-use patience::Patience;
 use wait_log::WaitLog;
 
 /// How long to sleep between two rounds of polling the other members.
@@ -58,27 +55,6 @@ pub const CORRUPT_WARNING: &str = "etcd's CORRUPT alarm is active: its members h
 #[must_use]
 pub fn has_etcd_data(dir: &Path) -> bool {
     !matches!(open_database(dir), Ok(None))
-}
-
-/// Completes the import of a server that has [joined](Import::run) the new cluster. Does nothing for
-/// any other server.
-///
-/// # Errors
-/// Fails if etcd's files cannot be moved. The next call tries again.
-pub fn finish_join(dir: &Path) -> io::Result<()> {
-    if Files(dir).finish_join()? {
-        log_completion(Files(dir));
-    }
-    Ok(())
-}
-
-fn log_completion(files: Files<'_>) {
-    info!(
-        target: "raft",
-        "the import is complete; etcd's old files are in {} and are no longer used. To return to \
-         etcd, take a new snapshot and restore it there",
-        files.kept_dir().display()
-    );
 }
 
 /// Opens etcd's database in a data directory. Returns `None` if there is none.
@@ -138,12 +114,13 @@ impl Import<'_> {
     /// Imports etcd's data, and blocks until the other members have imported theirs. Returns at once
     /// if the directory contains no etcd data.
     ///
-    /// If the others have created the new cluster without this member, the result has their
-    /// addresses. The server must then join that cluster like a new server, and call [`finish_join`].
-    ///
     /// # Errors
     /// See [`ImportError`].
-    pub fn run(&self) -> Result<Option<Vec<Address>>, ImportError> {
+    pub fn run(&self) -> Result<(), ImportError> {
+        // Such a directory may look empty, and the server must not create a cluster in it.
+        if let Some(etcd_files) = self.files().unfinished_join().map_err(self.failed())? {
+            return Err(ImportError::UnfinishedJoin(etcd_files));
+        }
         layout::settle(self.dir).map_err(Failure::from)?;
         // Each pass resumes from the stage found on disk. A pass ends when the import is complete,
         // or when etcd's files were moved back and the import must start over.
@@ -155,7 +132,7 @@ impl Import<'_> {
                 }
                 Some(agreement) => self.resume(agreement)?,
                 None if has_etcd_data(self.dir) => self.begin()?,
-                None => break,
+                None => return Ok(()),
             };
             self.files().sync().map_err(self.failed())?;
             if self.force_new_cluster {
@@ -164,10 +141,6 @@ impl Import<'_> {
                 self.import_with_others(importer)?;
             }
         }
-        let Some(addresses) = self.files().join_addresses().map_err(self.failed())? else {
-            return Ok(None);
-        };
-        Ok(Some(addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?))
     }
 
     /// Returns `true` if [`Self::run`] may take long, because it has to read etcd's files or to wait
@@ -207,14 +180,16 @@ impl Import<'_> {
         let database = File::open(path).map_err(|error| ImportError::of_file(path, error))?;
         let offer = self.offer_of(&directory, offer::hash_database(&database, path)?);
 
-        let is_unchanged =
-            |it: &Agreement| it.own == Offer { attempt: it.own.attempt, ..offer.clone() };
+        let is_reusable = |it: &Agreement| {
+            it.plan.has_every_voter()
+                && it.own == Offer { attempt: it.own.attempt, ..offer.clone() }
+        };
         let (status, cluster) =
-            match self.files().prepared().map_err(self.failed())?.filter(is_unchanged) {
+            match self.files().prepared().map_err(self.failed())?.filter(is_reusable) {
                 Some(Agreement { own, plan, cluster }) => {
-                    (Status::new(own, Stage::Prepared(plan)), Some(cluster))
+                    (Status { offer: own, stage: Stage::Prepared(plan) }, Some(cluster))
                 }
-                None => (Status::new(offer, Stage::Offered), None),
+                None => (Status { offer, stage: Stage::Offered }, None),
             };
         let (database, tail) = (Arc::new(database), directory.tail);
         Ok(Importer { status, cluster, database, tail, _lock: lock })
@@ -225,7 +200,7 @@ impl Import<'_> {
     fn resume(&self, Agreement { own, plan, cluster }: Agreement) -> Result<Importer, ImportError> {
         let lock = offer::lock_database(&self.files().moved_database())?;
         Ok(Importer {
-            status: Status::new(own, Stage::Moved(plan)),
+            status: Status { offer: own, stage: Stage::Moved(plan) },
             cluster: Some(cluster),
             database: Arc::new(lock.try_clone().map_err(self.failed())?),
             tail: LogTail::default(),
@@ -262,19 +237,10 @@ impl Import<'_> {
     fn import_with_others(&self, mut own: Importer) -> Result<(), ImportError> {
         let mut peers = self.start_discovery(&own)?;
         let mut wait_log = WaitLog::default();
-        let mut patience = Patience::new(Instant::now());
         loop {
             self.check_cancelled()?;
             let answers = peers.ask_all();
-            if let Some(addresses) = find_invitation(self.address, &answers) {
-                return self.begin_join(&own, &addresses);
-            }
-            let mut round = own.read_answers(&answers, &mut peers);
-            own.status.reaches = round.statuses.iter().map(|it| it.offer.member).collect();
-            patience.adjust(Instant::now(), &own.status, &mut round);
-            // A missing member that has a cluster may be serving newer data.
-            round.gives_up_on_absent &= !answers.values().any(Answer::has_cluster);
-
+            let round = own.read_answers(&answers, &mut peers);
             match next_step(&own.status, &round) {
                 Ok(Step::Wait(missing)) => {
                     wait_log.report(&own.status, &missing, &answers);
@@ -312,21 +278,6 @@ impl Import<'_> {
         }
     }
 
-    /// Gives up this member's etcd data, because the cluster at `addresses` has invited it.
-    fn begin_join(&self, own: &Importer, addresses: &[String]) -> Result<(), ImportError> {
-        if matches!(own.status.stage, Stage::Moved(_)) {
-            self.files().swap().map_err(self.failed())?;
-        }
-        self.files().withdraw().map_err(self.failed())?;
-        self.files().begin_join(addresses).map_err(self.failed())?;
-        info!(
-            target: "raft",
-            "{} have already imported etcd's data; joining their cluster",
-            addresses.join(", ")
-        );
-        Ok(())
-    }
-
     /// Returns to [`Stage::Offered`], and deletes the prepared files.
     fn withdraw(&self, own: &mut Importer) -> Result<(), ImportError> {
         assert!(
@@ -341,7 +292,7 @@ impl Import<'_> {
     /// Creates a single-member cluster from this member's database (`--force-new-cluster`), because
     /// the operator has declared the other members lost.
     fn import_alone(&self, mut own: Importer) -> Result<(), ImportError> {
-        let mut peers = self.start_discovery(&own)?;
+        let peers = self.start_discovery(&own)?;
         refuse_live_cluster(&own.status.offer, &peers.ask_all())?;
         if !matches!(own.status.stage, Stage::Moved(_)) {
             let plan = Plan::alone(&own.status.offer)?;
@@ -465,9 +416,9 @@ impl Import<'_> {
     ) -> Result<u128, ImportError> {
         let addresses = plan.offers.iter().map(|offer| offer.address.parse());
         let addresses: Vec<Address> = addresses.collect::<Result<_, _>>()?;
-        let builder = (self.builder_in)(dir).cluster(addresses.clone());
+        let builder = (self.builder_in)(dir).cluster(addresses);
         let token = serde_json::to_string(&plan).expect("a plan can always be serialized as JSON");
-        let mut restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
+        let restore = builder.keep_revisions(plan.keeps_revisions).import(&token, || {
             let Imported { store, users, has_corrupt_alarm, .. } =
                 self.load(database, tail, plan)?;
             if has_corrupt_alarm {
@@ -475,16 +426,6 @@ impl Import<'_> {
             }
             Ok::<_, ImportError>((store, users, plan.winner.content))
         })?;
-        for member in plan.invited() {
-            let listed: Vec<Address> =
-                member.addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?;
-            // Another member may have moved to the address of a lost one.
-            if let Some(address) = Address::any_of(listed)
-                && !addresses.iter().any(|taken| taken.is_same_address(&address))
-            {
-                restore.invite(&address, member.is_learner);
-            }
-        }
         info!(target: "raft", "writing the imported data");
         Ok(restore.create()?.id)
     }
@@ -522,13 +463,8 @@ impl Import<'_> {
             "imported etcd's data up to log index {} for {members}; revisions {revisions}",
             plan.winner.last_index
         );
-        for member in plan.invited() {
-            let address = member.addresses.join(",");
-            warn!(
-                target: "raft",
-                "etcd's member at {address} joins as soon as this server runs there; if it is lost, \
-                 remove it with etcdctl member remove"
-            );
+        for warning in learner_warnings(&plan.winner) {
+            warn!(target: "raft", "{warning}");
         }
         own.status.stage = Stage::Moved(plan);
         Ok(())
@@ -536,7 +472,12 @@ impl Import<'_> {
 
     fn finish(&self) -> Result<(), ImportError> {
         self.files().finish().map_err(self.failed())?;
-        log_completion(self.files());
+        info!(
+            target: "raft",
+            "the import is complete; etcd's old files are in {} and are no longer used. To return to \
+             etcd, take a new snapshot and restore it there",
+            self.files().kept_dir().display()
+        );
         Ok(())
     }
 
@@ -583,19 +524,19 @@ fn log_progress(doing: &'static str) -> impl FnMut(u64, u64) {
     }
 }
 
-/// Returns the addresses of the other members of a cluster that has invited the server at `own`.
-fn find_invitation(own: &Address, answers: &BTreeMap<String, Answer>) -> Option<Vec<String>> {
-    let is_own = |it: &KnownMember| it.address.parse().is_ok_and(|at| own.is_same_address(&at));
-    answers.values().find_map(|answer| {
-        let Answer::Node(status) = answer else { return None };
-        let is_invited = status.members.iter().any(|member| member.invited && is_own(member));
-        let started = status.members.iter().filter(|member| !member.invited);
-        is_invited.then(|| started.map(|member| member.address.clone()).collect())
+/// Returns a warning for each learner that `offer` lists.
+fn learner_warnings(offer: &Offer) -> impl Iterator<Item = String> {
+    offer.members.values().filter(|member| member.is_learner).map(|learner| {
+        format!(
+            "the import leaves out etcd's learner at {}; afterward, add it again with etcdctl member \
+             add --learner, and start this server there with an empty data directory",
+            learner.addresses.join(",")
+        )
     })
 }
 
 /// Fails if a forced cluster could cause split brain or lose writes without need. That is the case if
-/// a majority of etcd's voters appear to be running, or if a majority could import together.
+/// a majority of etcd's voters appear to be running, or still have their files and could run etcd again.
 fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Result<(), ImportError> {
     let (mut voters, mut running, mut importing) = (0, 0, 0);
     for (_, voter) in own.voters() {
@@ -610,7 +551,7 @@ fn refuse_live_cluster(own: &Offer, answers: &BTreeMap<String, Answer>) -> Resul
         running += usize::from(imports || serves);
         importing += usize::from(imports);
     }
-    // A cluster that has imported without some voters has a smaller quorum.
+    // The cluster may have fewer voters by now than this member's files list.
     let has_leader = |answer: &Answer| matches!(answer, Answer::Node(it) if it.leader.is_some());
     if answers.values().any(has_leader)
         || 2 * running > voters

@@ -77,7 +77,6 @@ impl Import<'_> {
             is_restored: directory.is_restored,
             has_corrupt_alarm: directory.has_corrupt_alarm,
             members: listed_members(directory),
-            is_changing_members: directory.is_changing_members,
         }
     }
 

@@ -13,10 +13,14 @@ const LOG_DELAY: Duration = Duration::from_millis(500);
 
 /// Advice for an operator whose import is waiting for other members.
 const MIGRATION_ADVICE: &str = "etcd's files are unchanged, and no clients are served. Stop etcd on \
-    the other members and start this server on their data directories; a majority of the members is \
-    enough. Only if a majority is permanently lost or has never started, start one member with \
-    --force-new-cluster. To migrate while etcd is serving instead, restart etcd here, set up a \
-    standby, and run raft standby cutover";
+    every voter and start this server on its data directory, or start etcd here again to give up. If a \
+    voter is permanently lost, start etcd again on the others, and remove it first: etcdctl member \
+    remove. Only if etcd cannot regain a quorum, start one member with --force-new-cluster";
+
+/// How a member that took no part in the import joins the new cluster.
+const JOIN_ADVICE: &str = "stop this server, move member/ out of its data directory, run etcdctl \
+    member add unless that cluster lists this member, and start it with --initial-cluster-state \
+    existing and an --initial-cluster that lists all members";
 
 /// Logs which members the import is waiting for, without repeating the message in every round.
 #[derive(Default)]
@@ -49,27 +53,18 @@ fn describe_wait(
     answers: &BTreeMap<String, Answer>,
 ) -> String {
     if let Some((address, _)) = answers.iter().find(|(_, answer)| answer.has_cluster()) {
-        let listed = own.offer.members.get(&own.offer.member).map(|it| &it.addresses);
-        if let Some(listed) = listed.filter(|listed| !listed.contains(&own.offer.address)) {
-            return format!(
-                "the import is waiting, because etcd lists this member at {}, but its address is {}; \
-                 correct --initial-advertise-peer-urls. etcd's files are unchanged",
-                listed.join(" and "),
-                own.offer.address
-            );
-        }
         return format!(
-            "the import is waiting, because {address} already belongs to a cluster that does not \
-             expect this member. etcd's files are unchanged. To join that cluster with its data, add \
-             {} there: etcdctl member add. If that server was started without etcd's data by \
-             mistake, stop it and correct its data directory",
-            own.offer.address
+            "the import is waiting, because {address} already belongs to a cluster that was created \
+             without this member. If that server was started without etcd's data by mistake, stop it \
+             and correct its data directory. To join its cluster and get the data from there, \
+             {JOIN_ADVICE}"
         );
     }
     if missing.is_empty() {
-        return "the import is waiting for the other members to create the new cluster; this member \
-                joins it afterward"
-            .into();
+        return format!(
+            "the import leaves out this member, because it is a learner or was removed. etcd's files \
+             are unchanged. To join the new cluster once it serves, {JOIN_ADVICE}"
+        );
     }
 
     let members = missing.iter().map(|(id, member)| {
@@ -78,20 +73,15 @@ fn describe_wait(
         let reasons: Vec<_> = member.addresses.iter().map(describe).collect();
         format!("etcd member {id:x}{}", reasons.join(","))
     });
-    let has_run = |it: &Answer| matches!(it, Answer::Importing(other) if !other.offer.is_restored);
     let advice = match own.stage {
         Stage::Moved(_) => {
             "The members have agreed on the import, so restart the missing server. If it is \
              permanently lost and etcd has not run since, stop all other servers and start one of them \
              with --force-new-cluster"
         }
-        _ if own.offer.is_restored && answers.values().any(has_run) => {
-            "This member was restored from a snapshot, but etcd has run on others. If that was \
-             after the restore, start this server on a majority of them, and this member joins \
-             later. Otherwise, restore the same snapshot there"
-        }
         _ if own.offer.is_restored => {
-            "Restore the same snapshot on all members, and start this server on each"
+            "Restore the same snapshot on all members, and start this server on each. To leave out a \
+             lost member, restore with an --initial-cluster that does not list it"
         }
         _ => MIGRATION_ADVICE,
     };
@@ -112,10 +102,7 @@ fn describe_answer(own: &Status, address: &str, answers: &BTreeMap<String, Answe
         Some(Answer::Importing(other)) if other.offer.is_restored && !own.offer.is_restored => {
             "it was restored from a snapshot, and this member was not".into()
         }
-        Some(Answer::Importing(other)) if !other.reaches.contains(&own.offer.member) => {
-            "it cannot connect to this member".into()
-        }
-        Some(Answer::Importing(_)) => "it is not ready yet".into(),
+        Some(Answer::Importing(_)) => "it is not ready yet; see its log".into(),
         Some(Answer::Node(_)) => "it was started without etcd's data".into(),
         Some(Answer::Other(why) | Answer::Silent(why)) => why.clone(),
         None => "it has not been contacted yet".into(),
