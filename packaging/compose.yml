@@ -27,8 +27,6 @@ x-settings: &settings
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   # This volume is lost if the machine fails. In production, use s3://BUCKET/PREFIX and set the AWS_* variables.
   RAFT_BACKUP: /var/backups/raft
-  # If all data volumes are lost, the members restore the backup by themselves.
-  RAFT_IF_BACKUP_EXISTS: restore
   # Passed through from your shell. If it is set, each member's console shows the load of all members.
   RAFT_SECRET:
 

@@ -186,6 +186,8 @@ def check_templates():
     run("helm", "lint", "--strict", CHART)
     run("helm", "lint", "--strict", CHART, "--set", everything, "--set", "monitoring.enabled=true")
     assert not succeeds("helm", "template", CHART, "--set", "replicas=2"), "two members are accepted"
+    unknown_action = "--set", "backup.target=s3://a/b,backup.ifExists=restore"
+    assert not succeeds("helm", "template", CHART, *unknown_action), "a value that the server rejects is accepted"
     forced_alone = "--set", "replicas=1", "--set-string", "env.RAFT_FORCE_NEW_CLUSTER=true"
     assert not succeeds("helm", "template", CHART, *forced_alone), "a member that checks no other can force a cluster"
     rendered = run("helm", "template", "other", CHART, "--set", everything)
@@ -244,6 +246,9 @@ def check_restores(release):
         return revision
 
     wait_for_backup()
+    release.shell("kubectl delete --wait=false pvc --selector app.kubernetes.io/instance=raft")
+    release.shell("kubectl delete pod raft-0 raft-1 raft-2")
+    until_success("sh", "-c", "kubectl logs raft-0 | grep 'raft backup restore s3://backups/shop'")
     release.follow("Recover from the loss of all volumes")
     release.check(3)
 
@@ -259,7 +264,7 @@ def main():
         (cluster.folder / "packaging").unlink(missing_ok=True)
         (cluster.folder / "packaging").symlink_to(ROOT / "packaging")
         cluster.kubectl("label", "--overwrite", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
-        cluster.add_volumes(20)
+        cluster.add_volumes(23)
         cluster.tag_image("raft:next")
         start_s3(cluster)
         release = Release(cluster)

@@ -81,8 +81,6 @@ def check_compose():
     assert "<title>" in run("curl", "--fail", "--silent", "http://localhost:2379/"), "no console"
     await_backup()
     follow("Restore after the loss of all volumes")
-    await_backup()
-    follow("Restore an earlier point in time")
     execute("docker compose down --volumes")
 
 

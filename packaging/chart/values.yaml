@@ -41,9 +41,9 @@ backup:
   retention: 2d
   # How often new changes are uploaded. A restore may lack this much.
   interval: 1s
-  # What the members do if all their volumes are empty and the target contains a backup: restore, wait, or start-empty.
-  # Releases with the same name have the same addresses in every namespace, so give each of them its own target.
-  ifExists: restore
+  # What the members do if all their volumes are empty and the target contains a backup: wait for `restore.enabled`,
+  # or start-empty:ID,ID to ignore the backups with these IDs.
+  ifExists: wait
   # Name of a Secret with environment variables for S3, such as AWS_ACCESS_KEY_ID.
   # If empty, the role of the service account is used.
   variablesSecretName: ""
@@ -54,8 +54,8 @@ backup:
   keySecretName: ""
 
 restore:
-  # If true, no members run. Instead, a Job restores the backup to a new volume for the first member. This is needed
-  # only for an earlier point in time, or for the backup of another cluster.
+  # If true, no members run. Instead, a Job restores the backup to a new volume for the first member. Use this after
+  # the loss of all volumes, or to return to an earlier point in time.
   enabled: false
   # Extra arguments for `raft backup restore`, for example ["--to-time=10m ago", "--backup-id=6014db3d03434c2a"]
   arguments: []

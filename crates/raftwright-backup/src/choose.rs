@@ -140,7 +140,7 @@ impl BackupSummary {
         old.members.is_empty() || self.cluster == old.cluster || self.has_had_member_of(old)
     }
 
-    pub(crate) fn has_had_member_of(&self, old: &Self) -> bool {
+    fn has_had_member_of(&self, old: &Self) -> bool {
         self.past_members.iter().chain(&self.members).any(|member| old.members.contains(member))
     }
 

@@ -33,7 +33,7 @@ use bytes::Bytes;
 
 pub use choose::{ChoiceError, Standing, choose_backup, list_all};
 pub use list::{BackupSummary, backup_ids, list};
-pub use new_cluster::{FirstStart, IfBackupExists, plan_first_start};
+pub use new_cluster::{IfBackupExists, check_empty_start};
 pub use objects::is_intact;
 pub use restore::{
     HashComparison, LostEntries, Point, RestoreError, RestoreReport, RestoreRequest, RestoreStep,

@@ -134,18 +134,7 @@ pub struct Gathering {
     #[prost(message, repeated, tag = "3")]
     pub initial_members: ::prost::alloc::vec::Vec<InitialMember>,
     #[prost(bool, tag = "4")]
-    pub is_undecided: bool,
-    #[prost(message, optional, tag = "5")]
-    pub restore: ::core::option::Option<RestorePoint>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RestorePoint {
-    #[prost(fixed64, tag = "1")]
-    pub backup: u64,
-    #[prost(uint64, tag = "2")]
-    pub index: u64,
-    #[prost(fixed64, tag = "3")]
-    pub digest: u64,
+    pub awaits_backup: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Formed {

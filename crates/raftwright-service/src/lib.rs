@@ -21,6 +21,8 @@ pub mod host;
 pub mod http;
 pub mod recovery;
 mod service;
+#[doc(hidden)]
+pub mod shell;
 mod startup;
 mod system;
 

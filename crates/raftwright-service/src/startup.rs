@@ -15,7 +15,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftwright::backup::BackupTarget;
 use raftwright::budget::{Budget, available_memory};
 use raftwright::frontend::FrontendBuilder;
@@ -28,7 +27,6 @@ use raftwright_store::{COMMANDS_VERSION, Limits, Storage, Store};
 use tracing::warn;
 
 use crate::http::{self, HttpAddress, HttpListeners, HttpServer, HttpSource, OwnServer};
-use crate::recovery::ItemCounts;
 use crate::service::{Routes, Running};
 use crate::{Config, ConfigError, Credentials, Error, Hooks, PeerAuth, StopHandle};
 use supervisor::Supervisor;
@@ -257,16 +255,6 @@ fn member_builder(config: &Config, dir: &Path, credentials: &Credentials) -> Bui
     builder
 }
 
-/// Keeps a new standby from restoring a cluster that once ran at its addresses. That cluster would
-/// accept writes beside the source.
-fn is_standby(query: &dyn Fn(&[u8]) -> Bytes) -> Result<(), String> {
-    if ItemCounts::of(query).standby.is_some() {
-        return Ok(());
-    }
-    Err("it would accept writes instead of following --source; to restore it, remove --source"
-        .into())
-}
-
 /// Returns a builder with all settings of the node.
 fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
     let mut builder = member_builder(config, &config.data_dir, &loaded.credentials)
@@ -282,12 +270,12 @@ fn node_builder(config: &Config, loaded: &Loaded) -> Builder {
         builder = builder.certificates(Arc::clone(certificates));
     }
     if let Some(target) = &loaded.backup {
-        builder = builder.backup(target.clone()).if_backup_exists(config.if_backup_exists.clone());
+        builder = builder
+            .backup(target.clone())
+            .if_backup_exists(config.if_backup_exists.clone())
+            .restore_advice(backup::restore_advice(config, target));
     } else if config.turns_backup_off {
         builder = builder.backup_off();
-    }
-    if config.source.is_some() {
-        builder = builder.restore_only_if(is_standby);
     }
 
     // The data that this server publishes to the other members.

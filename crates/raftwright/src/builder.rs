@@ -77,7 +77,7 @@ pub struct Builder {
     #[cfg(feature = "backup")]
     pub(crate) if_backup_exists: crate::backup::IfBackupExists,
     #[cfg(feature = "backup")]
-    pub(crate) check_restored: crate::frontend::CheckRestored,
+    pub(crate) restore_advice: crate::frontend::RestoreAdvice,
     #[cfg(feature = "backup")]
     pub(crate) turns_backup_off: bool,
 }
@@ -116,7 +116,7 @@ pub fn node(dir: impl Into<PathBuf>) -> Builder {
         #[cfg(feature = "backup")]
         if_backup_exists: crate::backup::IfBackupExists::Wait,
         #[cfg(feature = "backup")]
-        check_restored: |_| Ok(()),
+        restore_advice: Arc::new(|_, _| "stop this node, and use Builder::restore".into()),
         #[cfg(feature = "backup")]
         turns_backup_off: false,
     }
@@ -382,7 +382,7 @@ impl Builder {
         let limits = self.limits(&budget);
         let observed = Observed::new(&self.dir);
         #[cfg(feature = "backup")]
-        let first_start = self.first_start_settings(dir.identity(), &machine)?;
+        let first_start = self.first_start_settings(dir.identity());
         let security = Arc::new(Security { key: Some(key), ..self.security });
         let handshakes = HandshakeThreads::start(Arc::clone(&security))
             .map_err(Failure::cannot("start a thread"))?;

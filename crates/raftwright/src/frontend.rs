@@ -279,10 +279,10 @@ impl<M: StateMachine> Frontend<M> for Node<M> {
     }
 }
 
-/// Decides whether a restored state may be used. The argument queries the state, like
-/// [`Restore::query`]. An error says why not, and what the operator can change.
+/// Returns the end of a sentence that tells the operator how to restore a backup. The arguments are
+/// the backup ID, and a [token](crate::backup::Source::token) that is equal on all initial members.
 #[cfg(feature = "backup")]
-pub type CheckRestored = fn(&dyn Fn(&[u8]) -> Bytes) -> Result<(), String>;
+pub type RestoreAdvice = Arc<dyn Fn(&str, u64) -> String + Send + Sync>;
 
 /// Additional [`Builder`] methods for front ends, and for applications that replace another system.
 pub trait FrontendBuilder: Sized {
@@ -296,11 +296,10 @@ pub trait FrontendBuilder: Sized {
     #[must_use]
     fn foreign_peers(self, peers: &'static ForeignPeers) -> Self;
 
-    /// Limits the [automatic restore](Builder::if_backup_exists) to states that pass `check`. With
-    /// any other backup, the node waits and reports the error.
+    /// Sets the advice of a new node that [waits beside a backup](Builder::if_backup_exists).
     #[cfg(feature = "backup")]
     #[must_use]
-    fn restore_only_if(self, check: CheckRestored) -> Self;
+    fn restore_advice(self, advice: RestoreAdvice) -> Self;
 
     /// Makes startup cancelable while it waits for the server that issued the [join
     /// token](Builder::join).
@@ -352,8 +351,8 @@ impl FrontendBuilder for Builder {
     }
 
     #[cfg(feature = "backup")]
-    fn restore_only_if(mut self, check: CheckRestored) -> Self {
-        self.check_restored = check;
+    fn restore_advice(mut self, advice: RestoreAdvice) -> Self {
+        self.restore_advice = advice;
         self
     }
 

@@ -2,6 +2,9 @@
 {{- if not (regexMatch "^([013-9]|[1-9][0-9]+)$" (toString .Values.replicas)) }}
 {{- fail "replicas must be 0, 1, or at least 3. Two members would lose their quorum whenever one of them restarts" }}
 {{- end }}
+{{- if and .Values.backup.target (not (regexMatch "^(wait|start-empty:.+)$" (toString .Values.backup.ifExists))) }}
+{{- fail "backup.ifExists must be wait or start-empty:ID,ID; set backup.ifExists=wait, and use restore.enabled=true when you need to restore the backup" }}
+{{- end }}
 {{- include "raft.checkVolumes" . }}
 # The list is not part of the pod template, so that scaling does not restart the members that stay.
 apiVersion: v1

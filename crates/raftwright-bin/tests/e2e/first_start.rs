@@ -5,9 +5,11 @@ use std::fs;
 use raftwright_testkit::e2e::backup::wait_for_index;
 use raftwright_testkit::e2e::health::get;
 use raftwright_testkit::e2e::leases::wait_until;
-use raftwright_testkit::e2e::{Cluster, Ended, append, logins, messages_at_the_end, raft, run};
+use raftwright_testkit::e2e::{
+    Cluster, Ended, append, logins, messages_at_the_end, raft, run, shell,
+};
 
-/// A cluster that backs up to `target` in the test directory.
+/// A cluster that writes an encrypted backup to `target` in the test directory.
 struct Backed {
     cluster: Cluster,
     http: Vec<u16>,
@@ -17,6 +19,9 @@ impl Backed {
     fn new(size: usize) -> Self {
         let mut cluster = Cluster::new(size);
         let http = cluster.add_http_addresses();
+        let mut keygen = raft(["backup", "keygen"]);
+        keygen.arg(cluster.test_dir.join("the key"));
+        run(&cluster.test_dir, keygen).exits(0);
         Self { cluster, http }
     }
 
@@ -24,6 +29,7 @@ impl Backed {
         let Cluster { servers, test_dir, .. } = &mut self.cluster;
         let mut command = servers[at].command();
         command.env("RAFT_BACKUP", test_dir.join("target"));
+        command.env("RAFT_BACKUP_KEY", test_dir.join("the key"));
         command.env("RAFT_IF_BACKUP_EXISTS", if_backup_exists);
         servers[at].start_as(command, test_dir).wait_err("the console is ");
     }
@@ -52,6 +58,31 @@ impl Backed {
         let mut command = raft(line.split_whitespace());
         command.env("RAFT_ENDPOINTS", &self.cluster.list).env("RAFT_TIMEOUT", "60s");
         run(&self.cluster.test_dir, command)
+    }
+
+    fn run_in_shell(&self, arguments: &str) -> Ended {
+        run(&self.cluster.test_dir, shell(&format!("\"$RAFT\" {arguments}")))
+    }
+
+    /// Returns the arguments of the restore command that a waiting server has logged.
+    fn suggested_restore(&self, at: usize) -> String {
+        let line = self.wait_log(at, "raft backup restore ");
+        line[line.find("backup restore ").expect("a command")..].into()
+    }
+
+    /// Starts the servers without data, and follows their advice. Returns the token that they chose.
+    fn restore_as_suggested(&mut self) -> Option<String> {
+        self.start_all("wait");
+        let commands = Vec::from_iter((0..self.http.len()).map(|at| self.suggested_restore(at)));
+        // The directory of a running server is locked.
+        self.run_in_shell(&commands[0]).exits(9);
+        self.cluster.kill_all();
+        for command in &commands {
+            self.run_in_shell(command).exits(0);
+            self.run_in_shell(command).exits(10).says(["not empty"]);
+        }
+        self.start_all("wait");
+        commands[0].split(' ').skip_while(|word| *word != "--token").nth(1).map(str::to_owned)
     }
 
     fn messages(&self) -> Vec<String> {
@@ -84,13 +115,53 @@ fn a_server_that_lost_its_volume_waits_until_it_is_told_what_to_do() {
     backed.lose_volumes();
 
     // The setting was left in place, and does not cover the new backup.
-    for setting in [&*advice, "start-empty", "restore", &format!("restore:{first}")] {
-        backed.start(0, setting);
-        assert!(backed.wait_log(0, "several backups").contains(&second));
-        backed.cluster.kill_all();
-    }
-    backed.start(0, &format!("restore:{second},{first}"));
+    backed.start(0, &advice);
+    assert!(backed.wait_log(0, "several backups").contains(&second));
+    let command = backed.suggested_restore(0).replace("-id ID", &format!("-id {second}"));
+    backed.cluster.kill_all();
+    backed.run_in_shell(&command).exits(0);
+    backed.start(0, &advice);
     assert_eq!(backed.messages(), ["new"]);
+}
+
+#[test]
+fn a_start_without_the_volume_does_not_fork_the_cluster() {
+    let mut backed = Backed::new(1);
+    backed.start(0, "wait");
+    let id = backed.back_up("before");
+    backed.cluster.kill_all();
+    let dir = backed.cluster.servers[0].dir().to_owned();
+    let volume = backed.cluster.test_dir.join("volume");
+    fs::rename(&dir, &volume).expect("moved");
+
+    let mut command = backed.cluster.servers[0].command();
+    command.env("RAFT_IF_BACKUP_EXISTS", "restore");
+    run(&backed.cluster.test_dir, command).exits(2).says(["raft backup restore"]);
+    assert!(!dir.exists());
+    backed.start(0, "wait");
+    backed.wait_log(0, "check that its volume is mounted");
+
+    backed.lose_volumes();
+    fs::rename(volume, dir).expect("moved");
+    backed.start(0, "wait");
+    assert_eq!(backed.back_up("after"), id);
+    assert_eq!(backed.messages(), ["before", "after"]);
+}
+
+#[test]
+fn a_directory_in_which_0_5_0_began_a_restore_waits_and_can_be_restored() {
+    let mut backed = Backed::new(1);
+    backed.start(0, "wait");
+    let id = backed.back_up("old");
+    backed.lose_volumes();
+    backed.start(0, "wait");
+    backed.wait_log(0, "not creating a cluster");
+    backed.cluster.kill_all();
+    let marker = format!("member/PROPOSED-{id}-5-0123456789abcdef");
+    fs::write(backed.cluster.servers[0].dir().join(marker), "").expect("written");
+
+    backed.restore_as_suggested();
+    assert_eq!(backed.messages(), ["old"]);
 }
 
 #[test]
@@ -99,31 +170,27 @@ fn a_new_cluster_waits_for_a_target_that_cannot_be_read() {
     let target = backed.cluster.test_dir.join("target");
     // A link to itself cannot be listed, even by root.
     std::os::unix::fs::symlink("target", &target).expect("a link");
-    backed.start(0, "start-empty");
+    backed.start(0, "wait");
     backed.wait_log(0, "not creating a cluster");
     fs::remove_file(target).expect("removed");
     backed.back_up("first");
 }
 
 #[test]
-fn the_members_come_back_after_each_loss_of_all_volumes() {
+fn the_logged_commands_restore_the_members_after_each_loss_of_all_volumes() {
     let mut backed = Backed::new(3);
-    backed.start_all("restore");
+    backed.start_all("wait");
     backed.cluster.wait_until_all_know_a_leader();
     backed.run("put beer cold").exits(0);
     logins::require_logins(backed.http[0], "app/");
     backed.back_up("first");
 
     backed.lose_volumes();
-    backed.start_all("restore");
-    // One member crashes halfway.
-    backed.wait_log(1, "restor");
-    backed.cluster.servers[1].kill();
-    backed.start(1, "restore");
+    let token = backed.restore_as_suggested();
     backed.back_up("second");
 
     backed.lose_volumes();
-    backed.start_all("restore");
+    assert_ne!(backed.restore_as_suggested(), token);
     assert_eq!(backed.messages(), ["first", "second"]);
     let (http, get_beer) = (backed.http[2], r#"{"key":"beer"}"#);
     assert!(logins::ask(http, "", "kv/range", get_beer)["error"].is_string());
@@ -134,6 +201,6 @@ fn the_members_come_back_after_each_loss_of_all_volumes() {
     // A single lost volume is no reason to restore.
     backed.cluster.servers[0].kill();
     fs::remove_dir_all(backed.cluster.servers[0].dir()).expect("removed");
-    backed.start(0, "restore");
+    backed.start(0, "wait");
     backed.wait_log(0, "waiting to be replaced");
 }

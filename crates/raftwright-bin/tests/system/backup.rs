@@ -103,11 +103,10 @@ impl Drop for S3 {
 }
 
 #[test]
-fn the_loss_of_all_volumes_costs_the_last_seconds_and_no_manual_step() {
-    let variables = [("RAFT_IF_BACKUP_EXISTS", "restore")];
+fn the_loss_of_all_volumes_costs_the_last_seconds() {
     let mut cluster = Cluster::new(3);
     let s3 = S3::start(&cluster.test_dir);
-    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &variables));
+    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &[]));
     let leader = cluster.port(cluster.leader());
     wait_for_index(&cluster, append(&cluster.test_dir, "first", leader).index());
 
@@ -118,7 +117,7 @@ fn the_loss_of_all_volumes_costs_the_last_seconds_and_no_manual_step() {
     for seconds in [2, 1, 2, 4] {
         let killed = cluster.leader();
         cluster.servers[killed].kill();
-        s3.start_member(&mut cluster, killed, &variables);
+        s3.start_member(&mut cluster, killed, &[]);
         let leader = cluster.port(cluster.leader());
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
@@ -133,9 +132,7 @@ fn the_loss_of_all_volumes_costs_the_last_seconds_and_no_manual_step() {
 
     run(&cluster.test_dir, s3.connect(raft(["backup", "verify", TARGET]))).exits(0);
     let report = load.finish();
-    (0..3).for_each(|at| s3.start_member(&mut cluster, at, &variables));
-    cluster.wait_until_all_know_a_leader();
-    let restored = messages_at_the_end(&cluster);
+    let restored = s3.restore(cluster);
     let of_load = restored.iter().filter(|it| it.starts_with('m') && !it.starts_with("mark"));
     let certain = Vec::from_iter(of_load.filter(|message| !report.unknown.contains(message)));
     let history = Vec::from_iter(report.acknowledged.values());

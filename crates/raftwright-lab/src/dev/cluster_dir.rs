@@ -297,7 +297,7 @@ fn lock_cluster_dir(dir: &Path) -> Result<File, Problem> {
             let process = read_cluster_state(dir).and_then(|state| state.get("process")?.as_u64());
             let process = process.map_or(String::new(), |pid| format!(" (process {pid})"));
             let what = format!("a local cluster is already running in {}{process}", dir.display());
-            let dir = super::shell::quote_for_shell(&dir.to_string_lossy());
+            let dir = raftwright_service::shell::quote_for_shell(&dir.to_string_lossy());
             Err(Problem::new(Exit::Locked, what)
                 .hint(format!("to list its servers: raft dev ls --dir {dir}")))
         }

@@ -123,7 +123,7 @@ fn connect_to_cluster(dir: Option<&Path>) -> Result<(UnixStream, usize), Problem
             socket.and_then(|socket| local_cluster::connect_or_remove_socket(&socket).ok());
         return stream.map(|stream| (stream, 0)).ok_or_else(|| {
             let what = format!("no local cluster is running in {}", dir.display());
-            let dir = super::shell::quote_for_shell(&dir.to_string_lossy());
+            let dir = raftwright_service::shell::quote_for_shell(&dir.to_string_lossy());
             Problem::new(Exit::NotFound, what).hint(format!("to start one: raft dev --dir {dir}"))
         });
     }

@@ -30,28 +30,6 @@ pub struct AddressUse {
     pub at: Index,
 }
 
-/// Identifies the state at one log entry of a continuous backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RestorePoint {
-    /// ID of the backup.
-    pub backup: u64,
-    /// Index of the last entry that the state includes.
-    pub index: u64,
-    /// Digest (running hash) of the log up to that entry.
-    pub digest: u64,
-}
-
-/// The state with which an initial member proposes to start the new cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InitialState {
-    /// The member has no proposal yet, so no cluster can be formed.
-    Undecided,
-    /// The cluster starts without data.
-    Empty,
-    /// The cluster starts from a backup, which the member has downloaded.
-    Restored(RestorePoint),
-}
-
 /// The message with which the initial members of a new cluster agree on its membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
@@ -76,8 +54,9 @@ pub enum View {
         /// The sender's list: the address of each initial member, and its incarnation if the sender
         /// has contacted that member.
         initial_members: BTreeMap<String, Option<u128>>,
-        /// The sender's proposal. A change of it also increases `revision`.
-        state: InitialState,
+        /// Whether the sender's backup target keeps it from forming the cluster. A change also
+        /// increases `revision`.
+        awaits_backup: bool,
     },
     /// The server is a member of this cluster, which has already been formed.
     Formed(Formed, AddressUse),

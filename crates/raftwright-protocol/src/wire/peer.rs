@@ -11,9 +11,7 @@ use super::Admit;
 use super::body::{Decoded, Fields, encode_u128, unknown};
 use super::pb::bootstrap::View as ViewBody;
 use super::pb::{self, Empty};
-use crate::bootstrap::{
-    AddressUse, Formed, InitialMember, InitialState, Report, RestorePoint, View,
-};
+use crate::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use crate::hello::{ExpectedIdentity, Hello, PeerIdentity, Protocols, Role, Welcome};
 use crate::status::{MEMBER_DATA_BYTES_MAX, MembershipState, member_data_bytes};
 
@@ -194,17 +192,11 @@ fn decode_membership_state(
 impl From<&Report> for pb::Bootstrap {
     fn from(report: &Report) -> Self {
         let view = match &report.view {
-            View::Gathering { revision, seen, initial_members, state } => {
+            View::Gathering { revision, seen, initial_members, awaits_backup } => {
                 ViewBody::Gathering(pb::Gathering {
                     revision: *revision,
                     seen: *seen,
-                    is_undecided: *state == InitialState::Undecided,
-                    restore: match *state {
-                        InitialState::Restored(RestorePoint { backup, index, digest }) => {
-                            Some(pb::RestorePoint { backup, index, digest })
-                        }
-                        InitialState::Undecided | InitialState::Empty => None,
-                    },
+                    awaits_backup: *awaits_backup,
                     initial_members: initial_members
                         .iter()
                         .map(|(address, incarnation)| pb::InitialMember {
@@ -246,14 +238,12 @@ pub(super) fn decode_report(fields: Fields, body: Bytes) -> Decoded<Report> {
                     return Err(fields.invalid("an initial member is listed twice"));
                 }
             }
-            let state = match view.restore {
-                _ if view.is_undecided => InitialState::Undecided,
-                Some(pb::RestorePoint { backup, index, digest }) => {
-                    InitialState::Restored(RestorePoint { backup, index, digest })
-                }
-                None => InitialState::Empty,
-            };
-            View::Gathering { revision: view.revision, seen: view.seen, initial_members, state }
+            View::Gathering {
+                revision: view.revision,
+                seen: view.seen,
+                initial_members,
+                awaits_backup: view.awaits_backup,
+            }
         }
         ViewBody::Formed(formed) => View::Formed(
             Formed {

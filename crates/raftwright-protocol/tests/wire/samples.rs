@@ -10,9 +10,7 @@ use raftwright_core::{
 };
 use raftwright_log::SnapshotInfo;
 use raftwright_protocol::backup::{BackupConfig, BackupReport, CheckResult, LocalBackup};
-use raftwright_protocol::bootstrap::{
-    AddressUse, Formed, InitialMember, InitialState, Report, View,
-};
+use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_protocol::diagnosis::{
     Asked, ChangeView, PastRefusal, PeerView, RefusedItem, RefusedRequest, StateAtRefusal,
 };
@@ -166,7 +164,7 @@ fn handshakes() -> Vec<(&'static str, Frame)> {
     }
     let list = BTreeMap::from([(":9991".into(), Some(1)), (":9992".into(), None)]);
     let views = [
-        View::Gathering { revision: 2, seen: 1, initial_members: list, state: InitialState::Empty },
+        View::Gathering { revision: 2, seen: 1, initial_members: list, awaits_backup: false },
         View::Formed(
             Formed { cluster: 0xc1, initial_members: initial_members() },
             AddressUse { is_taken: true, at: Index(7) },

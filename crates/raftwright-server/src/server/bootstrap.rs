@@ -24,17 +24,10 @@
 //! B -> A           {A: 7, B: 9}, revision 2, seen 2   A forms the cluster
 //! ```
 //!
-//! # The initial state
+//! # Backups
 //!
-//! Each report also proposes an [`InitialState`]: empty, or a point of a backup. The proposal is
-//! treated as a part of the list, so all members start from the same state. A server without a
-//! backup target always proposes the empty state. For the others, see `backup_gate.rs`.
-//!
-//! The members of a restored cluster get new incarnations, each derived from the member's old
-//! incarnation and the restore point. A server durably records a point before it proposes that
-//! point. If it then crashes or proposes a later point while another server forms the cluster, it
-//! recognizes its derived incarnation in that server's report, and restores the recorded point. It
-//! never joins without that state, because two empty members could elect one of themselves.
+//! A server with a backup target agrees to no list while that target may contain a backup
+//! (`backup_gate.rs`). Its reports say so, and a change counts as a new revision of its list.
 //!
 //! # Misconfigured servers
 //!
@@ -54,10 +47,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftwright_core::Index;
-use raftwright_protocol::bootstrap::{
-    AddressUse, Formed, InitialMember, InitialState, Report, RestorePoint, View,
-};
-use xxhash_rust::xxh3::Xxh3;
+use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 
 use crate::notice::{Notice, Remedy};
 use crate::server::binding::ConnectionId;
@@ -70,10 +60,6 @@ pub enum Output {
     /// The cluster has been formed and includes this server. Persist this before executing any
     /// later action.
     Formed(Formed),
-    /// The cluster has been formed from a backup. Create this server's member directory with the
-    /// state at this point. Until then, the server sends no more reports, so a crash undoes nothing
-    /// that another server relies on.
-    Restore(Formed, RestorePoint),
     /// Send this report.
     Send(ConnectionId, Report),
     /// Show this obstacle to the operator. Each obstacle is reported only once.
@@ -141,16 +127,12 @@ pub struct Bootstrap {
     /// The address of each initial member, and its incarnation once it is known. If this server is
     /// not in the list, it is not an initial member and waits to be added.
     list: BTreeMap<String, Option<u128>>,
-    /// This server's proposal.
-    state: InitialState,
-    /// Every restore point that this data directory has ever proposed.
-    proposed: BTreeSet<RestorePoint>,
-    /// Revision of `list`, incremented whenever an incarnation in the list or `state` changes.
+    /// `true` while the backup target keeps this server from forming a cluster.
+    awaits_backup: bool,
+    /// Revision of `list`, incremented whenever an incarnation in it or `awaits_backup` changes.
     revision: u64,
     links: BTreeMap<ConnectionId, BootstrapConnection>,
     formed: Option<Formed>,
-    /// `true` if `formed` is a restored cluster.
-    is_restoring: bool,
     /// Set if a cluster was formed without this server. Holds the index of the newest configuration
     /// that any member has reported, and the obstacle that follows from that configuration.
     left_out: Option<(Index, Obstacle)>,
@@ -168,25 +150,9 @@ struct BootstrapConnection {
     /// `true` if the peer's last report matches this server's current list and echoes this server's
     /// current revision.
     agrees: bool,
-    /// The peer's last proposal. `None` unless the peer is an initial member without a cluster.
-    state: Option<InitialState>,
-}
-
-/// Returns the identity that `member` has in a cluster that is restored to `point`.
-pub(super) fn restored_member(member: &InitialMember, point: RestorePoint) -> InitialMember {
-    let mut hash = Xxh3::new();
-    hash.update(b"raft incarnation after an automatic restore, version 1\0");
-    hash.update(&member.incarnation.to_le_bytes());
-    for number in [point.backup, point.index, point.digest] {
-        hash.update(&number.to_le_bytes());
-    }
-    InitialMember { address: member.address.clone(), incarnation: hash.digest128() }
-}
-
-/// Returns the cluster that `members` form by restoring `point`.
-pub(super) fn restored_cluster(members: &[InitialMember], point: RestorePoint) -> Formed {
-    let initial_members = Vec::from_iter(members.iter().map(|it| restored_member(it, point)));
-    Formed { cluster: cluster_id(&initial_members), initial_members }
+    /// Whether the peer waits for its backup target. `None` unless the peer has reported that it is
+    /// an initial member without a cluster.
+    awaits_backup: Option<bool>,
 }
 
 impl Bootstrap {
@@ -194,20 +160,14 @@ impl Bootstrap {
     /// server is the only one in the list, the cluster is formed immediately.
     #[must_use]
     pub fn new(own: InitialMember, list: &[String], out: &mut Vec<Output>) -> Self {
-        let mut bootstrap = Self::undecided(own, list, BTreeSet::new());
-        bootstrap.state = InitialState::Empty;
+        let mut bootstrap = Self::awaiting_backup(own, list);
+        bootstrap.awaits_backup = false;
         bootstrap.form_if_agreed(out);
         bootstrap
     }
 
-    /// Like [`Self::new`], but no cluster is formed before a call to [`Self::propose`]. `proposed`
-    /// contains the restore points that the server has recorded before it restarted.
-    #[must_use]
-    pub fn undecided(
-        own: InitialMember,
-        list: &[String],
-        proposed: BTreeSet<RestorePoint>,
-    ) -> Self {
+    /// Like [`Self::new`], but no cluster is formed before [`Self::set_awaits_backup`] allows it.
+    pub(super) fn awaiting_backup(own: InitialMember, list: &[String]) -> Self {
         let mut list: BTreeMap<String, Option<u128>> =
             list.iter().map(|address| (address.clone(), None)).collect();
         if let Some(incarnation) = list.get_mut(&own.address) {
@@ -216,70 +176,51 @@ impl Bootstrap {
         Self {
             own,
             list,
-            state: InitialState::Undecided,
-            proposed,
+            awaits_backup: true,
             revision: 1,
             links: BTreeMap::new(),
             formed: None,
-            is_restoring: false,
             left_out: None,
             reported: BTreeSet::new(),
         }
     }
 
-    /// Replaces this server's proposal. A restore point must have been recorded durably.
-    pub fn propose(&mut self, state: InitialState, out: &mut Vec<Output>) {
-        if self.formed.is_some() || self.state == state {
+    /// Sets whether the backup target keeps this server from forming a cluster.
+    pub(super) fn set_awaits_backup(&mut self, awaits_backup: bool, out: &mut Vec<Output>) {
+        if self.formed.is_some() || self.awaits_backup == awaits_backup {
             return;
         }
-        if let InitialState::Restored(point) = state {
-            self.proposed.insert(point);
-        }
-        self.state = state;
+        self.awaits_backup = awaits_backup;
         self.begin_revision(out);
         self.form_if_agreed(out);
     }
 
     /// Returns `true` if this server is an initial member, and all the others are connected and
     /// report that they have no data either.
-    #[must_use]
-    pub fn are_all_new(&self) -> bool {
-        let is_new = |address| self.proposals_of(address).next().is_some();
+    pub(super) fn are_all_new(&self) -> bool {
+        let is_new = |address| self.links_to(address).any(|link| link.awaits_backup.is_some());
         self.formed.is_none()
             && self.list.contains_key(&self.own.address)
             && self.addresses_to_dial().all(is_new)
     }
 
-    /// Returns what the server at `address` has last proposed on each of its connections.
-    fn proposals_of(&self, address: &str) -> impl Iterator<Item = InitialState> {
-        let links = self.links.values().filter(move |link| link.initial_member.address == address);
-        links.filter_map(|link| link.state)
+    fn links_to(&self, address: &str) -> impl Iterator<Item = &BootstrapConnection> {
+        self.links.values().filter(move |link| link.initial_member.address == address)
     }
 
-    /// Describes an initial member whose proposal keeps the cluster from being formed, if all
-    /// members are present.
-    pub(super) fn describe_disagreement(&self) -> Option<String> {
-        if !self.are_all_new() {
+    /// Returns another initial member whose backup target keeps the cluster from being formed, if
+    /// all members are present and this server is ready.
+    pub(super) fn peer_awaiting_backup(&self) -> Option<&str> {
+        if self.awaits_backup || !self.are_all_new() {
             return None;
         }
-        let (peer, theirs) = self.addresses_to_dial().find_map(|peer| {
-            Some((peer, self.proposals_of(peer).find(|theirs| *theirs != self.state)?))
-        })?;
-        let describe = |state| match state {
-            InitialState::Undecided => None,
-            InitialState::Empty => Some("start empty".to_owned()),
-            InitialState::Restored(RestorePoint { backup, index, .. }) => {
-                Some(format!("restore backup {backup:016x} up to entry {index}"))
-            }
-        };
-        let ours = describe(self.state)?;
-        Some(match describe(theirs) {
-            None => format!("ready to {ours}, but {peer} is still waiting for its backup target"),
-            Some(theirs) => format!(
-                "ready to {ours}, but {peer} wants to {theirs}; if this lasts, give all members \
-                 the same backup settings"
-            ),
-        })
+        self.addresses_to_dial()
+            .find(|peer| self.links_to(peer).any(|link| link.awaits_backup == Some(true)))
+    }
+
+    /// Returns a number that identifies the data directories of the initial members.
+    pub(super) fn list_fingerprint(&self) -> u64 {
+        self.list.values().flatten().fold(0, |sum, incarnation| sum ^ *incarnation as u64)
     }
 
     /// Returns the addresses of all other initial members, which this server must dial.
@@ -290,13 +231,12 @@ impl Bootstrap {
     /// Returns the addresses of the initial members that are not connected. If all are connected,
     /// returns those that have not agreed on the list yet.
     fn unfinished_initial_members(&self) -> Vec<&str> {
-        let links = |at| self.links.values().filter(move |link| link.initial_member.address == at);
         let absent: Vec<_> =
-            self.addresses_to_dial().filter(|at| links(*at).count() == 0).collect();
+            self.addresses_to_dial().filter(|at| self.links_to(at).count() == 0).collect();
         if !absent.is_empty() {
             return absent;
         }
-        self.addresses_to_dial().filter(|at| !links(*at).any(|link| link.agrees)).collect()
+        self.addresses_to_dial().filter(|at| !self.links_to(at).any(|link| link.agrees)).collect()
     }
 
     /// Returns a notice that says what this server is waiting for: other initial members, or being
@@ -319,7 +259,7 @@ impl Bootstrap {
             let members = if list.is_empty() { "ADDRESS".into() } else { list.join(",") };
             return Some(Notice::AwaitsAddition(Remedy::add(&self.own.address, &members)));
         }
-        if self.state == InitialState::Undecided && self.are_all_new() {
+        if self.awaits_backup && self.are_all_new() {
             return Some(Notice::Fact("checking the backup target for a backup".into()));
         }
         let count = self.list.len();
@@ -348,7 +288,8 @@ impl Bootstrap {
         }
 
         let initial_member = peer.clone();
-        let link = BootstrapConnection { initial_member, seen: 0, agrees: false, state: None };
+        let link =
+            BootstrapConnection { initial_member, seen: 0, agrees: false, awaits_backup: None };
         self.links.insert(connection, link);
         if !self.update_list(&peer, out) {
             self.send_report(connection, out);
@@ -367,7 +308,7 @@ impl Bootstrap {
         true
     }
 
-    /// Announces a change of the list or of the proposal.
+    /// Announces a change of the list or of `awaits_backup`.
     fn begin_revision(&mut self, out: &mut Vec<Output>) {
         // The peers agreed to the previous revision, so they must all agree again.
         self.revision += 1;
@@ -393,14 +334,14 @@ impl Bootstrap {
             return;
         }
         let peer = link.initial_member.address.clone();
-        link.state = None;
+        link.awaits_backup = None;
         match view {
-            View::Gathering { revision, seen, initial_members, state } => {
+            View::Gathering { revision, seen, initial_members, awaits_backup } => {
                 let is_new = link.seen != revision;
                 link.seen = revision;
-                link.state = Some(state);
+                link.awaits_backup = Some(awaits_backup);
                 link.agrees =
-                    initial_members == self.list && state == self.state && seen == self.revision;
+                    initial_members == self.list && !awaits_backup && seen == self.revision;
                 if !initial_members.keys().eq(self.list.keys()) {
                     let ours = self.list.keys().cloned().collect();
                     let theirs = initial_members.into_keys().collect();
@@ -444,17 +385,10 @@ impl Bootstrap {
         address_use: AddressUse,
         out: &mut Vec<Output>,
     ) {
-        let restored_to = self
-            .proposed
-            .iter()
-            .copied()
-            .find(|point| formed.initial_members.contains(&restored_member(&self.own, *point)));
         if cluster_id(&formed.initial_members) != formed.cluster {
             self.report_obstacle(Obstacle::WrongHash { member }, out);
         } else if formed.initial_members.contains(&self.own) {
             self.form_cluster(formed, out);
-        } else if let Some(point) = restored_to {
-            self.form_restored_cluster(formed, point, out);
         } else if self.left_out.as_ref().is_none_or(|(known, _)| *known < address_use.at) {
             // Members may report different configurations, so only the newest report counts.
             let address = self.own.address.clone();
@@ -481,30 +415,10 @@ impl Bootstrap {
             }
             initial_members.push(member);
         }
-        if !initial_members.contains(&self.own) || self.formed.is_some() {
-            return;
+        if initial_members.contains(&self.own) && self.formed.is_none() && !self.awaits_backup {
+            let cluster = cluster_id(&initial_members);
+            self.form_cluster(Formed { cluster, initial_members }, out);
         }
-        match self.state {
-            InitialState::Undecided => {}
-            InitialState::Empty => {
-                let cluster = cluster_id(&initial_members);
-                self.form_cluster(Formed { cluster, initial_members }, out);
-            }
-            InitialState::Restored(point) => {
-                self.form_restored_cluster(restored_cluster(&initial_members, point), point, out);
-            }
-        }
-    }
-
-    fn form_restored_cluster(
-        &mut self,
-        formed: Formed,
-        point: RestorePoint,
-        out: &mut Vec<Output>,
-    ) {
-        self.formed = Some(formed.clone());
-        self.is_restoring = true;
-        out.push(Output::Restore(formed, point));
     }
 
     /// Records that the cluster is formed, and notifies the other initial members.
@@ -524,7 +438,7 @@ impl Bootstrap {
     /// Sends this server's report on one connection. The report contains the formed cluster if
     /// there is one, and otherwise the list of initial members.
     fn send_report(&self, connection: ConnectionId, out: &mut Vec<Output>) {
-        let Some(link) = self.links.get(&connection).filter(|_| !self.is_restoring) else {
+        let Some(link) = self.links.get(&connection) else {
             return;
         };
         let view = if let Some(formed) = &self.formed {
@@ -533,8 +447,13 @@ impl Bootstrap {
             let is_taken = members.any(|member| member.address == peer.address && member != peer);
             View::Formed(formed.clone(), AddressUse { is_taken, at: Index(0) })
         } else if self.list.contains_key(&self.own.address) {
-            let (initial_members, state) = (self.list.clone(), self.state);
-            View::Gathering { revision: self.revision, seen: link.seen, initial_members, state }
+            let (initial_members, awaits_backup) = (self.list.clone(), self.awaits_backup);
+            View::Gathering {
+                revision: self.revision,
+                seen: link.seen,
+                initial_members,
+                awaits_backup,
+            }
         } else {
             View::Joining
         };

@@ -11,17 +11,16 @@
 //! - It is a member with corrupt files, and the leader [adds it again under a new
 //!   ID](crate::storage::repair).
 //!
-//! A server with a backup target creates a cluster only as `backup_gate.rs` allows, possibly with
-//! the state from a backup.
+//! A server with a backup target creates a cluster only as `backup_gate.rs` allows.
 //!
 //! In each case, the server persists its member identity and finishes with [`End::Member`]. The
 //! runtime then replaces it with a [`Member`](super::Member).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use raftwright_core::{NodeId, Time};
 use raftwright_log::{MemberIdentity, NodeState};
-use raftwright_protocol::bootstrap::{Formed, InitialMember, InitialState, RestorePoint};
+use raftwright_protocol::bootstrap::{Formed, InitialMember};
 use raftwright_protocol::credential::Credential;
 use raftwright_protocol::format::FORMAT_OLDEST;
 use raftwright_protocol::hello::{
@@ -42,7 +41,7 @@ use crate::cluster_id::cluster_id;
 use crate::notice::{Notice, Remedy};
 use crate::replica::{Origin, known_members};
 use crate::server::binding::ConnectionId;
-use crate::server::bootstrap::{Bootstrap, Obstacle, Output, restored_cluster, restored_member};
+use crate::server::bootstrap::{Bootstrap, Obstacle, Output};
 use crate::storage::repair::Damage;
 
 /// Interval in milliseconds at which the server checks what it is waiting for, and logs any change.
@@ -52,10 +51,6 @@ const REPORT_DELAY: u64 = 500;
 /// Before a server automatically creates a cluster, it waits this many election timeouts to see
 /// whether former peers dial it.
 const LISTENING_TIMEOUTS: u64 = 3;
-
-/// Dials to the former members of a backup's cluster are numbered from here, after the positions of
-/// the initial members.
-const FIRST_FORMER_MEMBER: u64 = 1 << 32;
 
 /// A server that is not yet a member of a cluster, was removed from one, or is waiting for a
 /// repair.
@@ -70,8 +65,6 @@ pub struct Joining {
     bootstrap: Option<Bootstrap>,
     /// `None` unless the server is new and has a backup target.
     gate: Option<BackupGate>,
-    /// The members of a backup's cluster that are not initial members, and that are being dialed.
-    former_members: Vec<String>,
     damage: Option<Damage>,
     connections: BTreeMap<ConnectionId, OpenConnection>,
     /// Dials to the other initial members. They are keyed by position in the list, because they
@@ -115,11 +108,6 @@ enum RemoteRole {
     Client(UserId),
     /// An initial member. Holds its position in the list if this server dialed it.
     InitialMember(Option<u64>),
-    /// A member of a backup's cluster, which this server has dialed to see whether it has data.
-    FormerMember {
-        number: u64,
-        has_data: bool,
-    },
     /// A member that asks for this server's identity, or admits this server to its cluster.
     Admission,
     /// The connection will be closed once the response to its hello is sent.
@@ -134,27 +122,19 @@ impl Joining {
     }
 
     /// Creates a server with a new data directory and a backup target. The runtime must execute the
-    /// jobs from [`Self::take_backup_job`]. `proposed` contains the restore points that earlier jobs
-    /// have recorded in the data directory.
+    /// jobs from [`Self::take_backup_job`].
     #[must_use]
-    pub fn with_backup(
-        settings: Settings,
-        incarnation: u128,
-        proposed: BTreeSet<RestorePoint>,
-        seed: u64,
-        now: Time,
-    ) -> Self {
-        Self::create(settings, &NodeState::New { incarnation }, Some(proposed), seed, now)
+    pub fn with_backup(settings: Settings, incarnation: u128, seed: u64, now: Time) -> Self {
+        Self::create(settings, &NodeState::New { incarnation }, Some(BackupGate::new()), seed, now)
     }
 
     fn create(
         settings: Settings,
         state: &NodeState,
-        proposed: Option<BTreeSet<RestorePoint>>,
+        gate: Option<BackupGate>,
         seed: u64,
         now: Time,
     ) -> Self {
-        let gate = proposed.is_some().then(|| BackupGate::new(settings.cluster.clone()));
         let own = PeerIdentity {
             cluster: state.cluster(),
             former_id: match state {
@@ -174,8 +154,8 @@ impl Joining {
                 let initial_member =
                     InitialMember { address: own.address.clone(), incarnation: own.incarnation };
                 let list = settings.bootstrap_list();
-                let bootstrap = match proposed {
-                    Some(proposed) => Bootstrap::undecided(initial_member, &list, proposed),
+                let bootstrap = match gate {
+                    Some(_) => Bootstrap::awaiting_backup(initial_member, &list),
                     None => Bootstrap::new(initial_member, &list, &mut outputs),
                 };
                 (MembershipState::New, Some(bootstrap))
@@ -198,7 +178,6 @@ impl Joining {
             membership_state,
             bootstrap,
             gate,
-            former_members: Vec::new(),
             damage: None,
             connections: BTreeMap::new(),
             dials,
@@ -250,12 +229,6 @@ impl Joining {
     /// Handles the result of a dial and its handshake.
     fn handle_dial_outcome(&mut self, now: Time, outcome: Option<DialOutcome>) {
         match outcome {
-            Some(DialOutcome::Welcomed { number, connection, welcome, .. })
-                if number >= FIRST_FORMER_MEMBER =>
-            {
-                let has_data = welcome.from.cluster.is_some();
-                self.add_connection(now, connection, RemoteRole::FormerMember { number, has_data });
-            }
             Some(DialOutcome::Welcomed { number, connection, welcome, .. }) => {
                 self.add_connection(now, connection, RemoteRole::InitialMember(Some(number)));
                 if let Some(cluster) = welcome.from.cluster {
@@ -312,7 +285,6 @@ impl Joining {
             (RemoteRole::Admission | RemoteRole::InitialMember(Some(_)), Frame::Admit(admit)) => {
                 self.handle_admission(admit)
             }
-            (RemoteRole::FormerMember { .. }, Frame::Bootstrap(_)) => {}
             (_, Frame::Ping { nonce }) => self.push(id, &Frame::Pong { nonce, date_ms: 0 }),
             _ => self.close(now, id),
         }
@@ -490,9 +462,7 @@ impl Joining {
         if let RemoteRole::InitialMember(_) = party {
             self.update_bootstrap(|bootstrap, out| bootstrap.handle_closed_connection(id, out));
         }
-        if let RemoteRole::InitialMember(Some(number)) | RemoteRole::FormerMember { number, .. } =
-            party
-        {
+        if let RemoteRole::InitialMember(Some(number)) = party {
             self.dials.handle_lost_connection(now, number, Redial::AfterBackoff, &mut self.actions);
         }
     }
@@ -531,7 +501,6 @@ impl Joining {
         for output in outputs {
             match output {
                 Output::Formed(formed) => self.join_formed_cluster(formed),
-                Output::Restore(formed, point) => self.begin_restore(formed, point),
                 Output::Send(id, report) => self.push(id, &Frame::Bootstrap(report)),
                 // `report_waiting` logs these two obstacles, once for the whole cluster instead of
                 // once per peer.
@@ -552,17 +521,18 @@ impl Joining {
 
     /// Returns the next job for the backup target, if one is due. At most one job runs at a time.
     pub fn take_backup_job(&mut self, now: Time) -> Option<BackupJob> {
-        let could_create = self.could_create_cluster();
-        self.gate.as_mut().filter(|_| self.end.is_none())?.take_job(now, could_create)
+        if self.end.is_some() || !self.could_create_cluster() {
+            return None;
+        }
+        let restore_token = self.bootstrap.as_ref()?.list_fingerprint();
+        self.gate.as_mut()?.start_job(now).then_some(BackupJob { restore_token })
     }
 
     /// Handles the progress or the result of a [`BackupJob`].
     pub fn handle_backup_result(&mut self, now: Time, result: BackupResult) {
-        if result == BackupResult::Prepared {
-            self.end.get_or_insert(End::Member);
-        } else if let Some(gate) = &mut self.gate {
+        if let Some(gate) = &mut self.gate {
             gate.handle_result(now, result);
-            self.continue_gate(now);
+            self.continue_gate();
         }
     }
 
@@ -575,99 +545,29 @@ impl Joining {
         self.bootstrap.as_ref().is_some_and(Bootstrap::are_all_new)
     }
 
-    /// Proposes the initial state that the gate allows.
-    fn continue_gate(&mut self, now: Time) {
+    /// Tells the bootstrap whether the backup target allows an empty cluster.
+    fn continue_gate(&mut self) {
         let could_create = self.could_create_cluster();
         let Some(gate) = self.gate.as_mut().filter(|_| self.end.is_none()) else { return };
         if !could_create {
             gate.forget_result();
         }
-        for address in gate.former_members() {
-            if !self.former_members.contains(address) {
-                let number = FIRST_FORMER_MEMBER + self.former_members.len() as u64;
-                self.former_members.push(address.clone());
-                let to = ExpectedIdentity { address: address.clone(), ..Default::default() };
-                self.dials.keep_connected(now, number, Role::InitialMember, to, &mut self.actions);
-            }
-        }
-
-        let state = match gate.proposal() {
-            InitialState::Restored(_) if self.restore_obstacle().is_some() => {
-                InitialState::Undecided
-            }
-            state => state,
-        };
-        if let InitialState::Restored(point) = state
-            && self.settings.is_alone_and_reachable()
-        {
-            self.begin_restore(restored_cluster(&[self.as_initial_member()], point), point);
-        } else {
-            self.update_bootstrap(|bootstrap, out| bootstrap.propose(state, out));
-        }
-    }
-
-    /// Returns the reason why the cluster that wrote the downloaded backup may still exist.
-    fn restore_obstacle(&self) -> Option<String> {
-        if let Some(claim) = self.claims.iter().next() {
-            return Some(format!("{} has data, and expects a member at this address", claim.by));
-        }
-        for address in self.gate.as_ref()?.former_members() {
-            let position = self.former_members.iter().position(|dialed| dialed == address);
-            let wanted = position.map(|position| FIRST_FORMER_MEMBER + position as u64);
-            let has_data = self.connections.values().find_map(|open| match open.party {
-                RemoteRole::FormerMember { number, has_data } if Some(number) == wanted => {
-                    Some(has_data)
-                }
-                _ => None,
-            });
-            match has_data {
-                Some(false) => {}
-                Some(true) => return Some(format!("its member {address} has data")),
-                None => {
-                    return Some(format!(
-                        "its member {address} does not respond, and may have data; start that \
-                         server, or use raft backup restore if it is permanently lost"
-                    ));
-                }
-            }
-        }
-        self.claims_due.map(|_| "listening for former peers first".into())
-    }
-
-    /// Starts creating this server's member directory in a cluster that is restored to `point`.
-    fn begin_restore(&mut self, formed: Formed, point: RestorePoint) {
-        let Formed { cluster, initial_members } = formed;
-        let own = restored_member(&self.as_initial_member(), point);
-        let position = initial_members.iter().position(|member| *member == own);
-        if let (Some(position), Some(gate)) = (position, &mut self.gate) {
-            let (id, InitialMember { address, incarnation }) = (NodeId(position as u64 + 1), own);
-            let me = MemberIdentity { incarnation, cluster, id, address, initial_members };
-            gate.begin_restore(me, point);
-        }
-    }
-
-    fn as_initial_member(&self) -> InitialMember {
-        InitialMember { address: self.own.address.clone(), incarnation: self.own.incarnation }
+        let awaits_backup = !gate.allows_empty_start();
+        self.update_bootstrap(|bootstrap, out| bootstrap.set_awaits_backup(awaits_backup, out));
     }
 
     /// Returns `true` unless the backup target keeps this server from creating an empty cluster.
     fn may_start_empty(&self) -> bool {
-        self.gate.as_ref().is_none_or(|gate| gate.proposal() == InitialState::Empty)
+        self.gate.as_ref().is_none_or(BackupGate::allows_empty_start)
     }
 
     /// Describes what this server is waiting for, if that has to do with a backup.
     fn describe_backup_wait(&self) -> Option<String> {
-        if let Some(gate) = &self.gate {
-            if let Some(wait) = gate.describe_wait() {
-                return Some(wait);
-            }
-            if let InitialState::Restored(point) = gate.proposal()
-                && let Some(why) = self.restore_obstacle()
-            {
-                return Some(format!("waiting to restore backup {:016x}: {why}", point.backup));
-            }
+        if let Some(wait) = self.gate.as_ref().and_then(BackupGate::describe_wait) {
+            return Some(wait);
         }
-        self.bootstrap.as_ref()?.describe_disagreement()
+        let peer = self.bootstrap.as_ref()?.peer_awaiting_backup()?;
+        Some(format!("ready to start empty, but {peer} is still waiting for its backup target"))
     }
 
     /// Returns `true` if this server can be added to `cluster`.
@@ -754,7 +654,7 @@ impl Joining {
         {
             self.end.get_or_insert_with(|| End::Damaged(damage.what.clone()));
         }
-        self.continue_gate(now);
+        self.continue_gate();
         self.continue_init();
         self.continue_creation();
         if self.report_at <= now && self.end != Some(End::Member) {
@@ -844,9 +744,7 @@ impl Joining {
             RemoteRole::UnknownPeer(_) | RemoteRole::Admission | RemoteRole::Closing => {
                 now - connection.since >= time_limit
             }
-            RemoteRole::Client(_)
-            | RemoteRole::InitialMember(_)
-            | RemoteRole::FormerMember { .. } => false,
+            RemoteRole::Client(_) | RemoteRole::InitialMember(_) => false,
         };
         let late = self.connections.iter().filter(|(_, open)| is_late(open)).map(|(id, _)| *id);
         for id in late.collect::<Vec<_>>() {
@@ -921,7 +819,10 @@ impl Joining {
 
     /// Makes this server the only member of a new cluster, and returns the cluster ID.
     fn create_cluster_of_one(&mut self) -> u128 {
-        let initial_members = vec![self.as_initial_member()];
+        let initial_members = vec![InitialMember {
+            address: self.own.address.clone(),
+            incarnation: self.own.incarnation,
+        }];
         let cluster = cluster_id(&initial_members);
         self.join_formed_cluster(Formed { cluster, initial_members });
         cluster

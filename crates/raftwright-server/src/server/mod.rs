@@ -39,7 +39,7 @@ use crate::server::binding::ConnectionId;
 
 pub use crate::replica::LOCAL;
 pub use action::{Action, DialId, DialResult, NoConnection, WriteStatus};
-pub use backup_gate::{BackupJob, BackupResult, Downloaded};
+pub use backup_gate::{BackupJob, BackupResult};
 pub use joining::Joining;
 pub use local_clients::{LocalClients, Operation};
 pub use member::{LogSpace, Member, NoHooks, ReplicaHooks, Start, UNIT_BYTES};
@@ -106,8 +106,7 @@ pub enum ClusterState {
 pub enum End {
     /// The server was asked to stop. If it was the leader, it has tried to transfer leadership.
     Stopped,
-    /// The server became a member of a cluster. If it has not stored an identity, it has restored a
-    /// backup, and the runtime must put the [prepared](BackupJob::Prepare) files in place.
+    /// The server became a member of a cluster.
     Member,
     /// The configuration at this index removed the member.
     Removed(Index),

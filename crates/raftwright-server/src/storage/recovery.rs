@@ -135,13 +135,7 @@ impl InitialMembers {
             address: own.to_owned(),
             initial_members,
         };
-        Some(Self::agreed(me, origin.revisions))
-    }
-
-    /// Wraps an identity on which the initial members have agreed during bootstrap.
-    #[must_use]
-    pub const fn agreed(me: MemberIdentity, revisions: Revisions) -> Self {
-        Self { me, revisions }
+        Some(Self { me, revisions: origin.revisions })
     }
 
     /// Returns this member's identity, which includes the cluster ID.

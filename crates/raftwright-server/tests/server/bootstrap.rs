@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raftwright_core::Random;
-use raftwright_protocol::bootstrap::{
-    AddressUse, Formed, InitialMember, InitialState, Report, View,
-};
+use raftwright_protocol::bootstrap::{AddressUse, Formed, InitialMember, Report, View};
 use raftwright_server::notice::{Notice, Remedy};
 use raftwright_server::server::binding::ConnectionId;
 use raftwright_server::server::bootstrap::{Bootstrap, Obstacle, Output, cluster_id};
@@ -161,7 +159,6 @@ impl Network {
             let server = self.servers.get_mut(address).expect("a server");
             match output {
                 Output::Formed(formed) => server.formed = Some(formed),
-                Output::Restore(..) => panic!("no server proposes a restore"),
                 Output::Obstacle(obstacle) => server.obstacles.push(obstacle),
                 Output::Send(ConnectionId(connection), report) => {
                     if let Some(pipe) = self.pipes.get_mut(&(connection, address.into())) {
@@ -488,8 +485,8 @@ fn a_server_that_claimed_the_address_of_another_is_forgotten_when_it_stops() {
         panic!("the list was not sent again");
     };
     assert_eq!(initial_members[":9991"], Some(peer.incarnation));
-    let state = InitialState::Empty;
-    let view = View::Gathering { revision: 1, seen: revision, initial_members, state };
+    let view =
+        View::Gathering { revision: 1, seen: revision, initial_members, awaits_backup: false };
     let report = Report { address: peer.address, incarnation: peer.incarnation, view };
     bootstrap.handle_report(ConnectionId(1), report, &mut out);
     assert!(out.iter().any(|output| matches!(output, Output::Formed(_))), "{out:?}");

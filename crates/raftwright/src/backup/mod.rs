@@ -4,7 +4,6 @@
 //! |---|---|
 //! | Back up continuously, losing only about the last second | `Builder::backup` (feature `backup`) |
 //! | Restore from a continuous backup | [`Builder::restore`] with `Source::backup` (feature `backup`) |
-//! | Restore automatically after the loss of all data directories | `Builder::if_backup_exists` (feature `backup`) |
 //! | Save a backup as a single file | [`Node::save_snapshot`](crate::Node::save_snapshot), or [`save_newest_snapshot`] if you have no `Node` |
 //! | Restore from such a file | [`Builder::restore`] with [`Source::file`], on each new member |
 //! | Recover from quorum loss with one surviving member | [`Builder::restore`] with [`Source::survivor`] |
@@ -131,11 +130,7 @@ impl Builder {
         state: impl DynStateMachine + 'static,
         initial: Membership,
     ) -> Machine {
-        self.offline_machine_of(Box::new(state), initial)
-    }
-
-    fn offline_machine_of(&self, state: Box<dyn DynStateMachine>, initial: Membership) -> Machine {
-        let mut machine = Machine::new(state, Index(u64::MAX), initial)
+        let mut machine = Machine::new(Box::new(state), Index(u64::MAX), initial)
             .with_newest_format(newest_format(self.commands_version));
         // If the location is unusable, creating the data directory there reports why.
         if let Ok(scratch) = scratch_files(&self.dir) {

@@ -19,9 +19,6 @@ use crate::Failure;
 /// deleting `member/` leaves the data directory empty.
 const BEFORE_RECOVERY: &str = "before-recovery";
 
-/// The start of the temporary name of a new member directory.
-const TEMPORARY_PREFIX: &str = "member.making-";
-
 /// A complete member directory that still has its temporary name. It is deleted on drop unless it
 /// was moved into place.
 #[derive(Debug)]
@@ -45,7 +42,7 @@ impl NewDataDir {
     ) -> Result<Self, Failure> {
         let failed = |error| Failure::of_directory("create", &new.dir, error);
         create_data_dir(&new.dir).map_err(failed)?;
-        let temporary = new.dir.join(format!("{TEMPORARY_PREFIX}{}", rand::random::<u32>()));
+        let temporary = new.dir.join(format!("member.making-{}", rand::random::<u32>()));
         let new_dir = Self { temporary, dir: new.dir.clone() };
         let disk = Arc::new(RealDisk::open(&new_dir.temporary).map_err(failed)?);
         let _as_owner =
@@ -55,24 +52,6 @@ impl NewDataDir {
         create_member_directory(disk.clone(), holder, members, machine, new.at, term, state)?;
         layout::write_guard(&*disk)?;
         Ok(new_dir)
-    }
-
-    /// Deletes the member directories that a killed process was creating in `dir`. The caller must
-    /// hold the lock on the data directory.
-    #[cfg(feature = "backup")]
-    pub(super) fn remove_unfinished(dir: &Path) -> io::Result<()> {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX) {
-                fs::remove_dir_all(entry.path())?;
-            }
-        }
-        Ok(())
-    }
-
-    #[cfg(feature = "backup")]
-    pub(super) fn path(&self) -> &Path {
-        &self.temporary
     }
 
     /// Renames the directory to `member/`, which must be absent or empty.

@@ -3,15 +3,18 @@
 //! [`Builder::restore`] reads and validates the source, and returns a [`Restore`].
 //! [`Restore::create`] then writes the data directory.
 
-use std::fs;
 use std::io::{self, Read};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, process};
 
 use bytes::Bytes;
 use raftwright_core::{LogId, Membership};
-use raftwright_log::{RealDisk, SnapshotReader, Snapshots, member_dir};
+use raftwright_log::{
+    DataDir, Disk, InspectError, LockHolder, NodeState, RealDisk, SnapshotReader, Snapshots,
+    member_dir, snapshots_of,
+};
 use raftwright_server::replica::Machine;
 use raftwright_server::storage::recovery::{FirstState, InitialMembers, Origin};
 use raftwright_server::storage::snapshots::restore_from_reader;
@@ -23,6 +26,7 @@ use super::source::SourceKind;
 use super::survivor::OldDir;
 use super::{AsOwner, NewCluster, Salvaged, Source, Survivor, random_token};
 use crate::join::file_failure;
+use crate::runtime::stopping;
 use crate::users::Users;
 use crate::{
     Address, AddressList, Builder, DiskStateMachine, Entry, Failure, FailureClass, Secret,
@@ -54,6 +58,8 @@ pub struct Restore {
     /// The survivor's directory, which will be replaced. The safety checks use this field because
     /// callers can modify the public `survivor` field.
     pub(super) old_dir: Option<OldDir>,
+    /// The locked files of a node that has never joined a cluster, which will be replaced.
+    unused_dir: Option<DataDir>,
     /// The objects that were downloaded from a continuous backup. They are deleted with this value.
     #[cfg(feature = "backup")]
     pub(super) downloads: Option<Arc<super::continuous::downloads::Downloads>>,
@@ -72,8 +78,7 @@ impl Builder {
     /// only member.
     ///
     /// Call this only when an operator requests it, because it does not check that the old cluster
-    /// is gone. For an automatic restore at startup, see `Builder::if_backup_exists`. If a single
-    /// member has lost its data and the cluster still works, use
+    /// is gone. If a single member has lost its data and the cluster still works, use
     /// [`Admin::replace_member`](crate::Admin::replace_member) instead.
     ///
     /// # Errors
@@ -82,9 +87,9 @@ impl Builder {
     ///
     /// - [`FailureClass::Usage`]: the member list does not include this node, or it has several
     ///   members and no token is set.
-    /// - [`FailureClass::Identity`]: the directory is not empty, or the survivor was removed from
-    ///   its cluster.
-    /// - [`FailureClass::Locked`]: the survivor or the salvaged member is still running.
+    /// - [`FailureClass::Identity`]: `member/` has files other than those of a node that has never
+    ///   joined a cluster, or the survivor was removed from its cluster.
+    /// - [`FailureClass::Locked`]: a node is still running in the source or the data directory.
     /// - [`FailureClass::Refused`]: the continuous backup does not contain the requested point.
     /// - [`FailureClass::OtherSecret`]: the continuous backup requires a different key.
     pub fn restore<M: StateMachine>(
@@ -200,7 +205,8 @@ impl Builder {
             |file: &PathBuf| all.len() == 1 && self.security.secret.is_empty() && !file.exists();
         let secret_file = self.security.secret_file.clone().filter(is_needed);
         let dir = self.canonical_dir();
-        check_unused(&dir)?;
+        stopping::wait_for(&self.dir);
+        let unused_dir = check_unused(&dir, own)?;
 
         let own = own.to_string();
         let all: Vec<_> = all.iter().map(Address::to_string).collect();
@@ -208,7 +214,7 @@ impl Builder {
             let initial_members =
                 InitialMembers::of(&own, &all, &token, &origin).ok_or_else(not_listed)?;
             let new = NewCluster::from_members(&initial_members, origin.at, dir);
-            Ok(Restore { secret_file, ..Restore::new(new, initial_members, machine) })
+            Ok(Restore { secret_file, unused_dir, ..Restore::new(new, initial_members, machine) })
         })
     }
 }
@@ -230,6 +236,7 @@ impl Restore {
             unloaded: None,
             secret_file: None,
             old_dir: None,
+            unused_dir: None,
             #[cfg(feature = "backup")]
             downloads: None,
         }
@@ -328,7 +335,11 @@ impl Restore {
             let _as_owner = AsOwner::of(&new.dir, None).map_err(failed)?;
             Secret::create_file(&file).map_err(failed)?;
         }
-        new_dir.put_in_place()?;
+        if self.unused_dir.is_some() {
+            new_dir.replace_old()?;
+        } else {
+            new_dir.put_in_place()?;
+        }
         Ok(new)
     }
 }
@@ -362,20 +373,42 @@ fn check_new_database(machine: &impl DiskStateMachine) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if the directory already contains a member's files.
-fn check_unused(dir: &Path) -> Result<(), Failure> {
+/// Fails if the directory already contains a member's files. If it has the files of a node that has
+/// never joined a cluster, returns the lock on them.
+fn check_unused(dir: &Path, address: &Address) -> Result<Option<DataDir>, Failure> {
     raftwright_log::layout::refuse_unknown_format(dir)?;
     let files = member_dir(dir);
     match fs::read_dir(&files).map(|mut names| names.next()) {
         Ok(Some(_)) => {
+            if files != dir
+                && let Some(locked) = lock_if_new(&files, address)?
+            {
+                return Ok(Some(locked));
+            }
             let what = format!("{}: not empty; nothing was changed", files.display());
             Err(Failure::new(FailureClass::Identity, what))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::of_directory("create", dir, error))
         }
-        _ => Ok(()),
+        _ => Ok(None),
     }
+}
+
+/// Locks `files` if their node has never joined a cluster, for example because it has waited beside
+/// a backup. Such a node has no log and has cast no vote.
+fn lock_if_new(files: &Path, address: &Address) -> Result<Option<DataDir>, Failure> {
+    let failed = |error| Failure::of_directory("open", files, error);
+    // Taking the lock modifies the directory, so check it read-only first.
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open_read_only(files).map_err(failed)?);
+    if !matches!(snapshots_of(&disk), Err(InspectError::New { .. })) {
+        return Ok(None);
+    }
+    let disk = RealDisk::open(files).and_then(RealDisk::keeping_owner).map_err(failed)?;
+    let holder = LockHolder { pid: process::id(), address: address.to_string() };
+    let locked = DataDir::open(Arc::new(disk), holder)?;
+    // The node may have joined a cluster since the check.
+    Ok(matches!(locked.identity(), NodeState::New { .. }).then_some(locked))
 }
 
 /// A stand-in for `M` that discards the snapshot data. It is used to validate a snapshot without

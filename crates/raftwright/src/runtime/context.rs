@@ -18,7 +18,7 @@ use raftwright_server::server::{LocalClients, Settings};
 use tokio::sync::mpsc;
 
 #[cfg(feature = "backup")]
-use crate::backup::continuous::first_start::{FirstStartSettings, FirstStartThread};
+use crate::backup::continuous::first_start::FirstStartSettings;
 use crate::batch::Caller;
 use crate::budget::Budget;
 use crate::changes::{Leadership, Membership, Watched};
@@ -66,9 +66,9 @@ pub(crate) struct NodeContext {
     /// Set for a new node with a backup target, until its first run starts `first_start`.
     #[cfg(feature = "backup")]
     pub(crate) first_start_settings: Option<FirstStartSettings>,
-    /// Works on the backup target during the first run of such a node.
+    /// The queue of the thread that examines the backup target during the first run of such a node.
     #[cfg(feature = "backup")]
-    pub(crate) first_start: Option<FirstStartThread>,
+    pub(crate) first_start: Option<std::sync::mpsc::Sender<raftwright_server::server::BackupJob>>,
     last_connection: u64,
     /// Warnings that have already been logged and should not be repeated.
     reported: Reported,

@@ -351,11 +351,11 @@ impl<'a> Reactor<'a> {
         }
 
         #[cfg(feature = "backup")]
-        if let (Server::Joining(joining), Some(thread)) =
+        if let (Server::Joining(joining), Some(jobs)) =
             (&mut self.server, &self.context.first_start)
             && let Some(job) = joining.take_backup_job(self.context.now())
         {
-            thread.submit(job);
+            jobs.send(job).expect("the thread runs until its queue is dropped");
         }
 
         deliver(self.context.clients.take_results());

@@ -30,8 +30,6 @@ use raftwright_server::storage::repair::{Damage, continue_after_state};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-#[cfg(feature = "backup")]
-use crate::backup::continuous::first_start::FirstStartThread;
 use crate::join::mark_as_used;
 use crate::notice;
 use crate::runtime::context::NodeContext;
@@ -127,17 +125,9 @@ pub(crate) async fn run(
         if end_run(next, &mut dir, &mut carry_over)?.is_break() {
             return Ok(());
         }
-        // A server that has become a member without storing an identity has restored a backup.
+        // Only the first run examines the backup target, so its thread can end.
         #[cfg(feature = "backup")]
-        if let Some(thread) = context.first_start.take()
-            && matches!(dir.identity(), NodeState::New { .. })
-        {
-            // The application must not read the empty state while the restored one is loaded.
-            if let Some((empty, _)) = &carry_over.initial_parts {
-                empty.make_current(&Arc::default(), true);
-            }
-            dir = thread.finish_restore(&dir)?;
-        }
+        drop(context.first_start.take());
     }
 }
 
@@ -146,11 +136,12 @@ fn create_joining(context: &mut NodeContext, dir: &DataDir) -> Result<Joining, F
     let (settings, seed, now) = (context.settings.clone(), rand::random(), context.now());
     #[cfg(feature = "backup")]
     if let Some(first_start) = context.first_start_settings.take() {
-        let (thread, proposed) = FirstStartThread::start(first_start, dir, context.sender.clone())
+        let jobs = first_start
+            .spawn(context.sender.clone())
             .map_err(Failure::cannot("start examining the backup target"))?;
-        context.first_start = Some(thread);
+        context.first_start = Some(jobs);
         let incarnation = dir.identity().incarnation();
-        return Ok(Joining::with_backup(settings, incarnation, proposed, seed, now));
+        return Ok(Joining::with_backup(settings, incarnation, seed, now));
     }
     Ok(Joining::new(settings, dir.identity(), seed, now))
 }

@@ -35,7 +35,7 @@ pub(crate) struct RestoreArgs {
     /// snapshot, etcd snapshot or etcd's member/snap/db file
     #[arg(value_name = "SOURCE")]
     file: PathBuf,
-    /// Data directory to restore into; it must not contain a member/ subdirectory
+    /// Data directory to restore into; it must not contain a member's data
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// Address of the server that will use the directory

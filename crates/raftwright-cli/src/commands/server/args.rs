@@ -159,8 +159,8 @@ pub(crate) struct ServerOptions {
     /// [default: 1s]
     #[arg(long, env = "RAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = duration)]
     pub(crate) backup_interval: Option<Duration>,
-    /// What a new cluster does if it finds a backup at its target: wait, restore (once no member has
-    /// data) or start-empty. The last two take backup IDs, as in restore:ID,ID [default: wait]
+    /// What a new cluster does if it finds a backup at its target: wait, or start-empty:ID,ID to
+    /// ignore the backups with these IDs [default: wait]
     #[arg(long, env = "RAFT_IF_BACKUP_EXISTS", value_name = "ACTION")]
     pub(crate) if_backup_exists: Option<IfBackupExists>,
     /// Take a snapshot after the log has grown by this many bytes, for example 64MiB [default:

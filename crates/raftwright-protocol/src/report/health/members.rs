@@ -224,8 +224,8 @@ impl Diagnosis {
 }
 
 fn waiting_for_backup(why: &str) -> Finding {
-    let text = "the servers continue by themselves once the cause is gone; a change of \
-                --if-backup-exists needs a restart";
+    let text = "if the target has a backup, restore it or set --if-backup-exists; if the target \
+                cannot be read, the servers continue by themselves once it can";
     Finding::new(ProblemKind::NoCluster, "waiting for the backup", why)
         .with_remedy(Remedy::Advice { text })
 }
